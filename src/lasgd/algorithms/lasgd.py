@@ -8,10 +8,12 @@ arXiv 2203.13085 (2022).
 
     snapshot     s_i = x_i + r_i                  communicate, when a round begins; one fragment of the vector
     average      m   = (1/n) sum_j s_j            all-reduce, while local steps go on
-    correct      r_i <- r_i + (m - s_i) + beta (m - m')     when m arrives; m' is the mean before it
+    boost        m <- m + b ; m' <- m' + b        when m arrives; m' is the mean before it, b = kappa whitened(m - m')
+    correct      r_i <- r_i + (m - s_i) + beta (m - m')
 
-x_i is the model's parameters, r_i `replica`'s residual, n `world_size`, beta `outer_momentum`. The m - s_i sum to zero
-over the ranks, and the rest is equal on all, so the mean of all x_i + r_i changes by local steps and its momentum only.
+x_i is the model's parameters, r_i `replica`'s residual, n `world_size`, beta `outer_momentum`, kappa `boost`. Without
+a boost the m - s_i sum to zero over the ranks. The rest is equal on all, so the mean of all x_i + r_i changes only by
+local steps, its momentum and its boost.
 
 With beta = 0, the default here, only the optimizers have momentum, and it stays with its rank. With beta = 0.9 and
 optimizers without momentum, the mean moves as if each optimizer had momentum 0.9 at the same learning rate, but one
@@ -19,8 +21,11 @@ rank's noise goes only a tenth of the way before it is averaged. `lasgd.attach` 
 optimizers, which together have the effect of 0.9 in one place (core/momentum.py, docs/theory.md). Source of the idea:
 J. Wang, V. Tantia, N. Ballas, M. Rabbat, "SlowMo" (2020), arXiv 1910.00643, for ranks that wait for the mean.
 
+From five ranks on, `lasgd.attach` replaces the momentum of SGD on the ranks with a boost (core/boost.py).
+
 Differences with the paper, of which only the abstract is public to us: averaging by fragments (one fragment is the
-paper's whole vector), momentum of the mean, the agreed pace and end, and the rule for ranks that hold NaN or run away.
+paper's whole vector), momentum and boost of the mean, the agreed pace and end, and the rule for ranks that hold NaN or
+run away.
 """
 
 from __future__ import annotations
@@ -28,6 +33,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from lasgd.algorithms.ending import last_exact_average
+from lasgd.core.momentum import Strength, boost_of
 from lasgd.core.pace import Pace
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Gradient, NextRound, Requests, Stop, Update
@@ -39,15 +45,22 @@ class Settings:
     """The settings of LASGD."""
 
     outer_momentum: float = 0.0  # beta, 0 to below 1
+    boost: Strength = 0.0  # kappa, 0 to 10, or "auto"
 
     def __post_init__(self) -> None:
         if not 0 <= self.outer_momentum < 1:
             raise ConfigurationError(f"outer_momentum should be from 0 to below 1, got {self.outer_momentum!r}")
+        if self.boost != "auto" and not (isinstance(self.boost, int | float) and 0 <= self.boost <= 10):
+            raise ConfigurationError(f"boost should be 'auto' or a number from 0 to 10, got {self.boost!r}")
+
+    def strength(self, pace: Pace) -> float:
+        """Returns kappa for the latest round. It is 0 while a newcomer sits out, who could not work the boost out."""
+        return 0.0 if pace.has_newcomers else boost_of(self.boost, pace.world_size, self.outer_momentum)
 
     @property
     def keeps_mean(self) -> bool:
-        """Replicas keep the latest mean, because corrections have momentum."""
-        return self.outer_momentum > 0
+        """Replicas keep the latest mean, because corrections have momentum or a boost."""
+        return self.outer_momentum > 0 or self.boost not in (0, "auto")
 
 
 def compute(replica: Replica, pace: Pace) -> Requests:
@@ -67,5 +80,5 @@ def communicate(replica: Replica, pace: Pace, settings: Settings) -> Requests:
         sent = replica.snapshot(fragment)
         outcome = yield AllReduceMean(sent)
         pace.agree(outcome)
-        replica.correct(fragment, sent, outcome, momentum=settings.outer_momentum)
+        replica.correct(fragment, sent, outcome, momentum=settings.outer_momentum, boost=settings.strength(pace))
     yield from last_exact_average(replica, pace)

@@ -25,7 +25,7 @@ from lasgd.algorithms import (
     sgp,
     sync_sgd,
 )
-from lasgd.core.momentum import LEAST_FRAGMENTS, MOST_OF_RANKS
+from lasgd.core.momentum import LEAST_FRAGMENTS, MOST_OF_RANKS, Strength
 from lasgd.core.requests import Requests
 from lasgd.errors import ConfigurationError, unknown
 
@@ -116,6 +116,11 @@ class Algorithm:
     def momentum_of_mean(self) -> float:
         """The momentum that corrections have; 0 where replicas keep no mean."""
         return self.settings.outer_momentum if self.keeps_mean else 0.0
+
+    @property
+    def boost(self) -> Strength:
+        """How strong the boost of the mean shall be; 0 where replicas keep no mean."""
+        return getattr(self.settings, "boost", 0.0)
 
     @property
     def least_fragments(self) -> int:

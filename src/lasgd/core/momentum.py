@@ -5,6 +5,8 @@ DistributedDataParallel. With `lasgd` every rank has an optimizer of its own, wh
 the mean of the replicas has a momentum beta. So an optimizer takes each step with other numbers than the user's:
 
     SGD                  momentum       1 - (1 - momentum) / (1 - beta)
+    SGD with a boost     momentum       0
+                         lr             lr (1 - beta) / (2 (1 - momentum)), which is lr for the usual beta
     Adam and its kin     beta1          at most 0.5
                          lr             lr n^(3/8) (1 - beta)
                          weight decay   weight decay / n^(3/8), if it is decoupled from the gradient
@@ -12,6 +14,9 @@ the mean of the replicas has a momentum beta. So an optimizer takes each step wi
 SGD: momentum m carries a gradient 1 / (1 - m) times as far. The optimizers' and the mean's together carry it as far as
 the user's alone. If a schedule lowers the user's momentum below the mean's, the optimizers have none, and a lower
 learning rate. An optimizer without any momentum is left alone.
+
+SGD with many ranks: the boost of the mean (boost.py) takes the place of the optimizers' momentum, which would drive the
+ranks twice as far apart, and make them answer a boost too late.
 
 Adam: it divides by the root of the mean squared gradient, so its steps are about equally long however noisy gradients
 are. The noise of n ranks mostly cancels out in their mean gradient, but each rank divides by all of its own noise. So
@@ -24,7 +29,7 @@ Algorithms" (2022), arXiv 2205.10287.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal
 
 from lasgd.errors import ConfigurationError
@@ -43,6 +48,15 @@ LEAST_FRAGMENTS = 4
 momentum comes back before any gradient has answered it, and runs diverge even at small learning rates (docs/theory.md).
 """
 
+BOOSTED_FROM = 5
+"""From so many ranks on, `boost="auto"` boosts the mean. Fewer ranks lose nothing to synchronous SGD without it."""
+
+BOOST = 3.0
+"""The strength of that boost beside a momentum of the mean of up to 0.8 (docs/experiments.md)."""
+
+Strength = float | Literal["auto"]
+"""How strong the boost shall be: kappa of boost.py, or "auto" for what suits the number of ranks."""
+
 Hyperparameters = Mapping[str, Any]
 """One of an optimizer's `param_groups`, or what matters of it."""
 
@@ -60,6 +74,36 @@ def momentum_of_mean(groups: Iterable[Hyperparameters], ranks: int, fragments: i
     if ranks == 1 or (fragments != "auto" and fragments < LEAST_FRAGMENTS):
         return 0.0
     return min(map(_to_give_away, groups), default=0.0)
+
+
+def settings_of_mean(
+    groups: Sequence[Hyperparameters],
+    ranks: int,
+    fragments: int | Literal["auto"],
+    given: Mapping[str, Any] | None = None,
+) -> dict[str, Any]:
+    """Returns the settings of `lasgd` that suit these optimizers, as far as the user has not `given` them.
+
+    Adam and its kin even out their steps themselves, and get no boost. Neither does a mean with little momentum, or
+    with one that the user has chosen.
+
+    >>> settings_of_mean([{"momentum": 0.9, "dampening": 0}], ranks=16, fragments="auto")
+    {'outer_momentum': 0.8, 'boost': 'auto'}
+    """
+    given, of_mean = given or {}, momentum_of_mean(groups, ranks, fragments)
+    suits = of_mean >= MOST_OF_RANKS and all(map(_of_sgd, groups)) and "outer_momentum" not in given
+    return {"outer_momentum": of_mean, "boost": "auto" if suits else 0.0, **given}
+
+
+def boost_of(asked: Strength, ranks: int, of_mean: float) -> float:
+    """Returns the strength of the boost for so many ranks. More momentum makes movements longer, so it needs less.
+
+    >>> boost_of("auto", 4, 0.8), boost_of("auto", 16, 0.8), boost_of("auto", 16, 0.9)
+    (0.0, 3.0, 1.5)
+    """
+    if asked != "auto":
+        return asked
+    return round(BOOST * min(1.0, (1 - of_mean) / (1 - 0.8)), 9) if ranks >= BOOSTED_FROM and of_mean else 0.0
 
 
 def _to_give_away(group: Hyperparameters) -> float:
@@ -84,7 +128,9 @@ def check_momentum(groups: Iterable[Hyperparameters], of_mean: float) -> None:
         )
 
 
-def hyperparameters_of_rank(group: Hyperparameters, ranks: int, of_mean: float, is_decoupled: bool) -> dict[str, Any]:
+def hyperparameters_of_rank(
+    group: Hyperparameters, ranks: int, of_mean: float, is_decoupled: bool, boost: Strength = 0.0
+) -> dict[str, Any]:
     """What differs in `group` while one of `ranks` optimizers steps, beside a momentum `of_mean` of their mean.
 
     `is_decoupled`: weight decay is not a part of the gradient.
@@ -97,6 +143,8 @@ def hyperparameters_of_rank(group: Hyperparameters, ranks: int, of_mean: float, 
             changed["weight_decay"] = group["weight_decay"] / longer
         return changed
     if of_mean and (momentum := _of_sgd(group)):
+        if boost_of(boost, ranks, of_mean):
+            return {"momentum": 0.0, "lr": group["lr"] * round((1 - MOST_OF_RANKS) * (1 - of_mean) / (1 - momentum), 9)}
         if momentum < of_mean:  # a schedule has lowered it since the mean's was chosen
             return {"momentum": 0.0, "lr": group["lr"] * (1 - of_mean) / (1 - momentum)}
         return {"momentum": round(1 - (1 - momentum) / (1 - of_mean), 9)}

@@ -159,7 +159,8 @@ class Pace:
         self._gone: dict[int, int] = {}  # samples of those who are no longer members, by rank
         self.samples_of_gone = 0
         """Samples of those who are no longer members."""
-        self._has_newcomers = False
+        self.has_newcomers = False
+        """Some members sit out because they have missed rounds, and do not know the latest mean."""
 
     @property
     def world_size(self) -> int:
@@ -177,7 +178,7 @@ class Pace:
 
         It is fp32 while a newcomer sits out, who cannot decode differences from a mean that it does not know.
         """
-        return "fp32" if self._has_newcomers else self._wire
+        return "fp32" if self.has_newcomers else self._wire
 
     @property
     def local_steps_between_rounds(self) -> int:
@@ -275,7 +276,7 @@ class Pace:
         if joined or lost:
             self.changes.append(Change(self.round, joined, lost))
         self.members, self._counted, self._header = tuple(members), [counted.get(rank, 0) for rank in members], None
-        self._has_newcomers, self.change_due = has_newcomers, False
+        self.has_newcomers, self.change_due = has_newcomers, False
         if self._delay is not None:
             self._delay = Delay(self._delay.least)  # between other ranks the network is another one
 
@@ -369,7 +370,7 @@ class Pace:
             Sickness(rank, self.round, health) for rank, health in told.items() if rank not in self._was_sick
         ]
         self._was_sick = frozenset(told)
-        self._has_newcomers = any(health.is_newcomer for health in told.values())
+        self.has_newcomers = any(health.is_newcomer for health in told.values())
 
     def _reason_to_end(self, table: np.ndarray) -> End | None:
         if not table[:, Column.WEIGHT].any() and not (table[:, Column.SICK] == Health.RAN_AWAY).any():

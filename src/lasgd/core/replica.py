@@ -166,11 +166,14 @@ class Replica:
         return Contribution(values, weight=0.0 if sits_out else 1.0, begin=fragment.begin)
 
     @torch.no_grad()
-    def correct(self, fragment: Fragment, sent: Contribution, outcome: Mean | Failure, momentum: float = 0.0) -> None:
+    def correct(
+        self, fragment: Fragment, sent: Contribution, outcome: Mean | Failure, momentum: float = 0.0, boost: float = 0.0
+    ) -> None:
         """r <- r + (m - s) + momentum (m - m'), where m' is the mean before m; r <- m + ... if s had weight 0.
 
         There is no momentum for buffers, or as long as m' is not known. A Failure changes nothing. If every rank ran
-        away, there is no mean, and all continue with their own values.
+        away, there is no mean, and all continue with their own values. `boost` is the strength of the boost (boost.py),
+        which moves m and m' first. It must be the same on all ranks.
         """
         if isinstance(outcome, Failure):
             return
@@ -182,6 +185,8 @@ class Replica:
         window = record.window
         with self.fences.communicating():
             mean = outcome.values if self.sends_from_device else self._staging.from_host(outcome.values)
+            if self._latest is not None:
+                mean = self._latest.boosted(window, mean, outcome.shared, strength=boost, momentum=momentum)
             with self._lock:
                 self.fences.before_reading()
                 if sent.weight == 0 and self._sickness is Health.RETURNING:
@@ -520,7 +525,7 @@ class Replica:
         buffers = self._residual, self._staging.sent, self._staging.shown
         self._records = [FragmentRecord(Window(fragment, *buffers)) for fragment in self.fragments]
         if self._latest is not None:
-            self._latest.cut(len(self.fragments), largest)
+            self._latest.cut(self.fragments, largest)
         self._turn = len(self.fragments) - 1
 
     @torch.no_grad()

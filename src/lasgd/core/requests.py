@@ -79,6 +79,9 @@ class Mean:
 
     values: Tensor | None  # (d,) flat, owned by the driver, valid until the next request; None if all weights were 0
     header: Tensor | None = None  # (world_size, columns) float64, every row filled
+    shared: dict[str, Any] | None = None
+    """There if several ranks get this very object, as in virtual time. Then they only read `values`, and the first one
+    leaves here what all would work out alike. Otherwise the rank may change `values`."""
 
 
 class Box(IntEnum):

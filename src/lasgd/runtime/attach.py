@@ -16,7 +16,7 @@ from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
 from lasgd.core.layout import Layout
 from lasgd.core.merge import check as check_merge_rule
-from lasgd.core.momentum import LEAST_FRAGMENTS, check_momentum, momentum_of_mean
+from lasgd.core.momentum import LEAST_FRAGMENTS, check_momentum, settings_of_mean
 from lasgd.core.pace import Pace
 from lasgd.core.replica import Replica
 from lasgd.core.tally import Tally
@@ -105,7 +105,8 @@ def attach(
         adapt_steps: Give your optimizer the hyperparameters that suit DistributedDataParallel. Each rank steps with a
             momentum and a learning rate that are worked out from them (lasgd.core.momentum), while `param_groups` keep
             your numbers. With False, ranks step with exactly your numbers, and their mean has no momentum unless you
-            give it one, as in algorithm_settings={"outer_momentum": 0.8}.
+            give it one, as in algorithm_settings={"outer_momentum": 0.8}. With SGD and five ranks or more, the mean
+            also gets a boost (lasgd.core.boost), which algorithm_settings={"boost": 0} switches off.
         merge: The merge rule, see lasgd.core.merge.
         wire: The format in which averages of "lasgd" travel: "fp32", "bf16" or "int8". "auto" takes int8 while
             the bytes of fp32 would make averages late.
@@ -184,8 +185,8 @@ def attach(
         hyperparameters = [users for one in optimizers for users in one.param_groups]
         if adapts:
             shares = [model] if node is None else node.trained
-            of_mean = momentum_of_mean(hyperparameters, ranks, _possible(fragments, shares))
-            found = registry.find(algorithm, {"outer_momentum": of_mean, **(algorithm_settings or {})})
+            of_mean = settings_of_mean(hyperparameters, ranks, _possible(fragments, shares), given=algorithm_settings)
+            found = registry.find(algorithm, of_mean)
             check_momentum(hyperparameters, found.momentum_of_mean)
         else:
             found.check_momentum(max((users.get("momentum", 0.0) for users in hyperparameters), default=0))
@@ -236,7 +237,7 @@ def attach(
         if keep_mean:
             parts.means.keep()
         if adapts:  # before the hooks of Averaging, which may raise an error after a step
-            steps = RankSteps(optimizers, group.world_size, found.momentum_of_mean)
+            steps = RankSteps(optimizers, group.world_size, found.momentum_of_mean, boost=found.boost)
             parts.all.append(steps)
             parts.hearers.append(steps.enter)
         averaging = Averaging(model, optimizers, found, replica, pace, connections, parts)

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from lasgd.core.momentum import Hyperparameters, hyperparameters_of_rank
+from lasgd.core.momentum import Hyperparameters, Strength, hyperparameters_of_rank
 from lasgd.runtime.part import Part
 
 
@@ -21,8 +21,8 @@ class RankSteps(Part):
     Between two steps `param_groups` hold the user's numbers, which schedulers, logs and checkpoints see.
     """
 
-    def __init__(self, optimizers: Sequence[Optimizer], ranks: int, of_mean: float):
-        self._ranks, self._of_mean = ranks, of_mean
+    def __init__(self, optimizers: Sequence[Optimizer], ranks: int, of_mean: float, boost: Strength = 0.0):
+        self._ranks, self._of_mean, self._boost = ranks, of_mean, boost
         self._users: dict[int, list[dict[str, Any]]] = {}
         self._handles = []
         for optimizer in optimizers:
@@ -46,7 +46,9 @@ class RankSteps(Part):
         self._restore(optimizer)
         users = self._users[id(optimizer)] = []
         for group in optimizer.param_groups:
-            changed = hyperparameters_of_rank(group, self._ranks, self._of_mean, _decouples_decay(optimizer, group))
+            changed = hyperparameters_of_rank(
+                group, self._ranks, self._of_mean, is_decoupled=_decouples_decay(optimizer, group), boost=self._boost
+            )
             users.append({name: group[name] for name in changed})
             group.update(changed)
 

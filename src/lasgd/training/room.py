@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from lasgd.training.settings import Settings
+from lasgd.training.settings import SimulationSettings
 
 LEAST_ROOM = 0.1
 """A run with less room gets a warning. If the whole vector comes ten steps late, the room is 1/60, and the model learns
@@ -40,11 +40,11 @@ def room(momentum: float, outer_momentum: float, fragments: int, staleness: int,
 
 def room_of(run: Mapping[str, Any]) -> Room | None:
     """The room of the rank with the latest means, from the object in run.json; None if the run had no late averages."""
-    needed = ("momentum", "outer_momentum", "fragments")
+    needed = ("momentum", "outer_momentum", "boost", "fragments", "nodes")
     asked = {name: value for name, value in (run.get("settings") or {}).items() if name in needed}
     if run["algorithm"] != "lasgd" or len(run["ranks"]) < 2 or "momentum" not in asked or not run.get("fragments"):
         return None
-    settings = Settings.model_validate(asked | {"algorithm": "lasgd"})
+    settings = SimulationSettings.model_validate(asked | {"algorithm": "lasgd", "ranks": len(run["ranks"])})
     ranks = [rank for rank in run["ranks"] if rank["rounds"] and rank["local_steps"]]
     if not ranks:
         return None

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, PlainValidator, field_validator, model_validator
 
-from lasgd.core.momentum import hyperparameters_of_rank, momentum_of_mean
+from lasgd.core.momentum import hyperparameters_of_rank, settings_of_mean
 from lasgd.emulation import faults
 from lasgd.emulation.conditions import Condition, parse
 from lasgd.emulation.faults import Faults
@@ -86,6 +86,8 @@ class Settings(BaseModel):
     """Learning rate of diloco's outer step. Default: 0.7."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] | None = None
     """Momentum of diloco's outer step (default: 0.9) or of lasgd's mean (default: its part of --momentum)."""
+    boost: Annotated[float, Field(ge=0, le=10)] | None = None
+    """How much further lasgd's mean goes in directions in which it moves little. Default: 3 from five ranks on."""
     pull: Annotated[float, Field(gt=0, le=1)] | None = None
     """Share of the way replicas move to overlap_local_sgd's anchor (default: 0.6) or easgd's centre (0.9 / ranks)."""
     anchor_momentum: Annotated[float, Field(ge=0, lt=1)] | None = None
@@ -170,11 +172,10 @@ class Settings(BaseModel):
         return {name: value for name in _OF_SOME if (value := getattr(self, name)) is not None}
 
     def algorithm_settings(self) -> dict[str, Any]:
-        """The same with the mean's momentum, which `lasgd.attach` works out for itself."""
+        """The same with the mean's momentum and boost, which `lasgd.attach` works out for itself."""
         if not self.shares_momentum:
             return self.given_to_algorithm()
-        of_mean = momentum_of_mean([self._sgd], self._most_ranks, self.fragments)
-        return self.given_to_algorithm() | {"outer_momentum": of_mean}
+        return settings_of_mean([self._sgd], self._most_ranks, self.fragments, given=self.given_to_algorithm())
 
     @property
     def shares_momentum(self) -> bool:
@@ -186,12 +187,15 @@ class Settings(BaseModel):
         """Momentum with which each rank's own SGD steps."""
         if not self.shares_momentum:
             return self.momentum
-        of_mean = self.algorithm_settings()["outer_momentum"]
-        return (self._sgd | hyperparameters_of_rank(self._sgd, self.replicas, of_mean, is_decoupled=False))["momentum"]
+        of_mean = self.algorithm_settings()
+        changed = hyperparameters_of_rank(
+            self._sgd, self.replicas, of_mean["outer_momentum"], is_decoupled=False, boost=of_mean["boost"]
+        )
+        return changed.get("momentum", self.momentum)
 
     @property
     def _sgd(self) -> dict[str, float]:
-        return {"momentum": self.momentum, "dampening": 0.0}
+        return {"lr": self.lr, "momentum": self.momentum, "dampening": 0.0}
 
     @property
     def world_size(self) -> int:
@@ -242,7 +246,16 @@ class SimulationSettings(Settings):
     """With --no-gradients: size of the model, such as 102MB, instead of --data and --model."""
 
 
-_OF_SOME = ("outer_lr", "outer_momentum", "pull", "anchor_momentum", "synchronous_share", "staleness_aware", "topology")
+_OF_SOME = (
+    "outer_lr",
+    "outer_momentum",
+    "boost",
+    "pull",
+    "anchor_momentum",
+    "synchronous_share",
+    "staleness_aware",
+    "topology",
+)
 """Settings that only some algorithms have. None stands for the algorithm's default."""
 
 MAY_DIFFER = frozenset(

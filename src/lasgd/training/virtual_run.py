@@ -68,7 +68,8 @@ class RecipeWork:
         self.model = model
         self.optimizer = make_optimizer(settings, model)
         if settings.shares_momentum:
-            RankSteps([self.optimizer], settings.world_size, settings.algorithm_settings()["outer_momentum"])
+            of_mean = settings.algorithm_settings()
+            RankSteps([self.optimizer], settings.world_size, of_mean["outer_momentum"], boost=of_mean["boost"])
         self.loss: Tensor | None = None
         """The loss of the latest batch."""
         self._rank, self._settings, self._batches, self._notes = rank, settings, batches, notes

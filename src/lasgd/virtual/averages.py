@@ -52,7 +52,7 @@ class Averages:
             return Mean(values, header)
         is_coded = bool(self._coded) and not first.exact and values.numel() > 0
         if is_coded and self._pace.wire != "fp32":
-            return Mean(self._coded_mean(contributions, weight), header)
+            return Mean(self._coded_mean(contributions, weight), header, shared={})
         if not weight or not values.numel():
             return Mean(values if weight else None, header)
         total = torch.zeros_like(values)
@@ -62,7 +62,7 @@ class Averages:
         mean = total.div_(weight)
         for coded in self._coded if is_coded else ():
             coded.note(mean, first.sent.begin)
-        return Mean(mean, header)
+        return Mean(mean, header, shared={})
 
     def _coded_mean(self, contributions: Sequence[Contribution], weight: float) -> Tensor | None:
         """Each rank's part of it in turn, the pieces handed on in memory."""

@@ -105,7 +105,12 @@ class TimingReplica:
         return fragment.sent
 
     def correct(
-        self, fragment: SizedFragment, sent: Contribution, outcome: Mean | Failure, momentum: float = 0.0
+        self,
+        fragment: SizedFragment,
+        sent: Contribution,
+        outcome: Mean | Failure,
+        momentum: float = 0.0,
+        boost: float = 0.0,
     ) -> None:
         """Notes that a correction of `fragment` has arrived, unless the round failed."""
         if isinstance(outcome, Failure):
