@@ -36,7 +36,7 @@ from torch.nn import functional
 
 from characters import Language, Reader, encoded, next_windows
 from lasgd.algorithms import registry
-from lasgd.core.momentum import momentum_of_mean
+from lasgd.core.momentum import settings_of_mean
 from lasgd.data.batches import open_data
 from lasgd.processes.cores import usable_cores
 from lasgd.virtual.compute_models import Constant
@@ -203,9 +203,9 @@ def _joined(batches: Sequence[Batch]) -> Batch:
 def simulation_of(run: Run, loops: Sequence[Loop]) -> Simulation:
     """The cluster on which `lasgd` trains, with what `lasgd.attach` chooses."""
     adapts = run.way == DEFAULT
-    of_mean = momentum_of_mean(loops[0].optimizer.param_groups, run.ranks, "auto") if adapts else 0.0
+    of_mean = settings_of_mean(loops[0].optimizer.param_groups, run.ranks, "auto") if adapts else {}
     return Simulation(
-        registry.find("lasgd", {"outer_momentum": of_mean}),
+        registry.find("lasgd", of_mean),
         run.ranks,
         Constant(STEP_S),
         Network(run.ranks, math.inf, round_s=run.late * STEP_S),

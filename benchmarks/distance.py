@@ -1,4 +1,4 @@
-"""Why is a sample worth less with many ranks? What their distance, late news and the learning rate each cost.
+"""What does the distance between many ranks cost, and what does the boost of their mean win back?
 
 Sixteen ranks and more train a very small network on CIFAR-10 as in many_ranks.py, but twice as long and in step, on
 links over which the whole model travels for ten local steps. Between two averages each rank goes its own way, and takes
@@ -12,7 +12,8 @@ larger batches.
 Learning rates are compared with the first seed, and the better one runs with the others. What is stored is not run
 again, unless --again asks for it.
 
-    python benchmarks/distance.py --data cifar10.tar.xz          an hour and a half
+    python benchmarks/distance.py --data cifar10.tar.xz                      two hours and a half
+    python benchmarks/distance.py --data cifar10.tar.xz --parts boosted      ten minutes
 """
 
 from __future__ import annotations
@@ -26,8 +27,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, replace
-from functools import partial
-from itertools import repeat
+from functools import cache, partial
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
@@ -39,6 +39,7 @@ from torch.nn import functional
 import many_ranks
 from lasgd.algorithms import registry
 from lasgd.processes.cores import usable_cores
+from lasgd.training.models import build_model
 from many_ranks import OURS, SYNCHRONOUS, TEN, Photographs, judged, next_batch, photographs, read, small_network
 from shared.learning_rates import at_best_rate
 from shared.reporting import Bar, Report, arguments_for, run_card, where_to_store
@@ -46,8 +47,11 @@ from shared.virtual_training import WARMUP, Loop, mean_of_run, usual
 
 STEPS, BATCH = 938, 16
 """Of each rank: local steps, and samples in each. With larger batches there are fewer steps."""
-MOST_BEHIND = {16: 1.0, 64: 2.0}
-"""By ranks: how many points of top-1 `lasgd` may end below synchronous SGD."""
+SMALL, LARGE = "small", "cnn4"
+PIXELS = {SMALL: many_ranks.SIZE, LARGE: 32}
+"""The networks, and the side of the photographs that they see."""
+MOST_BEHIND = {(SMALL, 16): 1.0, (SMALL, 64): 2.0, (LARGE, 64): 2.0}
+"""By network and ranks: how many points of top-1 `lasgd` may end below synchronous SGD."""
 
 
 @dataclass(frozen=True)
@@ -60,7 +64,7 @@ class Run:
     batch: int = BATCH
     steps: int = STEPS
     of_mean: float | None = None
-    """The momentum of the mean, out of 0.9; None: as much as `lasgd.attach` gives it."""
+    """Without a boost: the momentum of the mean, out of 0.9; None: as much as `lasgd.attach` gives it."""
     nearer: float = 0.0
     """The share of the way: 1 is at the mean."""
     when: tuple[float, float] = (0.0, 1.0)
@@ -73,12 +77,21 @@ class Run:
     """The learning rate stays high for longer: see `longer`."""
     group: int = 1
     """So many ranks average their gradients in every step, and are one to `lasgd`: a node."""
+    is_boosted: bool = True
+    """The mean has the boost that `lasgd.attach` gives it, which is none with up to four replicas."""
+    delay: float = TEN
+    """Local steps that the whole model travels in fp32."""
+    network: str = SMALL
     seed: int = 0
 
     @property
     def name(self) -> str:
         """Says what differs from the usual."""
         said = {OURS: "`lasgd`", SYNCHRONOUS: "synchronous SGD"}[self.algorithm]
+        if not self.is_boosted:
+            said += " without boost"
+        if self.delay != TEN:
+            said += f", delay {self.delay:g}"
         if self.group > 1:
             said += f", nodes of {self.group} ranks"
         if self.of_mean is not None:
@@ -99,16 +112,22 @@ def longer(progress: float) -> float:
 # All gradients at once
 
 
+@cache
+def _convolutions() -> list[nn.Conv2d]:
+    return [layer for layer in small_network() if isinstance(layer, nn.Conv2d)]
+
+
 def outputs_of_all(layers: Sequence[Tensor], pixels: Tensor) -> Tensor:
     """What `small_network` says of each rank's batch, with that rank's parameters: (ranks, batch, 10).
 
     `layers`: every parameter of all ranks, (ranks, ...). `pixels`: (ranks, batch, 3, side, side).
     """
     ranks, batch = pixels.shape[:2]
-    found = pixels.transpose(0, 1).flatten(1, 2)
+    found = pixels.transpose(0, 1).flatten(1, 2).contiguous(memory_format=torch.channels_last)
     *convolutional, weight, bias = layers
-    kinds = [layer for layer in small_network() if isinstance(layer, nn.Conv2d)]
-    for conv, kernel, gain, shift in zip(kinds, *(convolutional[first::3] for first in range(3)), strict=True):
+    for conv, kernel, gain, shift in zip(
+        _convolutions(), *(convolutional[first::3] for first in range(3)), strict=True
+    ):
         found = functional.conv2d(found, kernel.flatten(0, 1), stride=conv.stride, padding=conv.padding, groups=ranks)
         found = functional.group_norm(found, 4 * ranks, gain.flatten(), shift.flatten()).relu()
     features = found.mean((2, 3)).view(batch, ranks, -1).transpose(0, 1)
@@ -178,19 +197,26 @@ class Member(Loop):
 def trained(run: Run, folder: Path) -> dict[str, float] | None:
     """Loss and top-1 accuracy, in percent, of the final mean; None where the run has diverged."""
     train: Photographs = photographs("train", folder)
-    run = replace(run, ranks=run.ranks // run.group, batch=run.batch * run.group)
+    # Synchronous SGD computes the same however its batch is shared out, and large parts take less time.
+    group = run.ranks // 8 if (run.network, run.algorithm) == (LARGE, SYNCHRONOUS) else run.group
+    run = replace(run, ranks=run.ranks // group, batch=run.batch * group)
     torch.manual_seed(run.seed)
-    models = [small_network()]
+    models = [small_network() if run.network == SMALL else build_model(run.network, num_classes=10, channels=3)]
     models += [copy.deepcopy(models[0]) for _ in range(1, run.ranks)]
     draw = torch.Generator().manual_seed(run.seed)
-    together = Together(models, partial(next_batch, train, draw, run.ranks * run.batch), run)
     sgd = partial(torch.optim.SGD, lr=run.lr, momentum=0.9, weight_decay=5e-4)
     schedule = longer if run.longer else usual
-    loops = [Member(model, sgd(model.parameters()), together, schedule) for model in models]
-    simulation = many_ranks.Run(run.ranks, run.algorithm, TEN, run.steps, run.seed).simulation(loops[0])
+    if run.network == SMALL:
+        together = Together(models, partial(next_batch, train, draw, run.ranks * run.batch), run)
+        loops = [Member(model, sgd(model.parameters()), together, schedule) for model in models]
+    else:
+        next_loss = partial(many_ranks.loss_of_next, train, draw, count=run.batch)
+        loops = [Loop(model, sgd(model.parameters()), next_loss, schedule) for model in models]
+    simulation = many_ranks.Run(run.ranks, run.algorithm, run.delay, run.steps, run.seed).simulation(loops[0])
     simulation = replace(simulation, samples=run.ranks * run.steps * run.batch, batch_size=run.batch)
-    if run.of_mean is not None:
-        simulation = replace(simulation, algorithm=registry.find(OURS, {"outer_momentum": run.of_mean}))
+    if not run.is_boosted:
+        of_mean = run.of_mean or simulation.algorithm.momentum_of_mean
+        simulation = replace(simulation, algorithm=registry.find(OURS, {"outer_momentum": of_mean}))
     mean = mean_of_run(simulation, loops, adapt_steps=run.algorithm == OURS)
     return None if mean is None else judged(mean.eval(), photographs("val", folder))
 
@@ -201,7 +227,9 @@ def measured(run: Run, folder: Path) -> dict[str, Any]:
     found = trained(run, folder) or {"loss": many_ranks.DIVERGED, "top1": 0.0}
     record = {**described(run), **found}
     print(
-        "    {ranks} ranks, batches of {batch}, {what}, lr {lr:g}, seed {seed}: {top1:.1f} %".format(**record),
+        "    {network}, {ranks} ranks, batches of {batch}, {what}, lr {lr:g}, seed {seed}: {top1:.1f} %".format(
+            **record
+        ),
         flush=True,
     )
     return record
@@ -209,7 +237,14 @@ def measured(run: Run, folder: Path) -> dict[str, Any]:
 
 def described(run: Run) -> dict[str, Any]:
     """What tells a stored run from all others."""
-    return {"ranks": run.ranks, "batch": run.batch, "what": run.name, "lr": run.lr, "seed": run.seed}
+    return {
+        "network": run.network,
+        "ranks": run.ranks,
+        "batch": run.batch,
+        "what": run.name,
+        "lr": run.lr,
+        "seed": run.seed,
+    }
 
 
 class Study:
@@ -230,21 +265,25 @@ class Study:
     def bars(self) -> list[Bar]:
         """How far `lasgd` ends below synchronous SGD, each at its best rate, with the seeds that both were run with."""
         made = []
-        for ranks, most in MOST_BEHIND.items():
+        for (network, ranks), most in MOST_BEHIND.items():
             theirs, ours = (
-                {found["seed"]: found["top1"] for found in self.of(Run(ranks, algorithm))}
+                {found["seed"]: found["top1"] for found in self.of(Run(ranks, algorithm, network=network))}
                 for algorithm in (SYNCHRONOUS, OURS)
             )
             lost = [theirs[seed] - ours[seed] for seed in theirs.keys() & ours.keys()]
             value, among = (statistics.fmean(lost), (min(lost), max(lost))) if lost else (None, None)
-            what = f"{ranks} ranks, {ranks * STEPS * BATCH:,} samples: top-1 lost"
+            what = f"{network} network, {ranks} ranks, {ranks * STEPS * BATCH:,} samples: top-1 lost"
             made.append(Bar(what, value, at_most=most, unit=" points", among=among))
         return made
 
 
-def ways_to_train() -> Iterator[tuple[Run, Sequence[float]]]:
-    """Each with the learning rates to try."""
-    ours, theirs = partial(Run, 16, OURS), partial(Run, 16, SYNCHRONOUS)
+Ways = Iterator[tuple[Run, Sequence[float]]]
+"""Ways to train, each with the learning rates to try."""
+
+
+def causes() -> Ways:
+    """What is lost without a boost, and why."""
+    ours, theirs = partial(Run, 16, OURS, is_boosted=False), partial(Run, 16, SYNCHRONOUS)
     yield theirs(), (0.1, 0.2)
     yield ours(), (0.05, 0.1)
     yield ours(group=4), (0.1, 0.2)
@@ -259,19 +298,50 @@ def ways_to_train() -> Iterator[tuple[Run, Sequence[float]]]:
     yield theirs(batch=4 * BATCH, steps=STEPS // 4), (0.2, 0.4)
     yield ours(batch=4 * BATCH, steps=STEPS // 4), (0.1, 0.2)
     yield Run(64, SYNCHRONOUS), (0.2, 0.4)
-    yield Run(64, OURS), (0.05, 0.1)
-    yield Run(64, OURS, group=4), (0.1, 0.2)
+    yield Run(64, OURS, is_boosted=False), (0.05, 0.1)
+    yield Run(64, OURS, is_boosted=False, group=4), (0.1, 0.2)
     yield Run(32, SYNCHRONOUS), (0.1, 0.2)
-    yield Run(32, OURS), (0.05, 0.1)
+    yield Run(32, OURS, is_boosted=False), (0.05, 0.1)
+
+
+def boosted() -> Ways:
+    """The default, at the rate that is best for synchronous SGD."""
+    for ranks in (64, 32, 16):
+        yield Run(ranks, OURS), (0.2,)
+
+
+def grid() -> Ways:
+    """The same with other delays, and with larger batches."""
+    for ranks in (16, 32, 64):
+        larger = partial(Run, ranks, batch=4 * BATCH, steps=STEPS // 4)
+        yield larger(SYNCHRONOUS), (0.2, 0.4)
+        for delay in many_ranks.DELAYS:
+            yield larger(OURS, delay=delay), (0.2,)
+            yield Run(ranks, OURS, delay=delay), (0.2,)
+
+
+def large() -> Ways:
+    """The network of learning.py, on whole photographs."""
+    yield Run(64, OURS, network=LARGE), (0.2,)
+    yield Run(64, SYNCHRONOUS, network=LARGE), (0.2, 0.4)
+
+
+PARTS = {"causes": (causes, 3), "boosted": (boosted, 3), "grid": (grid, 1), "large": (large, 1)}
+"""Each with its number of seeds."""
 
 
 def main() -> int:
     parser = arguments_for("distance", __doc__)
     parser.add_argument("--data", type=Path, required=True, help="CIFAR-10, folder or archive")
     parser.add_argument("--again", action="store_true", help="run what is stored anew")
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS), help="default: all")
     arguments = parser.parse_args()
     seeds = [arguments.seed + more for more in range(1 if arguments.quick else 3)]
-    ways = [(replace(run, steps=4) if arguments.quick else run, rates) for run, rates in ways_to_train()]
+    ways = [
+        (replace(run, steps=4) if arguments.quick else run, rates, seeds[1:count])
+        for part, count in map(PARTS.__getitem__, arguments.parts)
+        for run, rates in part()
+    ]
     where = where_to_store("distance", arguments)
     is_known = where is not None and where.exists() and not (arguments.again or arguments.quick)
     study = Study(json.loads(where.read_text(encoding="utf-8"))["figures"]["records"] if is_known else [])
@@ -281,19 +351,22 @@ def main() -> int:
     report.notes = [f"{count} runs were made earlier, at commit {commit}." for commit, count in earlier.items()]
 
     with tempfile.TemporaryDirectory() as folder:
-        read(arguments.data, Path(folder))
+        for network in {run.network for run, *_ in ways}:
+            Path(folder, network).mkdir()
+            read(arguments.data, Path(folder, network), PIXELS[network])
         with ProcessPoolExecutor(usable_cores(), get_context("spawn")) as pool:
 
             def run_missing(runs: Iterable[Run]) -> None:
-                for found in pool.map(measured, study.missing(runs), repeat(Path(folder))):
+                missing = study.missing(dict.fromkeys(runs))
+                for found in pool.map(measured, missing, [Path(folder, run.network) for run in missing]):
                     study.records.append({**found, "commit": report.card["commit"]})
                     if where is not None:  # so that nothing is lost where the study is cut off
                         report.bars = study.bars()
                         report.store(where)
 
-            run_missing(replace(run, lr=lr, seed=seeds[0]) for run, rates in ways for lr in rates)
-            best = [(run, study.of(run)[0]["lr"]) for run, _ in ways]
-            run_missing(replace(run, lr=lr, seed=seed) for run, lr in best for seed in seeds[1:])
+            run_missing(replace(run, lr=lr, seed=seeds[0]) for run, rates, _ in ways for lr in rates)
+            best = [(run, study.of(run)[0]["lr"], more) for run, _, more in ways]
+            run_missing(replace(run, lr=lr, seed=seed) for run, lr, more in best for seed in more)
     report.bars = []
     for bar in study.bars():
         report.add(bar)

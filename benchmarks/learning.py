@@ -33,6 +33,7 @@ from typing import Any
 
 from lasgd.errors import DataError
 from shared.learning_trials import (
+    BOOSTED,
     CANDIDATES,
     DEFAULT,
     DIGITS,
@@ -59,7 +60,7 @@ from shared.reporting import Bar, Report, arguments_for, run_card, where_to_stor
 
 RUNGS = (0.025, 0.05)
 """Learning rates that every candidate begins with."""
-RUNGS_OF_MANY = (0.05, 0.1)
+RUNGS_OF_MANY = (0.1, 0.2)
 """The same for a long run of many ranks, whose mean gradient has less noise."""
 LEAST = RUNGS[0] / 64
 """What diverges there too is given up."""
@@ -193,9 +194,11 @@ def bars(study: Study) -> list[Bar]:
         _points(study, FAST, "the default against synchronous", DEFAULT, "synchronous", -1.0),
         _points(study, LONG, "the default against synchronous", DEFAULT, "synchronous", -1.0),
         _points(study, LONG, "the default with int8 against synchronous", INT8, "synchronous", -0.5),
-        _points(study, FAR, "the default against blocking local SGD as rarely", DEFAULT, "local, H = 20", -3.0),
-        Bar(f"{FAR.name}: the default learns with the rate that synchronous SGD chooses", _learns_untuned(study)),
-        _points(study, MANY, "the default with int8 against synchronous", INT8, "synchronous", -1.0),
+        _points(study, FAR, "without a boost against blocking local SGD as rarely", DEFAULT, "local, H = 20", -3.0),
+        Bar(
+            f"{FAR.name}: without a boost it learns with the rate that synchronous SGD chooses", _learns_untuned(study)
+        ),
+        _points(study, MANY, "the default against synchronous", BOOSTED, "synchronous", -1.0),
         _points(study, HELD, "the default against itself without the straggler", DEFAULT, DEFAULT, 0.0, SCREEN),
         *(_untuned(study, cell) for cell in (SCREEN, TINY, DIGITS)),
     ]

@@ -80,7 +80,9 @@ PARTS: dict[str, tuple[Cell, ...]] = {
 }
 
 DEFAULT = "ranks 0.5, mean 0.8"
-"""What `lasgd train` does where nothing is said."""
+"""What `lasgd train` does where nothing is said, with up to four ranks and in 32 bits."""
+BOOSTED = "boosted"
+"""What it does with more ranks: no option is given."""
 INT8 = f"{DEFAULT}, int8"
 CANDIDATES: dict[str, dict[str, Any]] = {
     "synchronous": {"algorithm": "sync_sgd"},
@@ -100,6 +102,7 @@ CANDIDATES: dict[str, dict[str, Any]] = {
     DEFAULT: {"outer_momentum": 0.8, "momentum": 0.5},
     INT8: {"outer_momentum": 0.8, "momentum": 0.5, "wire": "int8"},
     "ranks 0.5, mean 0.8, whole vector": {"outer_momentum": 0.8, "momentum": 0.5, "fragments": 1},
+    BOOSTED: {},
     "ranks 0.8, mean 0.5": {"outer_momentum": 0.5, "momentum": 0.8},
 }
 """Options of `lasgd simulate` by label. Where momentum is in both places, (1 - beta)(1 - mu) is 0.1 as with 0.9 in one:

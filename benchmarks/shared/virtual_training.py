@@ -61,7 +61,8 @@ def mean_of_run(simulation: Simulation, loops: Sequence[Loop], adapt_steps: bool
     rank, also for those that join later. Raises RuntimeError if a planned fault does not happen.
     """
     if adapt_steps:
-        RankSteps([loop.optimizer for loop in loops], simulation.ranks, simulation.algorithm.momentum_of_mean)
+        optimizers, algorithm = [loop.optimizer for loop in loops], simulation.algorithm
+        RankSteps(optimizers, simulation.ranks, algorithm.momentum_of_mean, boost=algorithm.boost)
     replicas = [
         Replica(
             loop.model,

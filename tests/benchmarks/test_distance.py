@@ -112,16 +112,29 @@ def test_the_bar_compares_the_best_rates_seed_by_seed():
 
     def found(ranks, what, lr, top1s, loss):
         return [
-            {"ranks": ranks, "batch": 16, "what": what, "lr": lr, "seed": seed, "top1": top1, "loss": loss}
+            {
+                "network": "small",
+                "ranks": ranks,
+                "batch": 16,
+                "what": what,
+                "lr": lr,
+                "seed": seed,
+                "top1": top1,
+                "loss": loss,
+            }
             for seed, top1 in enumerate(top1s)
         ]
 
     sixteen = found(16, "synchronous SGD", 0.1, (52.0, 53.0), 1.3) + found(16, "synchronous SGD", 0.2, (60, 60), 1.4)
     sixteen += found(16, "`lasgd`", 0.1, (51.5, 52.0), 1.3)
     more = found(64, "synchronous SGD", 0.1, (56.0,), 1.2) + found(64, "`lasgd`", 0.1, (53.0,), 1.3)
-    assert [(bar.value, bar.holds) for bar in Study(sixteen + more).bars()] == [(0.75, True), (3.0, False)]
+    assert [(bar.value, bar.holds) for bar in Study(sixteen + more).bars()] == [
+        (0.75, True),
+        (3.0, False),
+        (None, None),
+    ]
     cut_off = Study(sixteen[:-1]).bars()  # the second seed of lasgd is missing, and all runs with 64 ranks
-    assert [(bar.value, bar.holds) for bar in cut_off] == [(0.5, True), (None, None)]
+    assert [(bar.value, bar.holds) for bar in cut_off] == [(0.5, True), (None, None), (None, None)]
 
 
 @pytest.mark.parametrize("algorithm", ["lasgd", "sync_sgd"])
