@@ -60,18 +60,20 @@ class Cell:
     fragments: int
     outer_momentum: float = 0.0
     wire: str = "fp32"
+    boost: float = 0.0
 
     @classmethod
     def parse(cls, text: str) -> Cell:
-        """`F`, `F:outer momentum`, or `F:outer momentum:wire format`."""
+        """`F`, `F:outer momentum`, `F:outer momentum:wire format`, or that with `:boost`."""
         fragments, *more = text.split(":")
-        return cls(int(fragments), *(convert(word) for convert, word in zip((float, str), more, strict=False)))
+        return cls(int(fragments), *(convert(word) for convert, word in zip((float, str, float), more, strict=False)))
 
     @property
     def name(self) -> str:
         """The case in words."""
         momentum = f", momentum of the mean {self.outer_momentum:g}" if self.outer_momentum else ""
-        return f"F = {self.fragments}{momentum}" + (f", {self.wire}" if self.is_coarse else "")
+        boost = f", boost {self.boost:g}" if self.boost else ""
+        return f"F = {self.fragments}{momentum}{boost}" + (f", {self.wire}" if self.is_coarse else "")
 
     @property
     def is_coarse(self) -> bool:
@@ -202,6 +204,9 @@ def rank_main(rank: int, cell: Cell, rounds: int, cycles: int, seed: int, folder
     for _ in range(10):
         optimizer.step()
     alone_tensors, alone = tensor_bytes(), resident_bytes()
+    if cell.boost:  # it takes the place of the optimizer's momentum, whose buffer is never made in a real run
+        optimizer.param_groups[0]["momentum"] = 0.0
+        optimizer.state.clear()
 
     group = C10dGroup(dist.FileStore(f"{folder}/store", RANKS), rank, RANKS, 120.0)
     averaging = lasgd.attach(
@@ -210,7 +215,7 @@ def rank_main(rank: int, cell: Cell, rounds: int, cycles: int, seed: int, folder
         batch_size=1,
         fragments=cell.fragments,
         wire=cell.wire,
-        algorithm_settings={"outer_momentum": cell.outer_momentum},
+        algorithm_settings={"outer_momentum": cell.outer_momentum, "boost": cell.boost},
         adapt_steps=False,
         timeout_s=300.0,
         group=group,
@@ -358,9 +363,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = arguments_for("memory", __doc__)
     parser.add_argument(
         "--fragments",
-        default="1,5,4:0.8,4:0.8:int8",
-        help="numbers of fragments, each with the momentum of the mean after a colon or without, and after another one "
-        "the wire format; default %(default)s",
+        default="1,5,4:0.8,4:0.8:int8,4:0.8:fp32:3,4:0.8:int8:3",
+        help="numbers of fragments, each with the momentum of the mean after a colon or without, and after further ones "
+        "the wire format and the boost; default %(default)s",
     )
     parser.add_argument("--rounds", type=int, help="rounds over which growth is measured; default 200")
     arguments = parser.parse_args(argv)
