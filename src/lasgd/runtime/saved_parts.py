@@ -79,7 +79,10 @@ def _is_known(latest_mean: Tensor | None) -> bool:
 
 def _is_finite(state: Any) -> bool:
     if isinstance(state, Tensor):
-        return not (state.is_floating_point() or state.is_complex()) or bool(torch.isfinite(state).all())
+        if not (state.is_floating_point() or state.is_complex()):
+            return True
+        # A sum is many times quicker, and finite only if all elements are. But it may overflow.
+        return bool(state.sum().isfinite()) or bool(state.isfinite().all())
     if isinstance(state, Mapping):
         return all(_is_finite(value) for value in state.values())
     if isinstance(state, list | tuple):
