@@ -14,10 +14,10 @@ install: $(INSTALLED)
 train: install  ## digits on 4 local ranks; ARGS="--samples 20000" and the like are passed on
 	@$(BIN)/lasgd train --data digits --ranks 4 $(ARGS)
 
-# Many tests wait for processes, so there are more workers than two cores. The tests start Python many times, so that it
-# must keep its bytecode, whatever the environment says.
+# Many tests wait for processes or the disk, so there are more workers than two cores. The tests start Python many times,
+# so that it must keep its bytecode, whatever the environment says.
 test: install
-	@PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n 3 --dist worksteal
+	@PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n 4 --dist worksteal
 
 check: install
 	@$(BIN)/ruff check .

@@ -29,6 +29,7 @@ settings.load_profile("any machine")
 def pytest_runtestloop() -> None:
     gc.enable()
     gc.freeze()
+    gc.set_threshold(20_000)  # simulations make objects by the million, and hardly any circles
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
