@@ -317,7 +317,8 @@ def grid() -> Ways:
         yield larger(SYNCHRONOUS), (0.2, 0.4)
         for delay in many_ranks.DELAYS:
             yield larger(OURS, delay=delay), (0.2,)
-            yield Run(ranks, OURS, delay=delay), (0.2,)
+    for delay in many_ranks.DELAYS:  # many_ranks.py has these with 16 and 64 ranks
+        yield Run(32, OURS, delay=delay), (0.2,)
 
 
 def large() -> Ways:

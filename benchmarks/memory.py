@@ -364,8 +364,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--fragments",
         default="1,5,4:0.8,4:0.8:int8,4:0.8:fp32:3,4:0.8:int8:3",
-        help="numbers of fragments, each with the momentum of the mean after a colon or without, and after further ones "
-        "the wire format and the boost; default %(default)s",
+        help="numbers of fragments, each with the momentum of the mean after a colon or without, and after further "
+        "ones the wire format and the boost; default %(default)s",
     )
     parser.add_argument("--rounds", type=int, help="rounds over which growth is measured; default 200")
     arguments = parser.parse_args(argv)

@@ -7,9 +7,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from lasgd.core.momentum import BOOSTED_FROM
 from shared.contests import DDP, REFERENCE, Cell, contests, is_ours, target_of
 from shared.learning_rates import at_best_rate
-from shared.learning_trials import DEFAULT
+from shared.learning_trials import BOOSTED, DEFAULT
 from shared.reporting import Result
 
 OURS = "lasgd"
@@ -26,6 +27,8 @@ DELAYS = (1, 10, 20, 50)
 COSTS = {
     "F = 4, momentum of the mean 0.8": "default, 4 fragments",
     "F = 4, momentum of the mean 0.8, int8": "the same with `--wire int8`",
+    "F = 4, momentum of the mean 0.8, boost 3": "default with SGD on five ranks or more",
+    "F = 4, momentum of the mean 0.8, boost 3, int8": "the same with `--wire int8`",
     "F = 5": "`--outer-momentum 0`, 5 fragments",
     "F = 1": "`--fragments 1`",
 }
@@ -67,20 +70,17 @@ def _race(what: str, found: Mapping[str, Cell]) -> list[str]:
 
 def worth_of_a_sample(results: Mapping[str, Result]) -> str:
     """Points of accuracy above synchronous SGD after equally many samples: by ranks, and by how slow the link is."""
-    ours: dict[int, dict[float, float]] = {}
-    local: dict[int, float] = {}
+    ours: dict[tuple[int, int], dict[float, float]] = {}
     for record in results["learning"]["figures"]["records"]:
         cell = record["cell"]
-        if (cell["data"], cell["samples"], cell["straggler"]) == ("cifar10", 60_000, ""):
-            if record["candidate"] == DEFAULT:
-                ours.setdefault(cell["ranks"], {})[cell["delay"]] = -statistics.fmean(record["behind"])
-            elif record["candidate"] == "local, H = 10":
-                local[cell["ranks"]] = -statistics.fmean(record["behind"])
+        default = BOOSTED if cell["ranks"] >= BOOSTED_FROM else DEFAULT
+        if (cell["data"], cell["straggler"], record["candidate"]) == ("cifar10", "", default):
+            ours.setdefault((cell["ranks"], cell["samples"]), {})[cell["delay"]] = -statistics.fmean(record["behind"])
     rows = [
-        [str(ranks), *(f"{by_delay[each]:+.1f}" if each in by_delay else "" for each in DELAYS), f"{local[ranks]:+.1f}"]
-        for ranks, by_delay in sorted(ours.items())
+        [str(ranks), f"{samples:,}", *(f"{by_delay[each]:+.1f}" if each in by_delay else "" for each in DELAYS)]
+        for (ranks, samples), by_delay in sorted(ours.items())
     ]
-    return table(("ranks", "1 step", *(f"{delay} steps" for delay in DELAYS[1:]), "local SGD, which waits"), rows)
+    return table(("ranks", "samples", "1 step", *(f"{delay} steps" for delay in DELAYS[1:])), rows)
 
 
 def worth_with_many_ranks(results: Mapping[str, Result]) -> str:
@@ -110,11 +110,12 @@ def runs_with_many_ranks(results: Mapping[str, Result], name: str = "many_ranks"
     return table(("ranks", "algorithm", "steps late", "samples", "lr", "top-1", "loss"), rows)
 
 
-def cost_of_distance(results: Mapping[str, Result]) -> str:
+def cost_of_distance(results: Mapping[str, Result], network: str = "small") -> str:
     """What each way of training came to at its best learning rate, and how far below synchronous SGD."""
     runs: dict[tuple[int, int], dict[str, list[Mapping[str, Any]]]] = {}
     for found in results["distance"]["figures"]["records"]:
-        runs.setdefault((found["ranks"], found["batch"]), {}).setdefault(found["what"], []).append(found)
+        if found["network"] == network:
+            runs.setdefault((found["ranks"], found["batch"]), {}).setdefault(found["what"], []).append(found)
     rows = []
     for (ranks, batch), cell in sorted(runs.items()):
         best = {what: at_best_rate(tried) for what, tried in cell.items()}
@@ -188,6 +189,7 @@ ANSWERS = {
     "runs_with_many_ranks": runs_with_many_ranks,
     "runs_with_a_straggler": partial(runs_with_many_ranks, name="straggler"),
     "cost_of_distance": cost_of_distance,
+    "cost_of_distance_cnn4": partial(cost_of_distance, network="cnn4"),
     "cost_of_a_rank": cost_of_a_rank,
     "speed_kept": speed_kept,
     "accuracy_of_recipes": accuracy_of_recipes,

@@ -63,11 +63,11 @@ def test_a_rank_that_held_nan_has_the_same_mean_as_the_others():
     assert ranks.paces[0].sicknesses and ranks.models[1].weight.isfinite().all()
 
 
-@pytest.mark.parametrize("health", [Health.JOINING, Health.RETURNING])
-def test_a_rank_that_has_missed_rounds_works_out_the_same_boost_as_the_others(health):
+@pytest.mark.parametrize("health, known", [(Health.JOINING, 0), (Health.RETURNING, 6)])
+def test_a_rank_that_has_missed_rounds_works_out_the_same_boost_as_the_others(health, known):
     ranks = descend(ranks_with("auto"), 9)
     newcomer = ranks.replicas[1]
-    newcomer._latest = descend(ranks_with("auto"), 6).replicas[1]._latest
+    newcomer._latest = descend(ranks_with("auto"), known).replicas[1]._latest
     newcomer.take_part_anew(newcomer.turn, health)
     for rounds in (2, 8):
         common_mean(descend(ranks, rounds).replicas)

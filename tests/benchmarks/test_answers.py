@@ -25,7 +25,8 @@ def test_a_minus_says_that_a_sample_is_worth_less_than_with_synchronous_sgd():
     cell = {"data": "cifar10", "samples": 60_000, "straggler": "", "ranks": 4}
     records = [
         {"cell": cell | {"delay": 10.0}, "candidate": "ranks 0.5, mean 0.8", "behind": [1.0, 2.0]},
-        {"cell": cell | {"delay": 10.0}, "candidate": "local, H = 10", "behind": [3.0]},
+        {"cell": cell | {"delay": 10.0, "ranks": 16}, "candidate": "boosted", "behind": [-3.0]},
+        {"cell": cell | {"delay": 10.0, "ranks": 16}, "candidate": "ranks 0.5, mean 0.8", "behind": [6.0]},
     ]
-    row = worth_of_a_sample({"learning": {"figures": {"records": records}}}).splitlines()[-1]
-    assert row == "| 4 |  | -1.5 |  |  | -3.0 |"
+    rows = worth_of_a_sample({"learning": {"figures": {"records": records}}}).splitlines()[2:]
+    assert rows == ["| 4 | 60,000 |  | -1.5 |  |  |", "| 16 | 60,000 |  | +3.0 |  |  |"]

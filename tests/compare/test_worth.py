@@ -25,9 +25,9 @@ def test_a_cluster_that_was_measured_gets_what_was_measured(ranks, delay):
 
 
 def test_one_in_between_lies_in_between():
-    between = worth_of_a_sample(30, 10)
+    between = worth_of_a_sample(30, 30)
     assert between is not None
-    assert min(MEASURED[16][10], MEASURED[64][10]) < between < max(MEASURED[16][10], MEASURED[64][10])
+    assert MEASURED[64][30] < between < MEASURED[16][30]
 
 
 def test_faster_links_than_measured_count_as_the_fastest_and_a_single_rank_loses_nothing():

@@ -82,7 +82,7 @@ def test_tiles_cover_each_weight_matrix_once_and_nothing_else(fragments):
 
 @pytest.mark.parametrize("steepness", [0.02, 0.06, 0.1, 0.4, 1.6])
 def test_the_mean_comes_to_rest_even_if_all_directions_are_equally_steep(steepness):
-    """Cycles of four steps, and means that are two steps late. With rho = 1 it would grow without end from 0.06 on."""
+    """Cycles of four steps, and means that are two steps late. With rho = 1 it would grow without end at 0.1."""
     add, x = booster(32, 64), noise(32, 64)
     before, two_steps = x.clone(), (1 - steepness) ** 2
     for _ in range(150):

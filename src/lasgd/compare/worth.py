@@ -1,7 +1,7 @@
 """How much a sample teaches with `lasgd`, compared with synchronous SGD.
 
-Late averages teach less per sample, the more ranks there are. How much less cannot be simulated without gradients, so
-it was measured with a small network on CIFAR-10 (docs/results/many_ranks.md). Other clusters are read off in between.
+That depends on the number of ranks and on how late averages are. It cannot be simulated without gradients, so it was
+measured with SGD and a small network on CIFAR-10 (docs/results/many_ranks.md). Other clusters are read off in between.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import Any
 
 MEASURED: dict[int, dict[float, float]] = {
     4: {1: 1.05, 10: 1.01, 30: 1.09},
-    16: {1: 0.83, 10: 0.65, 30: 0.56},
-    64: {1: 0.55, 10: 0.42, 30: 0.38},
+    16: {1: 1.63, 10: 1.36, 30: 0.93},
+    64: {1: 1.0, 10: 0.92, 30: 0.63},
 }
 """By the number of ranks, and by the local steps in which the whole model travels in fp32: the share of the samples
 with which synchronous SGD comes to the same loss."""
