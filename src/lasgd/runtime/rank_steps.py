@@ -22,7 +22,8 @@ class RankSteps(Part):
     """
 
     def __init__(self, optimizers: Sequence[Optimizer], ranks: int, of_mean: float, boost: Strength = 0.0):
-        self._ranks, self._of_mean, self._boost = ranks, of_mean, boost
+        self._ranks, self._of_mean = ranks, of_mean
+        self._boost: Strength = boost
         self._users: dict[int, list[dict[str, Any]]] = {}
         self._handles = []
         for optimizer in optimizers:
