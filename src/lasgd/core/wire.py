@@ -174,7 +174,7 @@ class CodedMean:
 
         Leaves q_j in `values`. Both results are valid until the next call.
         """
-        codes, received = self._room(values.numel())
+        codes, received = self.room(values.numel())
         if weight:
             values.sub_(self.latest[begin : begin + values.numel()])
             if weight != 1.0:
@@ -196,10 +196,8 @@ class CodedMean:
             total.add_(rest)
         total.div_(weight)
         rest.copy_(total)
-        codes = self._room(values.numel())[0]
-        of_mean = codes[
-            (self.position + 1) % len(codes)
-        ]  # this code has been sent; that of the own piece is still needed
+        codes = self.room(values.numel())[0]
+        of_mean = codes[(self.position + 1) % len(codes)]  # it has been sent; the own piece's code is still needed
         self.wire.encode(total, of_mean)
         rest.sub_(total).mul_(weight)
         self.wire.decode(codes[self.position], total)
@@ -235,7 +233,7 @@ class CodedMean:
         piece = _piece(values.numel(), self.members)
         return values[k * piece : (k + 1) * piece]
 
-    def _room(self, elements: int) -> tuple[Tensor, Tensor]:
+    def room(self, elements: int) -> tuple[Tensor, Tensor]:
         """Returns buffers for the codes to send, of two pieces at least, and for the codes received."""
         rows, piece = max(2, self.members), _piece(elements, self.members)
         n_bytes = piece_bytes(self.wire, elements, self.members)

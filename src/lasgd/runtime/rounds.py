@@ -66,10 +66,13 @@ class Averager:
         """The round's buffer: as large as the largest fragment, replaced only when the vector is cut anew."""
         if not size:
             return self._buffer[:0]
-        largest = max(fragment.size for fragment in self._replica.fragments)
-        if self._buffer.numel() != largest:
-            self._buffer = self._replica.fences.host_buffer(largest, self._replica.layout.dtype)
+        if self._buffer.numel() != self._largest:
+            self._buffer = self._replica.fences.host_buffer(self._largest, self._replica.layout.dtype)
         return self._buffer[:size]
+
+    @property
+    def _largest(self) -> int:
+        return max(fragment.size for fragment in self._replica.fragments)
 
 
 class CodedAverager(Averager):
@@ -104,6 +107,7 @@ class CodedAverager(Averager):
         if self._buffer.numel():  # of averages in fp32, before `auto` has changed its mind
             self._buffer = self._buffer.new_empty(0)
         end_s = time.monotonic() + timeout_s
+        self._coded.room(self._largest)  # buffers that grow from fragment to fragment leave holes in the heap
         codes, received = self._coded.outgoing(values, sent.weight, sent.begin)
         arriving = self._twins.room_for(received)
         _, arrived_s = self._pieces.wait_all_to_all(header, self._twins.leaving(codes), arriving, timeout_s)
