@@ -12,7 +12,7 @@ larger batches.
 Learning rates are compared with the first seed, and the better one runs with the others. What is stored is not run
 again, unless --again asks for it.
 
-    python benchmarks/distance.py --data cifar10.tar.xz                      two hours and a half
+    python benchmarks/distance.py --data cifar10.tar.xz                      three hours and a half
     python benchmarks/distance.py --data cifar10.tar.xz --parts boosted      ten minutes
 """
 
@@ -284,7 +284,7 @@ Ways = Iterator[tuple[Run, Sequence[float]]]
 def causes() -> Ways:
     """What is lost without a boost, and why."""
     ours, theirs = partial(Run, 16, OURS, is_boosted=False), partial(Run, 16, SYNCHRONOUS)
-    yield theirs(), (0.1, 0.2)
+    yield theirs(), (0.1, 0.2, 0.4)
     yield ours(), (0.05, 0.1)
     yield ours(group=4), (0.1, 0.2)
     yield theirs(late=1, ahead=True), (0.025, 0.05)
@@ -297,10 +297,10 @@ def causes() -> Ways:
         yield ours(nearer=1.0, when=when), (0.1,)
     yield theirs(batch=4 * BATCH, steps=STEPS // 4), (0.2, 0.4)
     yield ours(batch=4 * BATCH, steps=STEPS // 4), (0.1, 0.2)
-    yield Run(64, SYNCHRONOUS), (0.2, 0.4)
+    yield Run(64, SYNCHRONOUS), (0.1, 0.2, 0.4)
     yield Run(64, OURS, is_boosted=False), (0.05, 0.1)
     yield Run(64, OURS, is_boosted=False, group=4), (0.1, 0.2)
-    yield Run(32, SYNCHRONOUS), (0.1, 0.2)
+    yield Run(32, SYNCHRONOUS), (0.1, 0.2, 0.4)
     yield Run(32, OURS, is_boosted=False), (0.05, 0.1)
 
 
@@ -314,7 +314,7 @@ def grid() -> Ways:
     """The same with other delays, and with larger batches."""
     for ranks in (16, 32, 64):
         larger = partial(Run, ranks, batch=4 * BATCH, steps=STEPS // 4)
-        yield larger(SYNCHRONOUS), (0.2, 0.4)
+        yield larger(SYNCHRONOUS), (0.1, 0.2, 0.4)
         for delay in many_ranks.DELAYS:
             yield larger(OURS, delay=delay), (0.2,)
     for delay in many_ranks.DELAYS:  # many_ranks.py has these with 16 and 64 ranks
@@ -324,10 +324,18 @@ def grid() -> Ways:
 def large() -> Ways:
     """The network of learning.py, on whole photographs."""
     yield Run(64, OURS, network=LARGE), (0.2,)
-    yield Run(64, SYNCHRONOUS, network=LARGE), (0.2, 0.4)
+    yield Run(64, SYNCHRONOUS, network=LARGE), (0.1, 0.2, 0.4)
 
 
-PARTS = {"causes": (causes, 3), "boosted": (boosted, 3), "grid": (grid, 1), "large": (large, 1)}
+def long() -> Ways:
+    """Does the boost do harm where it is least needed? Eight ranks take five times as many steps, for 24 epochs."""
+    run = partial(Run, 8, batch=2 * BATCH, steps=5 * STEPS, network=LARGE)
+    yield run(OURS), (0.1,)
+    yield run(OURS, is_boosted=False), (0.1,)
+    yield run(SYNCHRONOUS), (0.1, 0.2)
+
+
+PARTS = {"causes": (causes, 3), "boosted": (boosted, 3), "grid": (grid, 1), "large": (large, 1), "long": (long, 1)}
 """Each with its number of seeds."""
 
 
