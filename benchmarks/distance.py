@@ -295,7 +295,7 @@ def causes() -> Ways:
     yield ours(nearer=0.5), (0.1,)
     for when in ((0.0, 1.0), (0.0, 0.5), (0.5, 1.0)):
         yield ours(nearer=1.0, when=when), (0.1,)
-    yield theirs(batch=4 * BATCH, steps=STEPS // 4), (0.2, 0.4)
+    yield theirs(batch=4 * BATCH, steps=STEPS // 4), (0.05, 0.1, 0.2, 0.4)
     yield ours(batch=4 * BATCH, steps=STEPS // 4), (0.1, 0.2)
     yield Run(64, SYNCHRONOUS), (0.1, 0.2, 0.4)
     yield Run(64, OURS, is_boosted=False), (0.05, 0.1)
@@ -314,7 +314,7 @@ def grid() -> Ways:
     """The same with other delays, and with larger batches."""
     for ranks in (16, 32, 64):
         larger = partial(Run, ranks, batch=4 * BATCH, steps=STEPS // 4)
-        yield larger(SYNCHRONOUS), (0.1, 0.2, 0.4)
+        yield larger(SYNCHRONOUS), (0.05, 0.1, 0.2, 0.4)
         for delay in many_ranks.DELAYS:
             yield larger(OURS, delay=delay), (0.2,)
     for delay in many_ranks.DELAYS:  # many_ranks.py has these with 16 and 64 ranks

@@ -3,7 +3,7 @@
 correctness   one rank is plain training, bit for bit; two ranks end identical: SGD, bf16, channels_last, fused AdamW
               under a GradScaler, a CUDA graph, averages made smaller or kept in the host's memory; corrections
               cancel with the GPU behind its host; the order of snapshots, merges and corrections is kept, and breaks
-              where its fences are taken out; a rank that holds NaN recovers
+              where its fences are taken out; a rank that holds NaN recovers; the boost is that of a CPU
 cost          local steps of one, two and four ranks with averaging over those without (ResNet-50 in bfloat16);
               device memory; no device-wide synchronise
 
@@ -220,6 +220,7 @@ def check_correctness(report: Report, device: torch.device, quick: bool) -> None
     checks["corrections cancel while the device lags behind"] = lambda: correctness.corrections_cancel(
         device, spinner, steps
     )
+    checks["the boost is that of a CPU"] = lambda: correctness.boost_is_that_of_a_cpu(device)
     checks["fences keep the order"] = lambda: correctness.fences_keep_the_order(device, spinner)
     checks["a rank that holds NaN recovers"] = lambda: correctness.a_sick_rank_recovers(device, steps)
     checks["nothing waits for the whole device"] = lambda: correctness.no_wait_for_the_whole_device(device, spinner)

@@ -15,7 +15,9 @@ import torch
 from torch import Tensor, nn
 
 import lasgd
+from lasgd.core.boost import Boost
 from lasgd.core.header import Column
+from lasgd.core.layout import Layout
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Mean
 from lasgd.core.tally import Tally
@@ -398,3 +400,20 @@ def _equal(first: list[Tensor], second: list[Tensor]) -> bool:
 def _close(values: Tensor, expected: Tensor) -> bool:
     # Shifts are whole numbers, of which a wrong order is off by one at least; rounding here is far below 1e-3.
     return bool((values - expected).abs().max() < 1e-3)
+
+
+def boost_is_that_of_a_cpu(device: torch.device) -> Outcome:
+    """Ranks on different devices work out the same boost, bit for bit, or their latest means would part."""
+    [fragment] = Layout(torch.nn.Linear(2500, 700)).cut(1)
+    steady, *noises = torch.randn(6, fragment.size, generator=torch.Generator().manual_seed(0))
+
+    def last_mean(on: torch.device, strength: float) -> torch.Tensor:
+        boost, mean = Boost([fragment], on), torch.zeros(fragment.size, device=on)
+        for noise in noises:
+            before, mean = mean, mean + (steady + 0.7 * noise).to(on)
+            boost.add(fragment, mean, before, strength=strength, momentum=0.8)
+        return mean.cpu()
+
+    expected = last_mean(torch.device("cpu"), 3.0)
+    differing, boosted = (int((last_mean(device, strength) != expected).sum()) for strength in (3.0, 0.0))
+    return not differing and boosted > 0, {"differing": differing, "boosted": boosted}
