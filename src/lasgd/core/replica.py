@@ -333,7 +333,6 @@ class Replica:
 
     # The training thread's side
 
-    @torch.no_grad()
     def merge(self) -> None:
         """Shows in x, at a step boundary, what has arrived since the last one. Never waits, and allocates nothing."""
         if not any(record.is_unseen for record in self._records):
@@ -390,6 +389,7 @@ class Replica:
         if was_sick:
             self.on_recovery()
 
+    @torch.no_grad()
     def _show(self, record: FragmentRecord) -> None:
         window = record.window
         self.on_show(window.fragment)
