@@ -164,7 +164,7 @@ def cost_of_a_rank(results: Mapping[str, Result]) -> str:
     """Memory, and time at the step boundaries."""
     found = results["memory"]["figures"]
     columns = ("settings", "extra memory", "time at the step boundaries", "a plain copy of the parameters")
-    return table(columns, ([said, *_cost(found[name])] for name, said in COSTS.items() if name in found))
+    return table(columns, ([said, *_cost(found[name])] for name, said in COSTS.items()))
 
 
 def _cost(found: Mapping[str, Any]) -> list[str]:
