@@ -357,8 +357,9 @@ def test_a_rank_that_has_recovered_from_nan_starts_its_optimizer_afresh_and_goes
         with lasgd.attach(
             model, optimizer, samples=10**6, batch_size=1, fragments=1, group=network.group(r), timeout_s=10
         ) as averaging:
-            step = 0
-            while averaging.pace.round < 12 or (r == 0 and not averaging.pace.sicknesses):
+            step, recoveries = 0, []
+            averaging.on_recovery(lambda: recoveries.append(True))
+            while not (recoveries or averaging.finished):  # rank 0 goes on until rank 1 stops the run
                 train_step(model, optimizer, 100 * r + step)
                 step += 1
                 if r == 1 and step == 2:
@@ -368,8 +369,6 @@ def test_a_rank_that_has_recovered_from_nan_starts_its_optimizer_afresh_and_goes
                         for value in state.values():
                             if isinstance(value, torch.Tensor) and value.is_floating_point():
                                 value.fill_(float("nan"))
-            while r == 1 and averaging.replica.is_sitting_out:
-                train_step(model, optimizer, step)
             for _ in range(3):
                 train_step(model, optimizer, step)
             averaging.stop()
