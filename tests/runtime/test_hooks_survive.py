@@ -358,6 +358,7 @@ def test_a_rank_that_has_recovered_from_nan_starts_its_optimizer_afresh_and_goes
             model, optimizer, samples=10**6, batch_size=1, fragments=1, group=network.group(r), timeout_s=10
         ) as averaging:
             step, recoveries = 0, []
+            averaging.on_recovery(nn.Parameter(torch.ones(1)).zero_)  # as of a moving average: needs autograd off
             averaging.on_recovery(lambda: recoveries.append(True))
             while not (recoveries or averaging.finished):  # rank 0 goes on until rank 1 stops the run
                 train_step(model, optimizer, 100 * r + step)

@@ -374,6 +374,7 @@ class Averaging:
         self._course.raise_failure()
         return self.finished
 
+    @torch.no_grad()
     def _forget_optimizer_state(self) -> None:
         for optimizer in self._optimizers:
             if isinstance(optimizer, torch.optim.Adagrad):  # makes its state once, at birth; the others when they step
