@@ -88,6 +88,7 @@ class Study:
 
 PEERS = (
     "torch_ddp",
+    *(f"torch_powersgd:matrix-rank={rank}" for rank in (1, 2, 4)),
     "torch_post_local_sgd:sync-every=10",
     "torchft_local_sgd:sync-every=10",
     "torchft_diloco:outer-momentum=0.5",
@@ -120,6 +121,8 @@ STUDIES = {
 
 TUNED_AS = {
     "torch_ddp": "sync_sgd",
+    "torch_powersgd:matrix-rank=1": "peer:torch_powersgd:matrix-rank=2",
+    "torch_powersgd:matrix-rank=4": "peer:torch_powersgd:matrix-rank=2",
     "torch_post_local_sgd:sync-every=10": "local_sgd:steps-per-round=10",
     "torchft_local_sgd:sync-every=10": "local_sgd:steps-per-round=10",
     "torchft_diloco:outer-momentum=0.5": "diloco:steps-per-round=10:outer-momentum=0.5",
@@ -127,7 +130,9 @@ TUNED_AS = {
 }
 """Whose learning rate a peer takes, where that entry is in the comparison: the grid in real runs would cost hours.
 
-The first three take the same local steps as the entry. torchft's DiLoCo has fragments and a delay beside, and hivemind
+PowerSGD tries the grid in real runs with rank 2.
+DDP and the two kinds of local SGD take the same local steps as their entry.
+torchft's DiLoCo has fragments and a delay beside, and hivemind
 averages every 20 steps, one step late: for these two it is the nearest that there is.
 """
 

@@ -25,6 +25,7 @@ PEERS = {
     peer.module: peer
     for peer in (
         Peer("torch_ddp", "torch"),
+        Peer("torch_powersgd", "torch"),
         Peer("torch_post_local_sgd", "torch"),
         Peer("torchft_local_sgd", "torchft", "0.2.0"),
         Peer("torchft_diloco", "torchft", "0.2.0"),

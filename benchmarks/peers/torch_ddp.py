@@ -6,8 +6,10 @@ As in PyTorch's own tutorial: wrap the model, keep the loop. Where the condition
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import islice
+from typing import Any
 
 import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
@@ -22,11 +24,18 @@ class Options:
 
 
 def train(run: Run, options: Options) -> None:
-    """The local steps, up to the last."""
+    """Runs the training loop until the budget is used."""
+    train_with_hook(run, None if run.padding.is_idle else allreduce_hook)
+
+
+def train_with_hook(
+    run: Run, hook: Callable[..., Any] | None, state: object = None, bucket_cap_mb: int | None = None
+) -> None:
+    """Trains with DDP and an optional communication hook, which receives `state`."""
     dist.init_process_group("gloo")
-    model = DistributedDataParallel(run.model)
-    if not run.padding.is_idle:
-        model.register_comm_hook(None, run.padded_hook(allreduce_hook))
+    model = DistributedDataParallel(run.model, bucket_cap_mb=bucket_cap_mb)
+    if hook is not None:
+        model.register_comm_hook(state, run.padded_hook(hook))
     optimizer = run.optimizer()
     for batch in islice(run.batches(), steps_for(run.budget, run.samples_a_step)):
         run.gradient(model, batch)
@@ -34,7 +43,7 @@ def train(run: Run, options: Options) -> None:
         run.counts.rounds += 1
         run.stepped()
     run.stop_clock()
-    if run.padding.is_idle:
+    if hook is None:
         run.counts.notes.append("waited_s was not measured: DDP without a hook does not tell when a bucket is full")
     del model  # before the group: DDP would wait for Gloo's threads with the lock that its hook's callbacks need
     dist.destroy_process_group()
