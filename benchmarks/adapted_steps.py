@@ -37,12 +37,12 @@ from torch.nn import functional
 from characters import Language, Reader, encoded, next_windows
 from lasgd.algorithms import registry
 from lasgd.core.momentum import settings_of_mean
-from lasgd.data.batches import open_data
+from lasgd.lab.simulator.compute_models import Constant
+from lasgd.lab.simulator.network_models import Network
+from lasgd.lab.simulator.simulation import Simulation
+from lasgd.lab.simulator.timing_replica import Vector
 from lasgd.processes.cores import usable_cores
-from lasgd.virtual.compute_models import Constant
-from lasgd.virtual.network_models import Network
-from lasgd.virtual.simulation import Simulation
-from lasgd.virtual.timing_replica import Vector
+from lasgd.recipe.data.batches import open_data
 from shared.reporting import Bar, Report, arguments_for, run_card, where_to_store
 from shared.virtual_training import Loop, mean_of_run
 

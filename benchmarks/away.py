@@ -31,19 +31,19 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-import lasgd.virtual.elastic
+import lasgd.lab.simulator.elastic
 from lasgd.algorithms import registry
 from lasgd.core.momentum import momentum_of_mean
-from lasgd.data.augment import stacked
-from lasgd.data.batches import open_data
-from lasgd.emulation.faults import Faults, parse
+from lasgd.lab.emulation.faults import Faults, parse
+from lasgd.lab.simulator.compute_models import Constant
+from lasgd.lab.simulator.network_models import Network
+from lasgd.lab.simulator.simulation import Simulation
+from lasgd.lab.simulator.timing_replica import Vector
 from lasgd.processes.cores import usable_cores
-from lasgd.runtime.membership import KEPT_STEPS
-from lasgd.training.models import build_model
-from lasgd.virtual.compute_models import Constant
-from lasgd.virtual.network_models import Network
-from lasgd.virtual.simulation import Simulation
-from lasgd.virtual.timing_replica import Vector
+from lasgd.recipe.data.augment import stacked
+from lasgd.recipe.data.batches import open_data
+from lasgd.recipe.models import build_model
+from lasgd.runtime.membership.reconfiguration import KEPT_STEPS
 from shared.reporting import Bar, Report, arguments_for, run_card, where_to_store
 from shared.virtual_training import Loop, mean_of_run
 
@@ -146,7 +146,7 @@ class Watched(Loop):
 
 def learnt(run: Run) -> Learnt | None:
     """None where the run has diverged."""
-    lasgd.virtual.elastic.KEPT_STEPS = -1 if run.is_dropped else math.inf  # type: ignore[assignment]
+    lasgd.lab.simulator.elastic.KEPT_STEPS = -1 if run.is_dropped else math.inf  # type: ignore[assignment]
     faults = parse(run.faults)
     first, places = make_model(run), run.ranks + sum(fault.kind == "join" for fault in faults.planned)
     held_out = images_of(run.data, "val")

@@ -38,13 +38,13 @@ from typing import Any
 
 from lasgd.algorithms import registry
 from lasgd.core.header import Column
-from lasgd.emulation.conditions import parse
-from lasgd.runs.run_folder import RunRecord, read_metrics, read_run
-from lasgd.virtual.conditions import from_condition
-from lasgd.virtual.flows import Flows
-from lasgd.virtual.network_models import Network
-from lasgd.virtual.simulation import Simulation, simulated
-from lasgd.virtual.timing_replica import Vector
+from lasgd.lab.emulation.conditions import parse
+from lasgd.lab.simulator.conditions import from_condition
+from lasgd.lab.simulator.flows import Flows
+from lasgd.lab.simulator.network_models import Network
+from lasgd.lab.simulator.simulation import Simulation, simulated
+from lasgd.lab.simulator.timing_replica import Vector
+from lasgd.run_folder.records import RunRecord, read_metrics, read_run
 from shared import all_reduces, messages
 from shared.drawing import BLUE, GREY, IMAGES, pyplot, save
 from shared.reporting import RESULTS, Bar, Report, arguments_for, run_card, spread, where_to_store
@@ -294,7 +294,7 @@ def commits_of(folder: Path) -> list[str]:
 
 def network_part(report: Report, repeats: int) -> None:
     """All-reduces back to back, and each after a pause in which the emulated link's bucket fills."""
-    from lasgd.emulation.links import why_not_namespaces
+    from lasgd.lab.emulation.links import why_not_namespaces
 
     table = _Table("link", "vector", "quantity", unit="s")
     why_not = why_not_namespaces(world_size=RANKS)
@@ -339,7 +339,7 @@ def network_part(report: Report, repeats: int) -> None:
 
 def messages_part(report: Report, repeats: int) -> None:
     """Messages of cnn4's vector to one rank: when the last one of each case is there, and each of them."""
-    from lasgd.emulation.links import why_not_namespaces
+    from lasgd.lab.emulation.links import why_not_namespaces
 
     world_size, n_bytes = 1 + max(map(len, TOGETHER.values())), VECTOR_BYTES[-1]
     table = _Table("link", "messages", "which", unit="s")
@@ -472,7 +472,7 @@ def samples_for(algorithm: str, condition: str, seconds: float, elements: int) -
 def vector_elements() -> int:
     """How many numbers cnn4 averages, for ten classes of colour images."""
     from lasgd.core.layout import Layout
-    from lasgd.training.models import build_model
+    from lasgd.recipe.models import build_model
 
     return Layout(build_model(MODEL, num_classes=10, channels=3)).size
 

@@ -36,11 +36,11 @@ from torch.nn import functional
 
 from lasgd.algorithms import registry
 from lasgd.core.momentum import momentum_of_mean
+from lasgd.lab.simulator.compute_models import ComputeModel, Constant, Stragglers
+from lasgd.lab.simulator.network_models import Network
+from lasgd.lab.simulator.simulation import Simulation
+from lasgd.lab.simulator.timing_replica import Vector
 from lasgd.processes.cores import usable_cores
-from lasgd.virtual.compute_models import ComputeModel, Constant, Stragglers
-from lasgd.virtual.network_models import Network
-from lasgd.virtual.simulation import Simulation
-from lasgd.virtual.timing_replica import Vector
 from shared.reporting import Bar, Report, arguments_for, run_card, where_to_store
 from shared.virtual_training import WARMUP, Loop, mean_of_run
 

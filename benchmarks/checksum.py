@@ -1,7 +1,7 @@
 """What does it cost to compare the averages that ranks have received?
 
 Four real ranks average a vector of 100 MB over the loopback, and make the checksum of what has arrived, as rounds over
-slower links do (src/lasgd/runtime/received.py). At 1 Gbit/s the same average takes at least as long as its bytes do.
+slower links do (src/lasgd/runtime/monitoring/checksum.py). At 1 Gbit/s the same average takes at least as long as its bytes do.
 
     python benchmarks/checksum.py            40 rounds, half a minute
     python benchmarks/checksum.py --quick    does it work?
@@ -20,9 +20,9 @@ import torch
 import torch.distributed as dist
 
 from lasgd.core.header import HEADER_COLUMNS
-from lasgd.group.c10d import C10dGroup
-from lasgd.group.cost import ring_bytes_sent
-from lasgd.runtime.received import FASTEST_BYTES_PER_S, checksum
+from lasgd.runtime.monitoring.checksum import FASTEST_BYTES_PER_S, checksum
+from lasgd.transport.c10d import C10dGroup
+from lasgd.transport.cost import ring_bytes_sent
 from shared.reporting import Bar, Report, arguments_for, run_card, spread, where_to_store
 
 RANKS = 4

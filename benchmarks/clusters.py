@@ -24,11 +24,11 @@ from typing import Any
 from lasgd.algorithms import registry
 from lasgd.core.delay import Delay
 from lasgd.core.header import Column
-from lasgd.virtual.buckets import Buckets
-from lasgd.virtual.compute_models import ComputeModel, Constant, LogNormal, Stragglers
-from lasgd.virtual.network_models import Network
-from lasgd.virtual.simulation import Simulated, Simulation, simulated
-from lasgd.virtual.timing_replica import Vector
+from lasgd.lab.simulator.buckets import Buckets
+from lasgd.lab.simulator.compute_models import ComputeModel, Constant, LogNormal, Stragglers
+from lasgd.lab.simulator.network_models import Network
+from lasgd.lab.simulator.simulation import Simulated, Simulation, simulated
+from lasgd.lab.simulator.timing_replica import Vector
 from shared.drawing import BLUE, GREEN, IMAGES, ORANGE, PURPLE, pyplot, save
 from shared.reporting import Bar, Report, arguments_for, run_card, where_to_store
 

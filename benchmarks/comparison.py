@@ -30,14 +30,14 @@ from typing import Any
 from rich.console import Console
 
 from lasgd.cli.entries import parse_entries
-from lasgd.compare.engine import Comparison
-from lasgd.compare.entry import Entry, options
-from lasgd.compare.figures import read_folder
-from lasgd.compare.plan import Plan, condition_slug
-from lasgd.compare.progress import Progress
 from lasgd.errors import ConfigurationError
-from lasgd.report.write import write
-from lasgd.training.settings import Settings
+from lasgd.lab.compare.engine import Comparison
+from lasgd.lab.compare.entry import Entry, options
+from lasgd.lab.compare.figures import read_folder
+from lasgd.lab.compare.plan import Plan, condition_slug
+from lasgd.lab.compare.progress import Progress
+from lasgd.lab.report.write import write
+from lasgd.recipe.settings import Settings
 from peers import named
 from shared.contests import DDP, REFERENCE, Cell, contests, is_ours, kind, ours_of, sooner, target_of
 from shared.reporting import FOLDER, RESULTS, Bar, Report, arguments_for, run_card, where_to_store

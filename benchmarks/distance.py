@@ -39,7 +39,7 @@ from torch.nn import functional
 import many_ranks
 from lasgd.algorithms import registry
 from lasgd.processes.cores import usable_cores
-from lasgd.training.models import build_model
+from lasgd.recipe.models import build_model
 from many_ranks import OURS, SYNCHRONOUS, TEN, Photographs, judged, next_batch, photographs, read, small_network
 from shared.learning_rates import at_best_rate
 from shared.reporting import Bar, Report, arguments_for, run_card, where_to_store

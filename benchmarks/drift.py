@@ -2,7 +2,7 @@
 
     python benchmarks/drift.py            a few seconds; nothing is timed
 
-Worked out by lasgd.virtual.drift; that the text of `lasgd` does the same in virtual time, tests/virtual/test_drift.py
+Worked out by lasgd.lab.simulator.drift; that the text of `lasgd` does the same in virtual time, tests/virtual/test_drift.py
 says.
 """
 
@@ -13,7 +13,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from lasgd.virtual.drift import Cycle, MeanCycle, variance_alone
+from lasgd.lab.simulator.drift import Cycle, MeanCycle, variance_alone
 from shared.drawing import BLUE, GREEN, GREY, IMAGES, ORANGE, PURPLE, pyplot, save
 from shared.reporting import RESULTS, Report, arguments_for, run_card, where_to_store
 

@@ -32,8 +32,8 @@ import torch
 from torch.nn import functional
 
 import lasgd
-from lasgd.group.c10d import C10dGroup
-from lasgd.training.models import build_model
+from lasgd.recipe.models import build_model
+from lasgd.transport.c10d import C10dGroup
 from shared import gpu_correctness as correctness
 from shared.gpu_jobs import JOBS, sgd
 from shared.reporting import Bar, Report, arguments_for, retention_bars, run_card, spread, where_to_store

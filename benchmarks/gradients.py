@@ -28,11 +28,12 @@ from torch import nn
 from torch.func import functional_call, grad, stack_module_state, vmap
 from torch.nn import functional
 
-from lasgd.data.batches import ImageData, TrainingSource, open_data
-from lasgd.training import local_step, virtual_run
-from lasgd.training.display import Display
-from lasgd.training.settings import Settings, SimulationSettings
-from lasgd.training.setup import make_model
+from lasgd.lab.simulator import recipe_run as virtual_run
+from lasgd.recipe import local_step
+from lasgd.recipe.data.batches import ImageData, TrainingSource, open_data
+from lasgd.recipe.display.live import Display
+from lasgd.recipe.settings import Settings, SimulationSettings
+from lasgd.recipe.setup import make_model
 from shared.reporting import Bar, Report, arguments_for, run_card, spread, where_to_store
 from shared.timed_runs import make_images
 

@@ -21,7 +21,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from lasgd.data.batches import open_data, training_batches
+from lasgd.recipe.data.batches import open_data, training_batches
 from shared.reporting import Bar, Report, arguments_for, run_card, spread, where_to_store
 
 BATCH_SIZE = 64

@@ -16,7 +16,7 @@ import tempfile
 from pathlib import Path
 
 from lasgd.errors import LasgdError
-from lasgd.runs.run_folder import RunRecord, read_run
+from lasgd.run_folder.records import RunRecord, read_run
 from shared.reporting import Bar, Report, arguments_for, run_card, where_to_store
 
 TOP1 = {"digits": 0.95, "cifar10": 0.70}

@@ -23,9 +23,9 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
-from lasgd.group.roster import Roster
-from lasgd.group.secret import Secret
-from lasgd.group.store_server import StoreServer
+from lasgd.network.secret import Secret
+from lasgd.network.store_server import StoreServer
+from lasgd.rendezvous.membership_service import Roster
 from shared.reporting import Bar, Report, arguments_for, run_card, spread, where_to_store
 
 STEP_S = 0.1
@@ -180,7 +180,7 @@ def joining(parameters: int) -> dict[str, float]:
 
 def main() -> int:
     arguments = arguments_for("members", __doc__).parse_args()
-    processes.set_forkserver_preload(["torch", "torch._dynamo", "lasgd.runtime.attach"])
+    processes.set_forkserver_preload(["torch", "torch._dynamo", "lasgd.api"])
     repeats = 1 if arguments.quick else 3
     found = [events() for _ in range(repeats)]
     large = [joining(SMALL if arguments.quick else LARGE) for _ in range(repeats)]

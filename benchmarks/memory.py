@@ -35,8 +35,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 import lasgd
-from lasgd.group.c10d import C10dGroup
 from lasgd.runtime.averaging import Averaging
+from lasgd.transport.c10d import C10dGroup
 from shared.reporting import Bar, Report, arguments_for, run_card, where_to_store
 from shared.resnet50 import parameter_bytes, seeded_resnet50
 

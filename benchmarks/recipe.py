@@ -17,7 +17,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from lasgd.runs.run_folder import read_run
+from lasgd.run_folder.records import read_run
 from shared.reporting import Bar, Report, arguments_for, run_card, spread, where_to_store
 
 SMALL = ("--model", "cnn4", "--norm", "batch", "--image-size", "32", "--ranks", "2", "--batch-size", "32")

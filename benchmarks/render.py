@@ -14,7 +14,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from lasgd.compare.results import is_at_edge
+from lasgd.lab.compare.results import is_at_edge
 from shared.answers import ANSWERS
 from shared.contests import REFERENCE, Cell, contests, target_of
 from shared.examples import diff

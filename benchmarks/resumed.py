@@ -20,9 +20,9 @@ import torch
 from torch import Tensor, nn
 
 import lasgd
-from lasgd.data.augment import stacked
-from lasgd.data.batches import open_data, validation_batches
-from lasgd.group.scripted import ScriptedNetwork
+from lasgd.recipe.data.augment import stacked
+from lasgd.recipe.data.batches import open_data, validation_batches
+from lasgd.transport.scripted import ScriptedNetwork
 from shared.reporting import Bar, Report, arguments_for, run_card, where_to_store
 
 RANKS, OTHERS = 4, (1, 2, 4, 8)

@@ -28,8 +28,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from lasgd.emulation.conditions import parse
-from lasgd.runs.run_folder import RunRecord, read_run
+from lasgd.lab.emulation.conditions import parse
+from lasgd.run_folder.records import RunRecord, read_run
 from shared.reporting import Bar, Report, arguments_for, retention_bars, run_card, spread, where_to_store
 from shared.timed_runs import PADDING_OVERRUN, make_images
 

@@ -32,7 +32,7 @@ from characters import CLUSTERS, SAMPLES, Language, Run, said, trained
 from lasgd.cli.app import main as command
 from lasgd.core.health import GROWTH, DriftWatch
 from lasgd.processes.cores import usable_cores
-from lasgd.runs.run_folder import read_run
+from lasgd.run_folder.records import read_run
 from shared.reporting import Bar, Report, arguments_for, run_card, where_to_store
 
 DEFAULT = "momentum shared out"

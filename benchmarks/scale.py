@@ -64,10 +64,10 @@ CELLS = {
 def measure(cell: Cell, ranks: int, steps: int, seed: int) -> dict[str, Any]:
     """Runs it in this process; repeated where it is short."""
     from lasgd.algorithms import registry
-    from lasgd.virtual.compute_text import parse_compute
-    from lasgd.virtual.network_text import parse_network
-    from lasgd.virtual.simulation import Simulation, simulated
-    from lasgd.virtual.timing_replica import Vector
+    from lasgd.lab.simulator.compute_text import parse_compute
+    from lasgd.lab.simulator.network_text import parse_network
+    from lasgd.lab.simulator.simulation import Simulation, simulated
+    from lasgd.lab.simulator.timing_replica import Vector
 
     def run(ranks: int, steps: int) -> dict[str, Any]:
         compute, network = parse_compute(cell.compute, ranks, seed), parse_network(cell.network, ranks)

@@ -13,9 +13,9 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from lasgd.runs.run_folder import read_run
-from lasgd.training.settings import SimulationSettings
-from lasgd.training.virtual_run import run_simulation
+from lasgd.lab.simulator.recipe_run import run_simulation
+from lasgd.recipe.settings import SimulationSettings
+from lasgd.run_folder.records import read_run
 from learning import Study
 from shared.learning_trials import MANY, restored
 from shared.reporting import Bar, Report, arguments_for, read_results, run_card, where_to_store

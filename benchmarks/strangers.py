@@ -27,11 +27,11 @@ from pathlib import Path
 import psutil
 import zmq
 
-from lasgd.group.doorkeeper import introduce
-from lasgd.group.secret import Secret
-from lasgd.group.store import StoreClient
-from lasgd.group.store_server import HEAD
-from lasgd.runs.run_folder import read_run
+from lasgd.network.authentication import introduce
+from lasgd.network.secret import Secret
+from lasgd.network.store_client import StoreClient
+from lasgd.network.store_server import HEAD
+from lasgd.run_folder.records import read_run
 from shared.reporting import Bar, Report, arguments_for, run_card, where_to_store
 
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00CURVE" + bytes(47)

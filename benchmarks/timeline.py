@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from lasgd.runs.run_folder import read_run
+from lasgd.run_folder.records import read_run
 from shared.drawing import BLUE, IMAGES, ORANGE, pyplot, save
 from shared.reporting import Bar, Report, arguments_for, run_card, where_to_store
 

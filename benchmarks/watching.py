@@ -22,7 +22,7 @@ import torch
 from torch import nn
 
 import lasgd
-from lasgd.group.c10d import C10dGroup
+from lasgd.transport.c10d import C10dGroup
 from shared.reporting import Bar, Report, arguments_for, run_card, spread, where_to_store
 from shared.thread_ranks import run_ranks
 
@@ -75,7 +75,7 @@ def processor_s(thread: threading.Thread) -> float:
 
 def real_step_s(repeats: int, steps: int = 20) -> float:
     """Processor seconds of a step of the network that steps are held against."""
-    from lasgd.training.models import build_model
+    from lasgd.recipe.models import build_model
 
     model = build_model("cnn4", num_classes=10, channels=3, norm="group")
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9, fused=True)

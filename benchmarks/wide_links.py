@@ -1,7 +1,7 @@
 """How much more do several connections between two ranks carry than one?
 
 Two real ranks average a vector of 100 MB over the loopback, in turn over one, two and four connections to each other
-(src/lasgd/group/gloo.py). A connection keeps about one core busy at each end, so the result depends on the cores.
+(src/lasgd/transport/gloo.py). A connection keeps about one core busy at each end, so the result depends on the cores.
 
     python benchmarks/wide_links.py            half a minute
     python benchmarks/wide_links.py --quick    does it work?
@@ -20,8 +20,8 @@ import torch
 import torch.distributed as dist
 
 from lasgd.core.header import HEADER_COLUMNS
-from lasgd.group.c10d import C10dGroup
 from lasgd.processes.cores import usable_cores
+from lasgd.transport.c10d import C10dGroup
 from shared.reporting import Bar, Report, arguments_for, run_card, spread, where_to_store
 
 RANKS = 2

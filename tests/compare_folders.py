@@ -8,13 +8,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from lasgd.compare.entry import Entry
-from lasgd.compare.figures import ENDED, LOG
-from lasgd.compare.plan import Cell, Plan, store
-from lasgd.compare.results import FILE, Folders, results
-from lasgd.runs.run_folder import append_metrics, write_json_atomically
-from lasgd.runs.timeline import Timeline, write_chrome_trace
-from lasgd.training.settings import Settings
+from lasgd.lab.compare.entry import Entry
+from lasgd.lab.compare.figures import ENDED, LOG
+from lasgd.lab.compare.plan import Cell, Plan, store
+from lasgd.lab.compare.results import FILE, Folders, results
+from lasgd.recipe.settings import Settings
+from lasgd.run_folder.records import append_metrics, write_json_atomically
+from lasgd.run_folder.timeline import Timeline, write_chrome_trace
 
 SHARED = Settings(data="digits", model="cnn4", ranks=2, samples=1000, batch_size=10, evaluations=4)
 

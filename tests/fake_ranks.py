@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from lasgd.emulation.faults import parse
-from lasgd.training.launch import launch
-from lasgd.training.settings import Settings
+from lasgd.lab.emulation.faults import parse
+from lasgd.recipe.launcher.launch import launch
+from lasgd.recipe.settings import Settings
 from training_runs import Command, running
 
 FAKE = ("-m", "lasgd.processes.rank_process", "fake_rank")
@@ -149,7 +149,7 @@ class Fakes:
         """The launcher in a process of its own, in its own session, so that signals to it reach nobody else."""
         (self._folder / "parent.py").write_text(
             "import sys\nfrom pathlib import Path\nfrom lasgd.errors import LasgdError\n"
-            "from lasgd.training.launch import launch\nfrom lasgd.training.settings import Settings\n"
+            "from lasgd.recipe.launcher.launch import launch\nfrom lasgd.recipe.settings import Settings\n"
             f"settings = Settings(ranks={world_size}, elastic={elastic})\n"
             f"try: code = launch(settings, Path({str(self.out)!r}), None, command={FAKE!r}, grace_s={grace_s})\n"
             "except LasgdError as error: print(error, file=sys.stderr); code = 1\n"

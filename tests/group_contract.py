@@ -16,7 +16,7 @@ import torch
 
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.errors import PeerError
-from lasgd.group.base import Group, GroupWithPieces
+from lasgd.transport.base import Group, GroupWithPieces
 
 SHORT_S = 0.3
 """For waits that are to end in a time-out."""

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import lasgd
-from lasgd.group.scripted import ScriptedNetwork
+from lasgd.transport.scripted import ScriptedNetwork
 
 LIMIT_S = 60.0
 """Much longer than anything takes, on a busy machine too. What ends sooner has not waited for a time-out."""

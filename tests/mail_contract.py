@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from helpers import LIMIT_S
-from lasgd.group.base import Mail
+from lasgd.transport.base import Mail
 
 SHORT_S = 0.05
 

@@ -17,13 +17,13 @@ import torch
 from torch import Tensor
 
 from lasgd.algorithms import registry
-from lasgd.core.pace import Pace
+from lasgd.core.codec import wire as wire_named
+from lasgd.core.counters import Tally
 from lasgd.core.replica import Replica
-from lasgd.core.tally import Tally
-from lasgd.core.wire import wire as wire_named
-from lasgd.virtual.cluster import Cluster, Links
-from lasgd.virtual.network_models import Network
-from lasgd.virtual.process import Rank, ScheduledCall
+from lasgd.core.run_state import Pace
+from lasgd.lab.simulator.cluster import Cluster, Links
+from lasgd.lab.simulator.network_models import Network
+from lasgd.lab.simulator.process import Rank, ScheduledCall
 from scripted_driver import Point
 
 Rate = float | Callable[[float], float]

@@ -14,11 +14,11 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.algorithms import registry
+from lasgd.core.counters import Tally
 from lasgd.core.header import Column
-from lasgd.core.pace import Pace
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Failure, Gradient, Mean, NextRound, Stop, Update
-from lasgd.core.tally import Tally
+from lasgd.core.run_state import Pace
 
 
 class Ranks:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from lasgd.runs.run_folder import RunRecord, read_run
+from lasgd.run_folder.records import RunRecord, read_run
 from warm_python import Python
 
 LIMIT_S = 90.0
@@ -181,7 +181,7 @@ def positions(folder: Path, rank: int) -> list[int]:
 
 def record_positions(rank: int) -> None:
     """In a rank: notes the position of each batch that a local step takes, before the step."""
-    from lasgd.training.loop import Trainer
+    from lasgd.recipe.loop import Trainer
 
     step = Trainer._local_step
 

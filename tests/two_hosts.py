@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from lasgd.emulation.links import ShapedNetwork, _ip, _run, why_not_namespaces
+from lasgd.lab.emulation.links import ShapedNetwork, _ip, _run, why_not_namespaces
 from warm_python import Python, enter_network
 
 NAMES = ("first-host", "second-host")

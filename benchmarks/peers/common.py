@@ -30,19 +30,19 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.core.layout import Layout
-from lasgd.data.batches import Batch, training_batches
-from lasgd.emulation.padding import StepPadding
-from lasgd.group import c10d
-from lasgd.runs.run_folder import LinkEmulation, RankRecord, RunRecord, StalenessSteps
-from lasgd.runs.timeline import Timeline
-from lasgd.runtime.diary import RankReport, wait_reports
-from lasgd.training import local_step
-from lasgd.training.display import print_summary
-from lasgd.training.evaluation import SavedMean, SavedMeans
-from lasgd.training.results import Results
-from lasgd.training.resume import StartingPoint
-from lasgd.training.settings import Settings
-from lasgd.training.setup import budget, images_for, make_model, make_optimizer, seed_of_rank
+from lasgd.lab.emulation.padding import StepPadding
+from lasgd.recipe import local_step
+from lasgd.recipe.data.batches import Batch, training_batches
+from lasgd.recipe.display.live import print_summary
+from lasgd.recipe.evaluation import SavedMean, SavedMeans
+from lasgd.recipe.results import Results
+from lasgd.recipe.resume import StartingPoint
+from lasgd.recipe.settings import Settings
+from lasgd.recipe.setup import budget, images_for, make_model, make_optimizer, seed_of_rank
+from lasgd.recording.rank_recorder import RankReport, wait_reports
+from lasgd.run_folder.records import LinkEmulation, RankRecord, RunRecord, StalenessSteps
+from lasgd.run_folder.timeline import Timeline
+from lasgd.transport import c10d
 
 LAST_RANK_S = 3600.0
 """Seconds that ranks wait at the end for one that is still on its way."""

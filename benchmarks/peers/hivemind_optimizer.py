@@ -18,7 +18,7 @@ from typing import Any
 
 import torch
 
-from lasgd.training import schedule
+from lasgd.recipe import schedule
 from peers.common import Run
 
 

@@ -8,8 +8,8 @@ import sys
 from dataclasses import asdict
 from pathlib import Path
 
-from lasgd.runs.run_folder import read_json
-from lasgd.training.settings import Settings
+from lasgd.recipe.settings import Settings
+from lasgd.run_folder.records import read_json
 from peers import named
 from peers.common import Run
 

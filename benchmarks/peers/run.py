@@ -30,14 +30,14 @@ from pydantic import ValidationError  # noqa: E402
 
 from lasgd.cli.checks import check_data_and_model  # noqa: E402
 from lasgd.cli.surprises import explaining_surprises  # noqa: E402
-from lasgd.emulation import links  # noqa: E402
 from lasgd.errors import ConfigurationError, LasgdError  # noqa: E402
+from lasgd.lab.emulation import links  # noqa: E402
 from lasgd.processes.interrupt import raising_interrupts  # noqa: E402
-from lasgd.runs.claim import prepared_folder  # noqa: E402
-from lasgd.runs.run_folder import read_run  # noqa: E402
-from lasgd.training.launch import launch  # noqa: E402
-from lasgd.training.settings import Settings  # noqa: E402
-from lasgd.training.setup import budget  # noqa: E402
+from lasgd.recipe.launcher.launch import launch  # noqa: E402
+from lasgd.recipe.settings import Settings  # noqa: E402
+from lasgd.recipe.setup import budget  # noqa: E402
+from lasgd.run_folder.lock import prepared_folder  # noqa: E402
+from lasgd.run_folder.records import read_run  # noqa: E402
 from peers import named  # noqa: E402
 
 RANKS = 4

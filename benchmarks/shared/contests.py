@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from lasgd.compare.figures import crossing
-from lasgd.compare.plan import TARGET_SHARE
+from lasgd.lab.compare.figures import crossing
+from lasgd.lab.compare.plan import TARGET_SHARE
 
 REFERENCE = "sync_sgd"
 DDP = "peer:torch_ddp"

@@ -16,13 +16,13 @@ from torch import Tensor, nn
 
 import lasgd
 from lasgd.core.boost import Boost
+from lasgd.core.counters import Tally
 from lasgd.core.header import Column
 from lasgd.core.layout import Layout
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Mean
-from lasgd.core.tally import Tally
-from lasgd.group.c10d import C10dGroup
 from lasgd.runtime.averaging import Averaging
+from lasgd.transport.c10d import C10dGroup
 from shared.gpu_jobs import BATCH_SIZE, Job, Make, sgd
 from shared.thread_ranks import run_ranks, settle
 

@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Any
 
 from lasgd.algorithms import registry
-from lasgd.data.batches import open_data
 from lasgd.errors import ConfigurationError, DataError
 from lasgd.processes.cores import usable_cores
-from lasgd.runs.run_folder import RunRecord, read_run
+from lasgd.recipe.data.batches import open_data
+from lasgd.run_folder.records import RunRecord, read_run
 from shared.reporting import Result
 
 STEP_S = 0.1

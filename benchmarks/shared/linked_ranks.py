@@ -20,8 +20,8 @@ def printed(script: Path, asked: Any, world_size: int, bandwidth_bytes_per_s: fl
 
     Raises ConfigurationError where links cannot be emulated by namespaces, RuntimeError for a rank that fails.
     """
-    from lasgd.emulation.links import ShapedNetwork
-    from lasgd.group.secret import Secret
+    from lasgd.lab.emulation.links import ShapedNetwork
+    from lasgd.network.secret import Secret
 
     secret = Secret.fresh()
 

@@ -38,7 +38,7 @@ def rank_main(
     """One rank's part; rank 0 has the times."""
     import torch
 
-    from lasgd.group.c10d import connect
+    from lasgd.transport.c10d import connect
 
     group = connect(start_timeout_s=60.0)
     mail, vector = group.wait_mail(60.0), torch.ones(n_bytes // 4)

@@ -16,9 +16,9 @@ import torch
 from torch import nn
 
 import lasgd
-from lasgd.emulation.link_cost import EmulatedLink
-from lasgd.emulation.padded_group import PaddedGroup
-from lasgd.group import c10d
+from lasgd.lab.emulation.link_cost import EmulatedLink
+from lasgd.lab.emulation.padded_group import PaddedGroup
+from lasgd.transport import c10d
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 START_TIMEOUT_S = 60.0

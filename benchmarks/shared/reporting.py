@@ -115,7 +115,7 @@ class Report:
 
     def store(self, out: Path) -> None:
         """Writes the JSON; what is cut off in the midst of it leaves the file that was there."""
-        from lasgd.runs.run_folder import write_json_atomically
+        from lasgd.run_folder.records import write_json_atomically
 
         out.parent.mkdir(parents=True, exist_ok=True)
         write_json_atomically(out, self.as_json())
@@ -152,7 +152,7 @@ def where_to_store(benchmark: str, arguments: argparse.Namespace, is_record: boo
 
 def run_card(settings: dict[str, Any], seeds: Iterable[int]) -> dict[str, Any]:
     """Command, date, settings, seeds, versions, machine; neither host name nor path."""
-    from lasgd.runs.run_folder import environment
+    from lasgd.run_folder.records import environment
 
     known = environment()
     return {

@@ -11,7 +11,7 @@ from typing import TypeVar
 import torch
 import torch.distributed as dist
 
-from lasgd.group.c10d import C10dGroup
+from lasgd.transport.c10d import C10dGroup
 
 Result = TypeVar("Result")
 

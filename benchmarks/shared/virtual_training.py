@@ -7,14 +7,14 @@ from collections.abc import Callable, Sequence
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lasgd.core.pace import End
+from lasgd.core.counters import Tally
 from lasgd.core.replica import Replica
-from lasgd.core.tally import Tally
-from lasgd.emulation.injection import not_happened
-from lasgd.runtime.rank_steps import RankSteps
-from lasgd.training.schedule import factor
-from lasgd.virtual.elastic import happened
-from lasgd.virtual.simulation import Simulation, cluster_of
+from lasgd.core.run_state import End
+from lasgd.lab.emulation.injection import not_happened
+from lasgd.lab.simulator.elastic import happened
+from lasgd.lab.simulator.simulation import Simulation, cluster_of
+from lasgd.recipe.schedule import factor
+from lasgd.runtime.lifecycle.hyperparameters import RankSteps
 
 WARMUP = 0.05
 """The share of the run in which the learning rate rises. Then it falls as a cosine."""

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from lasgd.errors import ConfigurationError, DataError, DivergenceError, LasgdError, PeerError, ProtocolError
 
 if TYPE_CHECKING:
-    from lasgd.runtime.attach import attach
+    from lasgd.api import attach
     from lasgd.runtime.averaging import Averaging
 
 __version__ = "0.1.0"
@@ -28,7 +28,7 @@ __all__ = [
 def __getattr__(name: str) -> Any:
     # Loads torch only when it is needed, so that `lasgd --help` answers at once (PEP 562).
     if name == "attach":
-        from lasgd.runtime.attach import attach
+        from lasgd.api import attach
 
         return attach
     if name == "Averaging":

@@ -18,8 +18,8 @@ from lasgd.core.health import Health
 from lasgd.core.momentum import settings_of_mean
 from lasgd.core.requests import Mean
 from lasgd.errors import ConfigurationError
-from lasgd.group.scripted import ScriptedNetwork
-from lasgd.runtime.rank_steps import RankSteps
+from lasgd.runtime.lifecycle.hyperparameters import RankSteps
+from lasgd.transport.scripted import ScriptedNetwork
 from scripted_driver import Ranks
 
 SGD = {"momentum": 0.9, "dampening": 0}

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from lasgd.algorithms import registry
-from lasgd.core.pace import End
-from lasgd.virtual.network_models import Network
+from lasgd.core.run_state import End
+from lasgd.lab.simulator.network_models import Network
 from quadratics import Run, decaying
 
 NAMES = registry.names()

@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 from test_topology import mixing_matrix
 
 from lasgd.algorithms import ad_psgd, sgp
-from lasgd.core.pace import Pace
+from lasgd.core.counters import Tally
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Message, Receive, Send
-from lasgd.core.tally import Tally
-from lasgd.virtual.network_models import Network
+from lasgd.core.run_state import Pace
+from lasgd.lab.simulator.network_models import Network
 from quadratics import Run
 
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from lasgd.core.pace import End, Sickness
+from lasgd.core.run_state import End, Sickness
 from scripted_driver import Point, Ranks, towards, vector
 
 

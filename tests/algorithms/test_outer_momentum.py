@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from lasgd.algorithms import registry
+from lasgd.core.counters import Tally
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Mean
-from lasgd.core.tally import Tally
 from lasgd.errors import ConfigurationError
 from quadratics import Run, decaying
 from scripted_driver import Point

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from lasgd.core.health import GROWTH, Health
-from lasgd.core.pace import Sickness
+from lasgd.core.run_state import Sickness
 from scripted_driver import Point, Ranks, vector
 
 BETA = 0.5

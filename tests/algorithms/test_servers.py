@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from lasgd.virtual.network_models import Network
+from lasgd.lab.simulator.network_models import Network
 from quadratics import Run
 
 TARGETS = [4.0, -2.0, 7.0]

@@ -11,7 +11,7 @@ import torch
 
 def test_one_rank_at_a_time_is_away_for_thirty_seconds_each():
     from away import in_turn
-    from lasgd.emulation.faults import parse
+    from lasgd.lab.emulation.faults import parse
 
     assert in_turn("dead", 2) == "kill=0@1s+join=@31s+kill=1@31s+join=@61s"
     assert in_turn("cut off", 2) == "cut=1,2,3|0@1s:30s+cut=0,2,3|1@31s:30s"
@@ -28,10 +28,10 @@ def test_all_runs_that_are_compared_have_as_many_samples():
 
 @pytest.mark.parametrize("is_dropped", [False, True])
 def test_a_run_with_a_rank_that_is_away_learns_and_is_looked_at_after_the_return(is_dropped, monkeypatch):
-    import lasgd.virtual.elastic
+    import lasgd.lab.simulator.elastic
     from away import LOOKS, Run, learnt, runs_of_absences
 
-    monkeypatch.setattr(lasgd.virtual.elastic, "KEPT_STEPS", 0)  # and put back afterwards
+    monkeypatch.setattr(lasgd.lab.simulator.elastic, "KEPT_STEPS", 0)  # and put back afterwards
     torch.set_num_threads(1)
     run = runs_of_absences(Run("digits", "small", 1), [20])["20 steps, kept"]
     found = learnt(replace(run, steps=4 * 240, is_dropped=is_dropped))

@@ -27,7 +27,7 @@ def test_a_round_lasts_from_when_the_last_rank_joined_whatever_the_clocks_say():
 
 def test_messages_that_share_a_link_are_foretold_from_when_each_begins():
     from calibrate import shared
-    from lasgd.virtual.network_models import Network
+    from lasgd.lab.simulator.network_models import Network
 
     assert shared(Network(3, 100.0), [0.0, 0.5], 100) == pytest.approx({0: 1.5, 1: 1.5})
     assert shared(Network(3, 100.0, first_window_bytes=1.0, full_window_s=10.0), [0.0, 0.5], 100)[0] < 1.2
@@ -54,8 +54,8 @@ def test_histograms_are_as_far_apart_as_the_share_that_differs():
 def as_real(virtual, folder, algorithm):
     """The same run as `lasgd train` would have written it."""
     from calibrate import RANKS
-    from lasgd.runs.run_folder import RunRecord
-    from lasgd.runs.timeline import Timeline, write_chrome_trace
+    from lasgd.run_folder.records import RunRecord
+    from lasgd.run_folder.timeline import Timeline, write_chrome_trace
 
     timelines = [Timeline(rank) for rank in range(RANKS)]
     for rank, timeline in enumerate(timelines):

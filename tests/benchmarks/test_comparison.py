@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from lasgd.errors import ConfigurationError
-from lasgd.training.settings import Settings
+from lasgd.recipe.settings import Settings
 
 
 def run(label, condition="slow", seed=0, seconds=10.0, top1=0.8, status="finished", budget="900 samples"):

@@ -11,9 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from lasgd.emulation import conditions
-from lasgd.training.settings import SimulationSettings
-from lasgd.training.setup import algorithm_of
+from lasgd.lab.emulation import conditions
+from lasgd.recipe.settings import SimulationSettings
+from lasgd.recipe.setup import algorithm_of
 from training_runs import LIMIT_S
 from warm_python import Python
 

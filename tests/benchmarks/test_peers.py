@@ -12,8 +12,8 @@ import torch
 from safetensors.torch import load_file
 
 from lasgd.errors import ConfigurationError
-from lasgd.runs.run_folder import RunRecord, read_metrics, read_run
-from lasgd.training.settings import Settings
+from lasgd.recipe.settings import Settings
+from lasgd.run_folder.records import RunRecord, read_metrics, read_run
 from training_runs import Command, running
 from wide_model import WIDE
 
@@ -62,7 +62,7 @@ def test_replicas_of_all_ranks_come_back_by_evaluation_and_the_files_are_gone(tm
 
 @pytest.mark.parametrize("fragments", [1, 2, 3])
 def test_diloco_gets_fragments_that_hold_every_parameter_once_and_are_as_equal_as_layers_allow(fragments):
-    from lasgd.training.models import build_model
+    from lasgd.recipe.models import build_model
     from peers.torchft_diloco import cut
 
     model = build_model("cnn4", num_classes=10, channels=3, norm="group")
@@ -89,7 +89,7 @@ def test_hiveminds_groups_are_counted_from_what_it_logs():
 
 
 def test_a_condition_that_a_peer_cannot_have_is_refused(monkeypatch):
-    from lasgd.training.settings import Settings
+    from lasgd.recipe.settings import Settings
     from peers import run
 
     with pytest.raises(ConfigurationError, match="round= is made within lasgd's own group"):
@@ -144,7 +144,7 @@ def test_a_budget_in_seconds_is_as_many_samples_as_take_so_long():
 def test_diloco_with_fragments_that_would_overtake_themselves_is_refused():
     from types import SimpleNamespace
 
-    from lasgd.training.models import build_model
+    from lasgd.recipe.models import build_model
     from peers.torchft_diloco import Options, train
 
     model = build_model("cnn4", num_classes=10, channels=3, norm="group")

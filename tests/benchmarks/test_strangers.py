@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from lasgd.group.secret import Secret
-from lasgd.group.store_server import StoreServer
+from lasgd.network.secret import Secret
+from lasgd.network.store_server import StoreServer
 from strangers import ATTEMPTS, speaks_zeromq
 
 SECRET = Secret("correct horse battery staple")

@@ -91,10 +91,10 @@ def test_one_size_is_run_and_measured():
 def test_fragments_settle_where_auto_does_in_a_run():
     from clusters import settled_fragments
     from lasgd.algorithms import registry
-    from lasgd.virtual.compute_models import Constant
-    from lasgd.virtual.network_models import Network
-    from lasgd.virtual.simulation import Simulation, simulated
-    from lasgd.virtual.timing_replica import Vector
+    from lasgd.lab.simulator.compute_models import Constant
+    from lasgd.lab.simulator.network_models import Network
+    from lasgd.lab.simulator.simulation import Simulation, simulated
+    from lasgd.lab.simulator.timing_replica import Vector
 
     for latency_s, bytes_per_s in ((0.0, 1e4), (0.0, 1e3), (0.2, 1e4), (0.0, 1e9)):
         network = Network(2, bytes_per_s, latency_s=latency_s)
@@ -110,7 +110,7 @@ def test_fragments_settle_where_auto_does_in_a_run():
 
 def test_the_method_is_the_one_that_suits_the_message():
     from clusters import best_method
-    from lasgd.virtual.network_models import Network
+    from lasgd.lab.simulator.network_models import Network
 
     assert best_method(Network(12, 1e6, latency_s=1e-6), 1e8) == "ring", "12 is no power of two"
     assert best_method(Network(16, 1e6, latency_s=1e-6), 1e8) == "halving_doubling"

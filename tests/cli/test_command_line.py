@@ -16,14 +16,14 @@ import pytest
 
 import lasgd
 import lasgd.cli.train
-import lasgd.training
-import lasgd.training.launch
+import lasgd.recipe
+import lasgd.recipe.launcher.launch
 from lasgd.algorithms import registry
 from lasgd.cli.app import main
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.runs.run_folder import RunRecord, write_run
-from lasgd.training.launch import TRAIN
-from lasgd.training.settings import Settings
+from lasgd.recipe.launcher.launch import TRAIN
+from lasgd.recipe.settings import Settings
+from lasgd.run_folder.records import RunRecord, write_run
 
 
 class Launched:
@@ -55,7 +55,7 @@ def launched(monkeypatch, tmp_path):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.chdir(tmp_path)
     launched = Launched()
-    monkeypatch.setattr(lasgd.training.launch, "launch", launched)
+    monkeypatch.setattr(lasgd.recipe.launcher.launch, "launch", launched)
     return launched
 
 
@@ -256,10 +256,10 @@ def test_an_unexpected_error_is_a_line_and_its_traceback_a_file(launched, capsys
 def torchrun(monkeypatch, launched):
     """A rank as torchrun starts it; `run_rank` only remembers."""
     calls: list[tuple] = []
-    module = types.ModuleType("lasgd.training.rank")
+    module = types.ModuleType("lasgd.recipe.rank")
     module.run_rank = lambda *arguments: calls.append(arguments) or 0  # type: ignore[attr-defined]
-    monkeypatch.setitem(sys.modules, "lasgd.training.rank", module)
-    monkeypatch.setattr(lasgd.training, "rank", module, raising=False)
+    monkeypatch.setitem(sys.modules, "lasgd.recipe.rank", module)
+    monkeypatch.setattr(lasgd.recipe, "rank", module, raising=False)
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("WORLD_SIZE", "3")
     return calls
@@ -355,7 +355,7 @@ def test_ctrl_c_ends_the_command_at_once_but_raises_where_something_is_tidied_aw
         seen["open_data"] = signal.getsignal(signal.SIGINT)
 
     monkeypatch.setattr(lasgd.cli.train, "check", noting)
-    monkeypatch.setattr("lasgd.data.batches.open_data", open_data)
+    monkeypatch.setattr("lasgd.recipe.data.batches.open_data", open_data)
     (tmp_path / "images.tar").touch()
     assert main(["train", "--data", "images.tar"]) == 0
     assert seen == {"check": signal.SIG_DFL, "open_data": signal.default_int_handler}
@@ -401,6 +401,6 @@ def test_an_interrupt_after_the_end_is_no_interrupted_run(launched, capsys, tmp_
         write_run(out, record)
         return 130
 
-    monkeypatch.setattr(lasgd.training.launch, "launch", launch)
+    monkeypatch.setattr(lasgd.recipe.launcher.launch, "launch", launch)
     assert main(["train", "--out", "run"]) == 0
     assert "interrupted" not in capsys.readouterr().err

@@ -8,16 +8,16 @@ from typing import Any
 
 import pytest
 
-import lasgd.compare.engine as engine
+import lasgd.lab.compare.engine as engine
 from compare_folders import write_run_folder
 from lasgd.cli.app import main
 from lasgd.cli.compare import Scope, _announced, planned
 from lasgd.cli.entries import parse_entries
-from lasgd.compare.entry import Entry
-from lasgd.compare.plan import Cell
 from lasgd.errors import ConfigurationError
-from lasgd.runs.run_folder import read_json
-from lasgd.training.settings import Settings
+from lasgd.lab.compare.entry import Entry
+from lasgd.lab.compare.plan import Cell
+from lasgd.recipe.settings import Settings
+from lasgd.run_folder.records import read_json
 
 
 @pytest.fixture(autouse=True)

@@ -7,9 +7,9 @@ import json
 import pytest
 
 from lasgd.cli.config import combine, read_config, read_stored, validated
-from lasgd.emulation.conditions import parse
 from lasgd.errors import ConfigurationError
-from lasgd.training.settings import Settings, SimulationSettings
+from lasgd.lab.emulation.conditions import parse
+from lasgd.recipe.settings import Settings, SimulationSettings
 
 
 def config_file(tmp_path, text: str):

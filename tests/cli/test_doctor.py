@@ -9,7 +9,7 @@ import pytest
 
 from lasgd.cli import doctor
 from lasgd.cli.app import main
-from lasgd.hosts.finding import Finding, wrong
+from lasgd.diagnostics.finding import Finding, wrong
 from training_runs import wait_until
 from two_hosts import two_hosts
 

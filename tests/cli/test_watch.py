@@ -8,8 +8,8 @@ import pytest
 
 from lasgd.cli import watch as module
 from lasgd.cli.app import main
-from lasgd.runs.progress import ProgressFile
-from lasgd.runs.run_folder import RunRecord, write_run
+from lasgd.run_folder.progress import ProgressFile
+from lasgd.run_folder.records import RunRecord, write_run
 
 
 def line(elapsed_s: float, state: str = "training") -> dict:

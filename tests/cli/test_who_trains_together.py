@@ -8,9 +8,9 @@ import pytest
 from helpers import wait_all
 from lasgd.cli.nodes import refuse_nodes, with_a_rank_for_each_node, with_nodes
 from lasgd.errors import ConfigurationError
-from lasgd.group.scripted import ScriptedNetwork
-from lasgd.training.nodes import _wait_own_gpus, wait_agreed_nodes
-from lasgd.training.settings import Settings, SimulationSettings
+from lasgd.recipe.nodes import _wait_own_gpus, wait_agreed_nodes
+from lasgd.recipe.settings import Settings, SimulationSettings
+from lasgd.transport.scripted import ScriptedNetwork
 
 
 def nodes(environment: dict[str, str] | None = None, **settings) -> int | None:

@@ -11,11 +11,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
+from lasgd.core.counters import Tally
 from lasgd.core.fragment_record import Holds
 from lasgd.core.layout import Layout, Section
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Failure, Mean
-from lasgd.core.tally import Tally
 from lasgd.errors import ConfigurationError
 from scripted_driver import Point, Ranks, towards, vector
 

@@ -9,11 +9,11 @@ import torch
 from test_pace import agree, tally
 from torch import nn
 
+from lasgd.core.counters import Tally
 from lasgd.core.health import Health
-from lasgd.core.pace import Change, End, Pace, Sickness
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Mean
-from lasgd.core.tally import Tally
+from lasgd.core.run_state import Change, End, Pace, Sickness
 
 # The agreement
 

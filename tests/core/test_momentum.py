@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lasgd.core.momentum import MOST_OF_RANKS, hyperparameters_of_rank, momentum_of_mean
-from lasgd.training.settings import Settings
-from lasgd.training.setup import algorithm_of
+from lasgd.recipe.settings import Settings
+from lasgd.recipe.setup import algorithm_of
 
 
 @given(st.floats(0.0, 0.99))

@@ -20,14 +20,14 @@ from torch import nn
 import lasgd
 from fake_gpu import NONSENSE, FakeGpu
 from lasgd.core import replica as replica_module
+from lasgd.core.codec import wire as wire_named
+from lasgd.core.counters import Tally
 from lasgd.core.fences import HostFences, _CudaFences, _HostedFences
 from lasgd.core.header import HEADER_COLUMNS, Column
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Contribution, Mean
-from lasgd.core.tally import Tally
-from lasgd.core.wire import wire as wire_named
-from lasgd.group.scripted import ScriptedNetwork
-from lasgd.runtime.rounds import CodedAverager
+from lasgd.runtime.engine.rounds import CodedAverager
+from lasgd.transport.scripted import ScriptedNetwork
 
 STRIDE = 1024
 SIZE = 5

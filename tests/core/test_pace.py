@@ -9,11 +9,11 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from lasgd.core.counters import Staleness, Tally
 from lasgd.core.delay import MAX_FRAGMENTS, Delay
 from lasgd.core.header import Column
-from lasgd.core.pace import IDLE_S, LONGEST_PAUSE_S, MOST_OF_FIRST_S, End, Pace, Sickness
 from lasgd.core.requests import Failure, Mean
-from lasgd.core.tally import Staleness, Tally
+from lasgd.core.run_state import IDLE_S, LONGEST_PAUSE_S, MOST_OF_FIRST_S, End, Pace, Sickness
 from lasgd.errors import ConfigurationError
 
 

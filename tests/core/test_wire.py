@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from lasgd.core.wire import BLOCK, CodedMean, piece_bytes, wire
+from lasgd.core.codec import BLOCK, CodedMean, piece_bytes, wire
 from lasgd.errors import ConfigurationError
 
 FORMATS = ("bf16", "int8")

@@ -16,8 +16,8 @@ from lasgd.cli.checks import check, check_simulation
 from lasgd.cli.compare import Scope, planned
 from lasgd.errors import LasgdError
 from lasgd.extras import EXTRAS
-from lasgd.training.settings import Settings, SimulationSettings
-from lasgd.training.virtual_setup import cluster
+from lasgd.lab.simulator.recipe_setup import cluster
+from lasgd.recipe.settings import Settings, SimulationSettings
 from training_runs import Command, running
 
 COMMANDS = [

@@ -11,17 +11,17 @@ from pathlib import Path
 import pytest
 from documents import DOCUMENTS, ROOT, anchors, blocks, text_of, without_blocks
 
-from lasgd.compare.advise import advise
-from lasgd.compare.measured import Measured
 from lasgd.core import fragment_record
 from lasgd.core.fragment_record import Holds
 from lasgd.core.header import Column
-from lasgd.runtime import phase
-from lasgd.runtime.phase import Phase
-from lasgd.training.settings import MAY_DIFFER, option
-from lasgd.virtual.compute_models import Constant
-from lasgd.virtual.network_models import Network
-from lasgd.virtual.timing_replica import Vector
+from lasgd.lab.compare.advise import advise
+from lasgd.lab.compare.measured import Measured
+from lasgd.lab.simulator.compute_models import Constant
+from lasgd.lab.simulator.network_models import Network
+from lasgd.lab.simulator.timing_replica import Vector
+from lasgd.recipe.settings import MAY_DIFFER, option
+from lasgd.runtime.lifecycle import phase
+from lasgd.runtime.lifecycle.phase import Phase
 
 SOURCES = sorted((ROOT / "src").rglob("*.py"))
 

@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from lasgd.runs.run_folder import read_json
+from lasgd.run_folder.records import read_json
 from training_runs import Command, running, wait_until
 from wide_model import WIDE
 

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from lasgd.emulation.links import why_not_namespaces
-from lasgd.runs.step_log import read_steps
+from lasgd.lab.emulation.links import why_not_namespaces
+from lasgd.run_folder.step_log import read_steps
 from training_runs import Command, finished, running
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]

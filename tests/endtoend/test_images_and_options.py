@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from lasgd.emulation import links
-from lasgd.runs.run_folder import read_metrics, read_run
+from lasgd.lab.emulation import links
+from lasgd.run_folder.records import read_metrics, read_run
 from training_runs import Command, Ranks, finished, running
 from wide_model import BYTES, WIDE
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from lasgd.cli.app import main
-from lasgd.runs.progress import read_progress
-from lasgd.runs.run_folder import read_run
+from lasgd.run_folder.progress import read_progress
+from lasgd.run_folder.records import read_run
 from training_runs import Command, finished, running, wait_until
 
 MODEL = """

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from lasgd.data.batches import Batch, TrainingSource
-from lasgd.runs.run_folder import has_checkpoint, read_run
-from lasgd.training.loop import Trainer
+from lasgd.recipe.data.batches import Batch, TrainingSource
+from lasgd.recipe.loop import Trainer
+from lasgd.run_folder.records import has_checkpoint, read_run
 from training_runs import Command, Ranks, finished, positions, record_positions, running, wait_cut, wait_until
 from wide_model import WIDE
 

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from lasgd.errors import ConfigurationError
-from lasgd.group.elastic import ElasticGroup
-from lasgd.group.roster import Roster
-from lasgd.group.secret import Secret
-from lasgd.group.store_server import StoreServer
-from lasgd.runs.progress import read_progress
-from lasgd.runs.run_folder import read_run
+from lasgd.network.secret import Secret
+from lasgd.network.store_server import StoreServer
+from lasgd.rendezvous.group import ElasticGroup
+from lasgd.rendezvous.membership_service import Roster
+from lasgd.run_folder.progress import read_progress
+from lasgd.run_folder.records import read_run
 from training_runs import wait_until
 from warm_python import server
 

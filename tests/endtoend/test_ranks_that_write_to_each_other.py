@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from lasgd.algorithms import registry
-from lasgd.runs.run_folder import RunRecord, read_metrics, read_run
+from lasgd.run_folder.records import RunRecord, read_metrics, read_run
 from training_runs import Ranks, finished, running, wait_cut
 from wide_model import BYTES, WIDE
 

@@ -9,7 +9,7 @@ import signal
 import pytest
 import torch
 
-from lasgd.runs.run_folder import read_metrics, read_run
+from lasgd.run_folder.records import read_metrics, read_run
 from training_runs import (
     Command,
     Ranks,
@@ -38,7 +38,7 @@ def part(out, number: int, rank: int) -> dict:
 
 def record_positions_and_keep_the_state_that_training_begins_with(rank: int) -> None:
     """In a rank."""
-    from lasgd.training.loop import Trainer
+    from lasgd.recipe.loop import Trainer
 
     run = Trainer.run
 
@@ -199,7 +199,7 @@ def fill_the_disk_after_the_second_checkpoint(rank: int) -> None:
     """In a rank: on rank 1 files larger than a megabyte no longer fit."""
     import resource
 
-    from lasgd.training.checkpoint import Checkpoints
+    from lasgd.recipe.checkpoint import Checkpoints
 
     save = Checkpoints.save
 

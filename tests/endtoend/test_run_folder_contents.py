@@ -10,10 +10,10 @@ import pytest
 import safetensors.torch
 import torch
 
-from lasgd.data.batches import open_data
-from lasgd.runs.run_folder import read_metrics, read_run
-from lasgd.training.evaluation import evaluate
-from lasgd.training.models import build_model
+from lasgd.recipe.data.batches import open_data
+from lasgd.recipe.evaluation import evaluate
+from lasgd.recipe.models import build_model
+from lasgd.run_folder.records import read_metrics, read_run
 from training_runs import Command, Ranks, finished, running, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from lasgd.runs.run_folder import read_run
+from lasgd.run_folder.records import read_run
 from training_runs import finished, wait_cut, wait_until
 from two_hosts import TwoHosts, two_hosts
 from warm_python import Python

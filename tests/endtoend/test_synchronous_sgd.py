@@ -11,8 +11,8 @@ import time
 import pytest
 
 from lasgd.core.header import HEADER_COLUMNS
-from lasgd.group.cost import ring_all_reduce_s, ring_bytes_sent
-from lasgd.runs.run_folder import read_run
+from lasgd.run_folder.records import read_run
+from lasgd.transport.cost import ring_all_reduce_s, ring_bytes_sent
 from training_runs import Ranks, finished, running, wait_cut
 from wide_model import BYTES, WIDE
 

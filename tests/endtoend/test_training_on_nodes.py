@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from lasgd.runs.run_folder import read_metrics
+from lasgd.run_folder.records import read_metrics
 from training_runs import Command, finished, running, wait_cut
 from wide_model import WIDE
 

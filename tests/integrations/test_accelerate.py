@@ -10,8 +10,8 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from helpers import LIMIT_S, small_model
 from lasgd.errors import ConfigurationError
-from lasgd.group.rendezvous import _torchs_store
-from lasgd.group.scripted import ScriptedNetwork
+from lasgd.rendezvous.torchrun import _torchs_store
+from lasgd.transport.scripted import ScriptedNetwork
 from training_runs import free_port, wait_until
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # Accelerate's own

@@ -9,7 +9,7 @@ from torch import nn
 import lasgd
 from helpers import alone, raise_any, small_model, train_step, wait_all
 from lasgd.errors import ConfigurationError, PeerError
-from lasgd.group.scripted import ScriptedNetwork
+from lasgd.transport.scripted import ScriptedNetwork
 from scripted_driver import vector
 
 

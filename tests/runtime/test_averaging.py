@@ -15,12 +15,12 @@ import lasgd
 from helpers import LIMIT_S, alone, raise_any, small_model, train_step, wait_all
 from lasgd.core.header import Column
 from lasgd.core.momentum import LEAST_FRAGMENTS
-from lasgd.core.pace import End
 from lasgd.core.replica import Replica
+from lasgd.core.run_state import End
 from lasgd.errors import ConfigurationError, DivergenceError, PeerError, ProtocolError
-from lasgd.group.scripted import ScriptedNetwork
-from lasgd.runtime.phase import Phase
-from lasgd.runtime.saved_parts import is_healthy
+from lasgd.runtime.lifecycle.phase import Phase
+from lasgd.runtime.resharding import is_healthy
+from lasgd.transport.scripted import ScriptedNetwork
 from scripted_driver import Point, vector
 
 pytestmark = pytest.mark.filterwarnings("ignore:the run has ended after")  # many ranks here leave when they have enough

@@ -8,11 +8,11 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Te
 
 import lasgd
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, wait_all
-from lasgd.core.pace import End, Pace
-from lasgd.core.tally import Tally
+from lasgd.core.counters import Tally
+from lasgd.core.run_state import End, Pace
 from lasgd.errors import ConfigurationError
-from lasgd.group.scripted import ScriptedNetwork
-from lasgd.runtime.loop import WARN_AFTER_BATCHES, Loop
+from lasgd.runtime.data_iterator import WARN_AFTER_BATCHES, Loop
+from lasgd.transport.scripted import ScriptedNetwork
 from scripted_driver import vector
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import torch
 
 from helpers import LIMIT_S
-from lasgd.group.scripted import ScriptedNetwork
-from lasgd.runtime.broadcast import wait_broadcast
+from lasgd.runtime.membership.broadcast import wait_broadcast
+from lasgd.transport.scripted import ScriptedNetwork
 
 
 class Measured(torch.Tensor):

@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from lasgd.errors import PeerError
-from lasgd.runtime.enough_ranks import EnoughRanks
+from lasgd.runtime.membership.min_ranks import EnoughRanks
 
 
 def test_it_says_once_that_ranks_are_missing_and_once_that_they_are_there():

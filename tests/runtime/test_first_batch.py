@@ -12,7 +12,7 @@ from torch import nn
 
 import lasgd
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, wait_all
-from lasgd.group.scripted import ScriptedNetwork
+from lasgd.transport.scripted import ScriptedNetwork
 
 
 def said_when_beginning_with(seeds: list[int], by_hand: bool, named: bool = False) -> list[str]:

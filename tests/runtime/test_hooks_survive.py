@@ -10,9 +10,9 @@ from torch import nn
 
 import lasgd
 from helpers import alone, batch, raise_any, small_model, train_step, wait_all
-from lasgd.core.pace import End
+from lasgd.core.run_state import End
 from lasgd.errors import ConfigurationError
-from lasgd.group.scripted import ScriptedNetwork
+from lasgd.transport.scripted import ScriptedNetwork
 from scripted_driver import vector
 
 

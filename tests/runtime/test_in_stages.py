@@ -8,7 +8,7 @@ import torch
 import lasgd
 from helpers import LIMIT_S, raise_any, small_model, train_step, wait_all
 from lasgd.errors import ConfigurationError
-from lasgd.group.scripted import ScriptedNetwork
+from lasgd.transport.scripted import ScriptedNetwork
 
 OPTIONS = {"samples": 40, "batch_size": 1, "timeout_s": LIMIT_S}
 

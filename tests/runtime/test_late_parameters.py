@@ -7,12 +7,12 @@ import torch
 from torch import nn
 
 from helpers import alone, small_model, train_step
-from lasgd.core.pace import Pace
+from lasgd.core.counters import Tally
 from lasgd.core.replica import Replica
-from lasgd.core.tally import Tally
+from lasgd.core.run_state import Pace
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.late_parameters import LateParameters
-from lasgd.runtime.phase import Course
+from lasgd.runtime.lifecycle.phase import Course
+from lasgd.runtime.monitoring.model_changes import LateParameters
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import torch
 
 from helpers import LIMIT_S, alone, small_model, train_step
 from lasgd.errors import ConfigurationError
-from lasgd.runtime import logbook as module
+from lasgd.runtime.monitoring import metrics_logger as module
 
 
 class Kept:

@@ -11,14 +11,14 @@ import torch
 from torch import nn
 
 from lasgd.algorithms.ending import last_exact_average
+from lasgd.core.counters import Tally
 from lasgd.core.header import Column
 from lasgd.core.health import Health
-from lasgd.core.pace import End, Pace
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Mean
-from lasgd.core.tally import Tally
+from lasgd.core.run_state import End, Pace
 from lasgd.errors import PeerError
-from lasgd.runtime.membership import Membership
+from lasgd.runtime.membership.reconfiguration import Membership
 
 WAIT_S = 20.0
 

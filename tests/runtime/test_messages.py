@@ -12,11 +12,11 @@ import torch
 import lasgd
 from helpers import LIMIT_S, raise_any, run_attached, small_model, train_step, until_finished, values, wait_all
 from lasgd.algorithms import osgp, registry
-from lasgd.core.pace import End, Pace
 from lasgd.core.requests import Box, Receive, Stop
+from lasgd.core.run_state import End, Pace
 from lasgd.errors import ConfigurationError, PeerError, ProtocolError
-from lasgd.group.scripted import ScriptedNetwork
-from lasgd.runtime.postbox import Postbox
+from lasgd.runtime.engine.p2p_endpoint import Postbox
+from lasgd.transport.scripted import ScriptedNetwork
 
 WRITING = [name for name in registry.names() if registry.find(name).writes_messages]
 NEVER_WAITING = ["ad_psgd", "osgp"]

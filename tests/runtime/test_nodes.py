@@ -15,8 +15,8 @@ from lasgd.core.header import HEADER_COLUMNS
 from lasgd.core.health import Neighbours
 from lasgd.core.layout import Layout
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.node import Share, _check, _divided, _tensors_of, _with_something
-from lasgd.runtime.same_step import Pauses
+from lasgd.runtime.membership.intra_node_sync import Pauses
+from lasgd.runtime.membership.node import Share, _check, _divided, _tensors_of, _with_something
 from training_runs import free_port
 from warm_python import server
 

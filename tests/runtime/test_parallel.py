@@ -15,13 +15,13 @@ from torch import nn
 
 import lasgd
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, train_step, wait_all
-from lasgd.core.pace import End
-from lasgd.core.tally import Tally
-from lasgd.emulation.link_cost import EmulatedLink
-from lasgd.emulation.padded_group import PaddedGroup
+from lasgd.core.counters import Tally
+from lasgd.core.run_state import End
 from lasgd.errors import ConfigurationError, DivergenceError, PeerError, ProtocolError
-from lasgd.group.c10d import C10dGroup
-from lasgd.runtime.parallel import MeanGradients
+from lasgd.lab.emulation.link_cost import EmulatedLink
+from lasgd.lab.emulation.padded_group import PaddedGroup
+from lasgd.runtime.engine.ddp import MeanGradients
+from lasgd.transport.c10d import C10dGroup
 
 
 def values(model) -> torch.Tensor:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lasgd.runtime.patience import KNOWN_ROUNDS, LEAST_S, Patience
+from lasgd.runtime.engine.timeouts import KNOWN_ROUNDS, LEAST_S, Patience
 
 
 def patience(*rounds_s: float) -> Patience:

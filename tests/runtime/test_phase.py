@@ -6,10 +6,10 @@ import itertools
 
 import pytest
 
-from lasgd.core.pace import Pace
+from lasgd.core.run_state import Pace
 from lasgd.errors import PeerError, ProtocolError
-from lasgd.runtime import phase
-from lasgd.runtime.phase import MOVES, Course, Phase
+from lasgd.runtime.lifecycle import phase
+from lasgd.runtime.lifecycle.phase import MOVES, Course, Phase
 
 EVENTS = ("start", "agree_end", "average", "fail", "close")
 

@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from helpers import alone, small_model, train_step
-from lasgd.runtime import random_numbers
-from lasgd.runtime.random_numbers import draw_alike, draw_apart
+from lasgd.runtime import seeding as random_numbers
+from lasgd.runtime.seeding import draw_alike, draw_apart
 
 
 class Run:

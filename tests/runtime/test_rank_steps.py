@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from lasgd.core.momentum import LENGTHENING
-from lasgd.runtime.rank_steps import RankSteps
+from lasgd.runtime.lifecycle.hyperparameters import RankSteps
 
 RANKS = 2 ** (1 / LENGTHENING)
 """So many that Adam's steps are twice as long."""

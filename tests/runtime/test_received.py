@@ -11,8 +11,8 @@ import torch
 
 from helpers import raise_any, run_attached, until_finished
 from lasgd.core.header import HEADER_COLUMNS, Column, News
-from lasgd.group.scripted import ScriptedGroup, ScriptedNetwork
-from lasgd.runtime.received import PRIME, Received, checksum, checksum_if_cheap
+from lasgd.runtime.monitoring.checksum import PRIME, Received, checksum, checksum_if_cheap
+from lasgd.transport.scripted import ScriptedGroup, ScriptedNetwork
 
 
 @pytest.mark.parametrize("size", [1, 2, 7, 1000])

@@ -12,7 +12,7 @@ from torch import nn
 import lasgd
 from helpers import LIMIT_S, batch, raise_any, small_model, train_step, values, wait_all
 from lasgd.errors import ConfigurationError
-from lasgd.group.scripted import ScriptedNetwork
+from lasgd.transport.scripted import ScriptedNetwork
 
 Parts = dict[str, Any]
 

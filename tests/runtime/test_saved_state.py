@@ -10,7 +10,7 @@ import torch
 import lasgd
 from helpers import LIMIT_S, batch, raise_any, small_model, train_step, wait_all
 from lasgd.errors import ConfigurationError
-from lasgd.group.scripted import ScriptedNetwork
+from lasgd.transport.scripted import ScriptedNetwork
 
 
 def attached(n: int = 2, **options) -> list[lasgd.Averaging]:

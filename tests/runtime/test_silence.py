@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import torch
 
-from lasgd.core.pace import Pace
-from lasgd.runtime import silence
-from lasgd.runtime.means import MeanKeeper
+from lasgd.core.run_state import Pace
+from lasgd.runtime.engine import idle_timer as silence
+from lasgd.runtime.engine.mean_collector import MeanKeeper
 
 
 def test_a_mean_may_take_longer_than_the_time_out_if_parts_of_it_come_in_time(monkeypatch):

@@ -9,8 +9,8 @@ import pytest
 
 from helpers import LIMIT_S, raise_any, run_attached, train_step
 from lasgd.core.header import HEADER_COLUMNS, Column
-from lasgd.runtime import standstill
-from lasgd.runtime.standstill import LEAST_S, Standstills
+from lasgd.runtime.monitoring import stall_detector as standstill
+from lasgd.runtime.monitoring.stall_detector import LEAST_S, Standstills
 
 RANKS = range(3)
 

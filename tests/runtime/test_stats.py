@@ -10,8 +10,8 @@ import torch
 
 from helpers import alone, raise_any, run_attached, small_model, train_step
 from lasgd.core.header import HEADER_COLUMNS, Column, News
-from lasgd.runtime import stats as module
-from lasgd.runtime.stats import Hearsay
+from lasgd.runtime.monitoring import stats as module
+from lasgd.runtime.monitoring.stats import Hearsay
 
 
 def header(*rows: dict) -> torch.Tensor:

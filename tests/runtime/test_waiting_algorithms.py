@@ -9,9 +9,9 @@ import torch
 
 import lasgd
 from helpers import LIMIT_S, batch, raise_any, run_attached, small_model, train_step, until_finished, values
-from lasgd.core.pace import End
+from lasgd.core.run_state import End
 from lasgd.errors import ConfigurationError, PeerError
-from lasgd.group.scripted import ScriptedNetwork
+from lasgd.transport.scripted import ScriptedNetwork
 
 WAITING = ["local_sgd", "sync_sgd"]
 

@@ -28,9 +28,9 @@ from enum import IntEnum
 from lasgd.algorithms import topology
 from lasgd.algorithms.ending import last_exact_average
 from lasgd.algorithms.mixing import WeightedMean
-from lasgd.core.pace import Pace
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Box, ExchangeEnded, Gradient, NextExchange, Receive, Requests, Send, Stop, Update
+from lasgd.core.run_state import Pace
 
 
 @dataclass(frozen=True)

@@ -6,9 +6,9 @@ same round. A rank that holds NaN or Inf has weight 0.
 
 from __future__ import annotations
 
-from lasgd.core.pace import Pace
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, NextRound, Requests, Stop
+from lasgd.core.run_state import Pace
 
 
 def communicate(replica: Replica, pace: Pace) -> Requests:

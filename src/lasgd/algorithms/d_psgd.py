@@ -20,9 +20,9 @@ from dataclasses import dataclass
 from lasgd.algorithms import topology
 from lasgd.algorithms.ending import last_exact_average
 from lasgd.algorithms.mixing import WeightedMean
-from lasgd.core.pace import Pace
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Answer, Box, Contribution, Gradient, Receive, Request, Requests, Send, Stop, Update
+from lasgd.core.run_state import Pace
 
 
 @dataclass(frozen=True)

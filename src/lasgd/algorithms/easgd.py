@@ -19,9 +19,9 @@ from dataclasses import dataclass
 
 from lasgd.algorithms.ending import last_exact_average
 from lasgd.algorithms.parameter_server import SERVER
-from lasgd.core.pace import Pace
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Box, ExchangeEnded, Gradient, Mean, Receive, Requests, Send, Stop, Update
+from lasgd.core.run_state import Pace
 from lasgd.errors import ConfigurationError
 
 

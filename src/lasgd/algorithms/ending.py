@@ -8,9 +8,9 @@ so local steps that finish meanwhile are lost. A run that stops early or has div
 
 from __future__ import annotations
 
-from lasgd.core.pace import End, Pace
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Failure, Requests
+from lasgd.core.run_state import End, Pace
 
 
 def last_exact_average(replica: Replica, pace: Pace) -> Requests:

@@ -8,9 +8,9 @@ asking the others.
 
 from __future__ import annotations
 
-from lasgd.core.pace import IDLE_S, Pace
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Gradient, NextRound, Requests, Stop, Update
+from lasgd.core.run_state import IDLE_S, Pace
 
 
 def compute(replica: Replica, pace: Pace) -> Requests:

@@ -34,9 +34,9 @@ from dataclasses import dataclass
 
 from lasgd.algorithms.ending import last_exact_average
 from lasgd.core.momentum import Strength, boost_of
-from lasgd.core.pace import Pace
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Gradient, NextRound, Requests, Stop, Update
+from lasgd.core.run_state import Pace
 from lasgd.errors import ConfigurationError
 
 

@@ -11,9 +11,9 @@ state (momentum) stays with its rank; the run ends with the average at which the
 
 from __future__ import annotations
 
-from lasgd.core.pace import Pace
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Gradient, Requests, Update
+from lasgd.core.run_state import Pace
 
 
 def compute(replica: Replica, pace: Pace) -> Requests:

@@ -21,9 +21,9 @@ from itertools import count
 
 from lasgd.algorithms.ending import last_exact_average
 from lasgd.algorithms.sgp import Settings, push_sum
-from lasgd.core.pace import Pace
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Box, ExchangeEnded, Gradient, NextExchange, Requests, Stop, Update
+from lasgd.core.run_state import Pace
 
 
 def compute(replica: Replica, pace: Pace, settings: Settings) -> Requests:

@@ -18,9 +18,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from lasgd.algorithms.ending import last_exact_average
-from lasgd.core.pace import Pace
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Begin, Gradient, Join, Mean, Requests, Update
+from lasgd.core.run_state import Pace
 from lasgd.errors import ConfigurationError
 
 

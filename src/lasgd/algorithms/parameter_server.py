@@ -23,9 +23,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from lasgd.algorithms.ending import last_exact_average
-from lasgd.core.pace import Pace
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Box, ExchangeEnded, Gradient, Mean, Receive, Requests, Send, Stop, Update
+from lasgd.core.run_state import Pace
 
 SERVER = 0
 """The rank whose exchanger is the server."""

@@ -19,9 +19,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from lasgd.algorithms import local_sgd
-from lasgd.core.pace import Pace
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Gradient, Requests, Update
+from lasgd.core.run_state import Pace
 from lasgd.errors import ConfigurationError
 
 

@@ -23,9 +23,9 @@ from itertools import count
 from lasgd.algorithms import topology
 from lasgd.algorithms.ending import last_exact_average
 from lasgd.algorithms.mixing import WeightedMean
-from lasgd.core.pace import Pace
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Answer, Box, Gradient, Receive, Request, Requests, Send, Stop, Update
+from lasgd.core.run_state import Pace
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ Source: J. Chen, X. Pan, R. Monga, S. Bengio, R. Jozefowicz, "Revisiting Distrib
 
 n is `world_size`. Difference with the sources: buffers (BatchNorm's statistics) take the mean with the gradients.
 
-Real runs may form the mean during the backward pass, with torch's DistributedDataParallel (runtime/parallel.py), as
+Real runs may form the mean during the backward pass, with torch's DistributedDataParallel (runtime/engine/ddp.py), as
 `lasgd train` does. Then the gradients are already the mean when Gradient is answered, `replica.gradient()` contributes
 nothing but its weight, and `set_gradient` does nothing. The parameters are the same, but the buffers are rank 0's, and
 NaN on one rank spreads to all.
@@ -17,9 +17,9 @@ NaN on one rank spreads to all.
 
 from __future__ import annotations
 
-from lasgd.core.pace import Pace
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Gradient, Requests, Update
+from lasgd.core.run_state import Pace
 
 
 def compute(replica: Replica, pace: Pace) -> Requests:

@@ -9,13 +9,13 @@ from pathlib import Path
 from rich.console import Console
 from rich.text import Text
 
-from lasgd.compare.advise import advice_table, advise
-from lasgd.compare.measured import Measured, read_measured
-from lasgd.emulation.conditions import Condition
 from lasgd.errors import ConfigurationError, counted
+from lasgd.lab.compare.advise import advice_table, advise
+from lasgd.lab.compare.measured import Measured, read_measured
+from lasgd.lab.emulation.conditions import Condition
+from lasgd.lab.simulator.recipe_setup import DEFAULT_STEP_S, cluster, opened, says_no_step, step_time
 from lasgd.processes.interrupt import raising_interrupts
-from lasgd.training.settings import SimulationSettings, option
-from lasgd.training.virtual_setup import DEFAULT_STEP_S, cluster, opened, says_no_step, step_time
+from lasgd.recipe.settings import SimulationSettings, option
 
 _READ = frozenset(
     {

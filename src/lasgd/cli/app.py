@@ -26,9 +26,9 @@ from lasgd.cli import watch as watching
 from lasgd.cli.config import problems
 from lasgd.cli.surprises import keep_traceback, surprise
 from lasgd.cli.train import HELP, train
-from lasgd.emulation import faults
-from lasgd.emulation.conditions import Condition, parse
 from lasgd.errors import ConfigurationError, LasgdError
+from lasgd.lab.emulation import faults
+from lasgd.lab.emulation.conditions import Condition, parse
 from lasgd.processes.interrupt import ending_at_once
 from lasgd.processes.terminal import Terminal
 from lasgd.processes.visible import visible

@@ -12,19 +12,19 @@ from rich.table import Table
 from lasgd.cli import config as sources
 from lasgd.cli.checks import check, check_data_and_model, check_faults
 from lasgd.cli.nodes import refuse_nodes
-from lasgd.compare.chaos import FILE, Trial, try_out
-from lasgd.compare.engine import prepare
-from lasgd.compare.verdict import Bars
-from lasgd.emulation.conditions import parse
-from lasgd.emulation.drawn_faults import drawn
-from lasgd.emulation.faults import KINDS, Faults, Kind
 from lasgd.errors import ConfigurationError, counted, unknown
+from lasgd.lab.compare.chaos import FILE, Trial, try_out
+from lasgd.lab.compare.engine import prepare
+from lasgd.lab.compare.verdict import Bars
+from lasgd.lab.emulation.conditions import parse
+from lasgd.lab.emulation.drawn_faults import drawn
+from lasgd.lab.emulation.faults import KINDS, Faults, Kind
 from lasgd.processes.interrupt import raising_interrupts
 from lasgd.processes.lasting_output import say
 from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.terminal import Terminal
-from lasgd.runs.claim import new_folder
-from lasgd.training.settings import Positive, Settings, WrittenCondition
+from lasgd.recipe.settings import Positive, Settings, WrittenCondition
+from lasgd.run_folder.lock import new_folder
 
 HELP = (
     "Train while ranks die, hang and join, and judge what that has cost.\n\n"

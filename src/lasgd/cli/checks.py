@@ -7,7 +7,7 @@ from pathlib import Path
 from lasgd.errors import ConfigurationError
 from lasgd.processes.interrupt import raising_interrupts
 from lasgd.processes.lasting_output import say
-from lasgd.training.settings import BUILT_IN_MODELS, Settings, SimulationSettings
+from lasgd.recipe.settings import BUILT_IN_MODELS, Settings, SimulationSettings
 
 
 def check(settings: Settings) -> None:
@@ -16,7 +16,7 @@ def check(settings: Settings) -> None:
     settings.faults.check(settings.world_size)
 
     from lasgd.core import merge
-    from lasgd.training.setup import algorithm_of, budget
+    from lasgd.recipe.setup import algorithm_of, budget
 
     if settings.samples is not None:
         budget(settings, None)
@@ -34,7 +34,7 @@ def check(settings: Settings) -> None:
 
 def check_faults(settings: Settings) -> None:
     """Raises ConfigurationError for faults that the ranks of `lasgd train` on this machine cannot meet with."""
-    from lasgd.emulation import links
+    from lasgd.lab.emulation import links
 
     kinds = {fault.kind for fault in settings.faults.planned}
     if "join" in kinds and not settings.elastic:
@@ -53,15 +53,15 @@ def check_data_and_model(settings: Settings) -> None:
     Raises ConfigurationError, DataError. Skips the included data and models, which cannot be wrong, to save time.
     """
     if settings.model not in BUILT_IN_MODELS:
-        from lasgd.training.models import build_model
+        from lasgd.recipe.models import build_model
 
         build_model(settings.model, num_classes=10, channels=3, norm=settings.norm)
     if settings.device == "cuda":
-        from lasgd.training.setup import pick_device
+        from lasgd.recipe.setup import pick_device
 
         pick_device(settings.device)
     if settings.data != "digits" or settings.image_size is not None or settings.augmentation == "crop":
-        from lasgd.data.batches import open_data
+        from lasgd.recipe.data.batches import open_data
 
         if Path(settings.data).is_file():
             say(f"opening {settings.data}; the first time, this unpacks the archive")
@@ -72,7 +72,7 @@ def check_data_and_model(settings: Settings) -> None:
 def check_simulation(settings: SimulationSettings) -> None:
     """Checks settings, data, model, cluster and memory of a run in virtual time. Raises LasgdError."""
     check(settings)
-    from lasgd.training.virtual_setup import DEFAULT_STEP_S, check_memory, cluster, opened, simulation_of, step_time
+    from lasgd.lab.simulator.recipe_setup import DEFAULT_STEP_S, check_memory, cluster, opened, simulation_of, step_time
 
     check_memory(settings.world_size)
     if settings.model_bytes is None:

@@ -20,18 +20,18 @@ from lasgd.cli.checks import check, check_data_and_model
 from lasgd.cli.entries import parse_entries
 from lasgd.cli.nodes import refuse_nodes
 from lasgd.cli.surprises import explaining_surprises
-from lasgd.compare.engine import Compared, Comparison
-from lasgd.compare.entry import Entry, options
-from lasgd.compare.plan import FILE, TARGET_SHARE, Plan, Tune, read_stored
-from lasgd.compare.progress import Progress, table
-from lasgd.emulation.conditions import Condition, parse
 from lasgd.errors import ConfigurationError, unknown
+from lasgd.lab.compare.engine import Compared, Comparison
+from lasgd.lab.compare.entry import Entry, options
+from lasgd.lab.compare.plan import FILE, TARGET_SHARE, Plan, Tune, read_stored
+from lasgd.lab.compare.progress import Progress, table
+from lasgd.lab.emulation.conditions import Condition, parse
 from lasgd.processes.lasting_output import lasting_output
 from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.terminal import Terminal
 from lasgd.processes.visible import visible
-from lasgd.runs.claim import new_folder
-from lasgd.training.settings import Positive, Settings, WrittenCondition
+from lasgd.recipe.settings import Positive, Settings, WrittenCondition
+from lasgd.run_folder.lock import new_folder
 
 DEFAULT_ALGORITHMS = "lasgd,sync_sgd"
 DEFAULT_REFERENCE = "sync_sgd"
@@ -251,7 +251,7 @@ def _announced(plan: Plan, out: Path) -> str:
 
 def _conclude(outcome: Compared, plan: Plan, out: Path, console: Console) -> int:
     """Writes the report, prints the table and how the comparison ended, and returns the exit code."""
-    from lasgd.report.write import write  # needs the extra `compare`, which `lasgd train` does without
+    from lasgd.lab.report.write import write  # needs the extra `compare`, which `lasgd train` does without
 
     runs = outcome.results["runs"]
     if any(run["status"] == "finished" for run in runs):

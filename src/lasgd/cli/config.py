@@ -11,11 +11,11 @@ from typing import Annotated, Any, TypeVar
 from cyclopts import Group, Parameter
 from pydantic import ValidationError
 
-from lasgd.emulation.faults import Faults
 from lasgd.errors import ConfigurationError, unknown
-from lasgd.runs.run_folder import read_json
-from lasgd.training import presets
-from lasgd.training.settings import MAY_DIFFER, Settings, option
+from lasgd.lab.emulation.faults import Faults
+from lasgd.recipe import presets
+from lasgd.recipe.settings import MAY_DIFFER, Settings, option
+from lasgd.run_folder.records import read_json
 
 Kind = TypeVar("Kind", bound=Settings)
 

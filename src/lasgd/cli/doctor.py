@@ -10,10 +10,10 @@ from typing import Annotated
 from cyclopts import Parameter
 from rich.text import Text
 
+from lasgd.diagnostics.finding import Finding
+from lasgd.diagnostics.host_checks import findings
 from lasgd.errors import ConfigurationError
-from lasgd.group.secret import Secret
-from lasgd.hosts.finding import Finding
-from lasgd.hosts.own_host import findings
+from lasgd.network.secret import Secret
 from lasgd.processes.interrupt import raising_interrupts
 from lasgd.processes.lasting_output import say
 from lasgd.processes.terminal import Terminal
@@ -48,7 +48,7 @@ def doctor(
     secret = None if there is None else _secret(there)
     is_well = show(findings(out))
     if there is not None and secret is not None:
-        from lasgd.hosts.between_hosts import visit
+        from lasgd.diagnostics.network_checks import visit
 
         say(f"\nbetween this host and {there}")
         is_well &= show(visit(there, secret))
@@ -73,7 +73,7 @@ def show(found: Iterable[Finding]) -> bool:
 
 def _listen(port: int) -> bool:
     """Meets visitors until Ctrl-C, or until nobody has come for long. Returns whether nothing was wrong with them."""
-    from lasgd.hosts.between_hosts import Listener, ports
+    from lasgd.diagnostics.network_checks import Listener, ports
 
     given, is_well = Secret.given(), True
     secret = given or Secret.fresh()

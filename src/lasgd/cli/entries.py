@@ -15,9 +15,9 @@ from typing import Any
 from pydantic import ValidationError
 
 from lasgd.cli.config import check_keys, problems
-from lasgd.compare.entry import Entry
 from lasgd.errors import ConfigurationError, unknown
-from lasgd.training.settings import Settings
+from lasgd.lab.compare.entry import Entry
+from lasgd.recipe.settings import Settings
 
 EQUAL_FOR_ALL = frozenset(
     {

@@ -9,12 +9,12 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from lasgd.errors import counted
-from lasgd.group.interface import chosen_interface, own_address
-from lasgd.group.roster import Roster
-from lasgd.group.secret import Secret
-from lasgd.group.store_server import StoreServer
+from lasgd.network.interfaces import chosen_interface, own_address
+from lasgd.network.secret import Secret
+from lasgd.network.store_server import StoreServer
 from lasgd.processes.interrupt import raising_interrupts
 from lasgd.processes.lasting_output import say
+from lasgd.rendezvous.membership_service import Roster
 
 HELP = (
     "Run the meeting point of an elastic run on several hosts.\n\n"

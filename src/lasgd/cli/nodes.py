@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from lasgd.errors import ConfigurationError, counted
-from lasgd.training.settings import Settings, SimulationSettings
+from lasgd.recipe.settings import Settings, SimulationSettings
 
 
 def with_nodes(settings: Settings, environment: Mapping[str, str], resumes: bool = False) -> Settings:

@@ -18,8 +18,8 @@ from lasgd.processes.lasting_output import lasting_output, say
 from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.terminal import Terminal
 from lasgd.processes.visible import visible
-from lasgd.runs.claim import new_folder, prepared_folder
-from lasgd.training.settings import SimulationSettings, run_name
+from lasgd.recipe.settings import SimulationSettings, run_name
+from lasgd.run_folder.lock import new_folder, prepared_folder
 
 HELP = (
     "Simulate a training run on a cluster that you do not have, in one process on this machine.\n\n"
@@ -69,7 +69,7 @@ def simulate(
 
 def _run(settings: SimulationSettings, out: Path) -> int:
     with explaining_surprises(out), lasting_output():
-        from lasgd.training.virtual_run import run_simulation
+        from lasgd.lab.simulator.recipe_run import run_simulation
 
         with raising_interrupts():
             code = run_simulation(settings, out)

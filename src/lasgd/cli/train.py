@@ -17,14 +17,14 @@ from lasgd.cli.checks import check, check_data_and_model, check_faults
 from lasgd.cli.nodes import with_nodes
 from lasgd.cli.surprises import explaining_surprises
 from lasgd.errors import ConfigurationError, LasgdError, counted
-from lasgd.group.port import host_and_port
+from lasgd.network.sockets import host_and_port
 from lasgd.processes.interrupt import raising_interrupts
 from lasgd.processes.lasting_output import lasting_output, say
 from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.visible import visible
-from lasgd.runs.claim import new_folder, prepared_folder
-from lasgd.runs.run_folder import LinkEmulation, has_checkpoint, is_finished, write_json_atomically, write_unfinished
-from lasgd.training.settings import Settings, run_name
+from lasgd.recipe.settings import Settings, run_name
+from lasgd.run_folder.lock import new_folder, prepared_folder
+from lasgd.run_folder.records import LinkEmulation, has_checkpoint, is_finished, write_json_atomically, write_unfinished
 
 HELP = (
     "Train an image classifier on several ranks, none of which waits for another.\n\n"
@@ -69,7 +69,7 @@ def train(
     check(merged)
     named = tuple(name.strip() for name in trackers.split(",") if name.strip())
     if named:
-        from lasgd.runtime.trackers import check_trackers
+        from lasgd.recording.trackers import check_trackers
 
         check_trackers(named)
     if rank is not None and merged.elastic:
@@ -140,7 +140,7 @@ def _world(environment: Mapping[str, str]) -> tuple[int | None, int | None]:
 def _run_all_ranks(
     settings: Settings, out: Path, resume: Path | None, trackers: Sequence[str], join: str | None
 ) -> int:
-    from lasgd.training.launch import launch
+    from lasgd.recipe.launcher.launch import launch
 
     with raising_interrupts():  # so that Ctrl-C removes an emulated network before and after the supervisor's time
         code = launch(settings, out, resume, trackers=trackers, join=join)
@@ -155,7 +155,7 @@ def _run_one_rank(settings: Settings, out: Path, resume: Path | None, *, rank: i
     try:
         if rank == 0:
             write_json_atomically(out / "settings.json", stored)
-        from lasgd.training.rank import run_rank
+        from lasgd.recipe.rank import run_rank
 
         with raising_interrupts():  # so that Ctrl-C removes a half unpacked archive and shows the cursor again
             return run_rank(settings, out, resume, emulation, trackers)

@@ -12,10 +12,10 @@ from cyclopts import Parameter
 
 from lasgd.processes.interrupt import raising_interrupts
 from lasgd.processes.lasting_output import say
-from lasgd.runs.run_folder import as_json
-from lasgd.runs.watching import Seen, look, newest_run
-from lasgd.training.display import Display, print_summary
-from lasgd.training.seen import LOOK_EVERY_S, show
+from lasgd.recipe.display.live import Display, print_summary
+from lasgd.recipe.display.run_watcher import LOOK_EVERY_S, show
+from lasgd.run_folder.records import as_json
+from lasgd.run_folder.status import Seen, look, newest_run
 
 HELP = (
     "Show a running training: its progress, its loss and a line for each rank.\n\n"

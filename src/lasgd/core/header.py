@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from enum import IntEnum, IntFlag
 
+from lasgd.core.counters import Tally
 from lasgd.core.health import Health
-from lasgd.core.tally import Tally
 
 
 class Column(IntEnum):

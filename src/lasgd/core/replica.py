@@ -36,6 +36,7 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.core import merge
+from lasgd.core.counters import Tally
 from lasgd.core.fences import fences_for
 from lasgd.core.fragment_record import FragmentRecord, Holds
 from lasgd.core.health import DriftWatch, Health, Neighbours
@@ -43,7 +44,6 @@ from lasgd.core.latest_mean import LatestMean
 from lasgd.core.layout import Fragment, Layout, Place, Section
 from lasgd.core.requests import Contribution, Failure, Mean
 from lasgd.core.staging import Staging
-from lasgd.core.tally import Tally
 from lasgd.core.window import Window
 from lasgd.errors import ConfigurationError, PeerError
 

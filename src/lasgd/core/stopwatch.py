@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from lasgd.core.tally import Tally
+from lasgd.core.counters import Tally
 
 Record = Callable[[str, float, float], None]
 """Called with (kind, begin_s, end_s) of an interval, on the driver's clock."""

@@ -22,12 +22,12 @@ import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from lasgd.errors import ConfigurationError
-from lasgd.group.base import Group
-from lasgd.group.rendezvous import keep_store
 from lasgd.integrations.shared_run import ScriptedSchedule, SharedRun
 from lasgd.integrations.versions import does_not_fit
+from lasgd.rendezvous.torchrun import keep_store
 from lasgd.runtime.averaging import Averaging
-from lasgd.runtime.broadcast import wait_broadcast
+from lasgd.runtime.membership.broadcast import wait_broadcast
+from lasgd.transport.base import Group
 
 try:
     import accelerate

@@ -23,11 +23,11 @@ import torch
 from torch import nn
 
 from lasgd.errors import ConfigurationError, PeerError
-from lasgd.group.gloo import first_line
-from lasgd.group.notices import STORE_ERRORS
-from lasgd.group.rendezvous import meet
 from lasgd.integrations.shared_run import ScriptedSchedule, SharedRun, SharedSchedule
 from lasgd.integrations.versions import check_has, does_not_fit
+from lasgd.rendezvous.torchrun import meet
+from lasgd.transport.failure_reports import STORE_ERRORS
+from lasgd.transport.gloo import first_line
 
 try:
     from lightning.pytorch.callbacks import ModelCheckpoint

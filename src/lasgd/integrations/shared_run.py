@@ -9,9 +9,9 @@ from typing import Any
 from torch import Tensor, nn
 
 from lasgd.algorithms import registry
+from lasgd.api import attach
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.attach import attach
-from lasgd.runtime.mean_of_replicas import load
+from lasgd.runtime.mean_model import load
 
 
 class SharedRun:

@@ -1,1 +1,1 @@
-"""The real driver: the user's own loop through optimizer hooks, and one background thread."""
+"""Runs an algorithm on a real rank, through optimizer hooks and background threads."""

@@ -10,29 +10,29 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lasgd.algorithms.registry import Algorithm
-from lasgd.core.pace import Pace
+from lasgd.core.codec import Wire
 from lasgd.core.replica import Replica
+from lasgd.core.run_state import Pace
 from lasgd.core.stopwatch import Record, Stopwatch
-from lasgd.core.wire import Wire
 from lasgd.errors import ConfigurationError
-from lasgd.group.base import Group, GroupWithLane, GroupWithMail, Lane, Mail
-from lasgd.group.elastic import ElasticGroup
-from lasgd.runtime.communicator import Communicator
-from lasgd.runtime.equal_start import not_averaged
-from lasgd.runtime.exchanger import Exchanger
-from lasgd.runtime.late_parameters import LateParameters
-from lasgd.runtime.launcher import Launcher
-from lasgd.runtime.loaded_weights import LoadedWeights
-from lasgd.runtime.logbook import Logbook
-from lasgd.runtime.means import MeanKeeper
-from lasgd.runtime.membership import Membership
-from lasgd.runtime.parallel import ParallelPasses, Passes
-from lasgd.runtime.part import Part
-from lasgd.runtime.phase import Course
-from lasgd.runtime.rounds import Averager, CodedAverager, Rounds
-from lasgd.runtime.same_step import Agreed, SameStep
-from lasgd.runtime.stats import Hearsay, Stats, stats
-from lasgd.runtime.steps import Steps
+from lasgd.rendezvous.group import ElasticGroup
+from lasgd.runtime.engine.communicator import Communicator
+from lasgd.runtime.engine.ddp import ParallelPasses, Passes
+from lasgd.runtime.engine.mean_collector import MeanKeeper
+from lasgd.runtime.engine.p2p_worker import Exchanger
+from lasgd.runtime.engine.rounds import Averager, CodedAverager, Rounds
+from lasgd.runtime.engine.step_driver import Steps
+from lasgd.runtime.lifecycle.component import Part
+from lasgd.runtime.lifecycle.phase import Course
+from lasgd.runtime.membership.initial_sync import not_averaged
+from lasgd.runtime.membership.intra_node_sync import Agreed, SameStep
+from lasgd.runtime.membership.reconfiguration import Membership
+from lasgd.runtime.monitoring.loaded_weights import LoadedWeights
+from lasgd.runtime.monitoring.metrics_logger import Logbook
+from lasgd.runtime.monitoring.model_changes import LateParameters
+from lasgd.runtime.monitoring.parent_watchdog import Launcher
+from lasgd.runtime.monitoring.stats import Hearsay, Stats, stats
+from lasgd.transport.base import Group, GroupWithLane, GroupWithMail, Lane, Mail
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ class Connections:
 
 
 def _lacks(group: Group, who: str, what: str) -> ConfigurationError:
-    return ConfigurationError(f"{who} needs a group with {what} (lasgd.group.base), not {type(group).__name__}")
+    return ConfigurationError(f"{who} needs a group with {what} (lasgd.transport.base), not {type(group).__name__}")
 
 
 Hearer = Callable[[Sequence[int]], None]

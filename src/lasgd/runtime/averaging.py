@@ -19,26 +19,26 @@ from torch.optim import Optimizer
 
 from lasgd.algorithms.registry import Algorithm
 from lasgd.core.health import Health
-from lasgd.core.pace import Pace
 from lasgd.core.replica import Replica
+from lasgd.core.run_state import Pace
 from lasgd.core.stopwatch import Record
 from lasgd.errors import ConfigurationError, PeerError
-from lasgd.group.elastic import ElasticGroup
-from lasgd.runtime.agreed_end import AgreedEnd
+from lasgd.rendezvous.group import ElasticGroup
 from lasgd.runtime.assembly import Connections, Parts
-from lasgd.runtime.enough_ranks import EnoughRanks
-from lasgd.runtime.first_batch import FirstBatch
-from lasgd.runtime.hooks import OptimizerHooks
-from lasgd.runtime.loop import Batch, Loop
-from lasgd.runtime.mean_of_replicas import MeanOfReplicas
-from lasgd.runtime.means import KeptMean
-from lasgd.runtime.phase import Phase
-from lasgd.runtime.random_numbers import draw_alike
-from lasgd.runtime.same_step import Agreed
-from lasgd.runtime.saved_parts import part_of_rank
-from lasgd.runtime.saved_state import SavedState
-from lasgd.runtime.silence import Silence
-from lasgd.runtime.stats import Stats
+from lasgd.runtime.data_iterator import Batch, Loop
+from lasgd.runtime.engine.idle_timer import Silence
+from lasgd.runtime.engine.mean_collector import KeptMean
+from lasgd.runtime.finalizer import AgreedEnd
+from lasgd.runtime.lifecycle.optimizer_hooks import OptimizerHooks
+from lasgd.runtime.lifecycle.phase import Phase
+from lasgd.runtime.mean_model import MeanOfReplicas
+from lasgd.runtime.membership.intra_node_sync import Agreed
+from lasgd.runtime.membership.min_ranks import EnoughRanks
+from lasgd.runtime.monitoring.duplicate_batches import FirstBatch
+from lasgd.runtime.monitoring.stats import Stats
+from lasgd.runtime.resharding import part_of_rank
+from lasgd.runtime.seeding import draw_alike
+from lasgd.runtime.state_dict import SavedState
 
 CLOSE_S = 2.0
 """Longest wait of `close` for each background thread, which has been told to leave."""
@@ -493,7 +493,7 @@ class Averaging:
         """What this rank loads where more or fewer ranks go on than there were: a dict of state dicts, like theirs.
 
         `saved` has the dicts of all old ranks in their order, with `model`, `averaging` and whatever else they stored.
-        lasgd.runtime.saved_parts says what becomes of them. With as many ranks as before it is this rank's own dict.
+        lasgd.runtime.resharding says what becomes of them. With as many ranks as before it is this rank's own dict.
         """
         return self._part_of(saved)
 

@@ -1,1 +1,0 @@
-"""Groups of ranks and how bytes travel between them: the contract (`base`) and its implementations."""

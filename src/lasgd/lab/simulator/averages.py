@@ -1,0 +1,76 @@
+"""The means of a virtual cluster's rounds: of real values, by way of a wire format, or of sizes alone."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lasgd.core.codec import CodedMean, Wire, piece_bytes
+from lasgd.core.requests import AllReduceMean, Contribution, Mean
+from lasgd.core.run_state import Pace
+from lasgd.lab.simulator.process import Rank
+
+
+class Averages:
+    """Does for all ranks at once what each of them does in a real run."""
+
+    def __init__(self, wire: Wire | None, ranks: Sequence[Rank], pace: Pace):
+        """`wire`: the format in which means travel when `pace.wire` is not fp32, unless they are asked for exactly."""
+        self._wire, self._n, self._pace = wire, len(ranks), pace
+        replicas = [rank.replica for rank in ranks if rank.work is not None]
+        self._coded: list[CodedMean] = []
+        if wire is not None and replicas:
+            first = replicas[0].parameters()  # all ranks begin with rank 0's values
+            self._coded = [
+                CodedMean(wire, index, len(replicas), latest=first.clone()) for index in range(len(replicas))
+            ]
+        self._of_all = self._coded
+
+    def enter(self, members: Sequence[int]) -> None:
+        """From the next round on, the ranks `members` take part."""
+        self._n = len(members)
+        self._coded = [self._of_all[rank] for rank in members] if self._of_all else []
+        for position, coded in enumerate(self._coded):
+            coded.enter(position, self._n)
+
+    def travelling_bytes(self, request: AllReduceMean) -> int:
+        """Bytes that an all-reduce of it moves; with a wire format, the codes of all pieces together."""
+        values = request.sent.values
+        if self._wire is None or request.exact or self._pace.wire == "fp32":
+            return values.nbytes
+        return self._n * piece_bytes(self._wire, values.numel(), self._n)
+
+    def mean(self, requests: Sequence[AllReduceMean], header: Tensor) -> Mean:
+        """The weighted mean of what all ranks contribute, in their order; no values where all weights are 0."""
+        first, contributions = requests[0], [request.sent for request in requests]
+        weight = sum(sent.weight for sent in contributions)
+        values: Any = first.sent.values
+        if not isinstance(values, Tensor):
+            return Mean(values, header)
+        is_coded = bool(self._coded) and not first.exact and values.numel() > 0
+        if is_coded and self._pace.wire != "fp32":
+            return Mean(self._coded_mean(contributions, weight), header, shared={})
+        if not weight or not values.numel():
+            return Mean(values if weight else None, header)
+        total = torch.zeros_like(values)
+        for sent in contributions:
+            if sent.weight:
+                total.add_(sent.values, alpha=sent.weight)
+        mean = total.div_(weight)
+        for coded in self._coded if is_coded else ():
+            coded.note(mean, first.sent.begin)
+        return Mean(mean, header, shared={})
+
+    def _coded_mean(self, contributions: Sequence[Contribution], weight: float) -> Tensor | None:
+        """Each rank's part of it in turn, the pieces handed on in memory."""
+        parts = list(zip(self._coded, contributions, strict=True))
+        codes = [coded.outgoing(sent.values, sent.weight, sent.begin)[0] for coded, sent in parts]
+        if not weight:
+            return None
+        received = [torch.stack(rows) for rows in zip(*codes, strict=True)]  # copies: `reduce` writes over the codes
+        pieces = [c.reduce(sent.values, rows, weight).clone() for (c, sent), rows in zip(parts, received, strict=False)]
+        means = [coded.finish(sent.values, sent.weight, sent.begin, torch.stack(pieces)) for coded, sent in parts]
+        return means[0]

@@ -1,0 +1,1 @@
+"""Sockets, authentication and the key-value store that ranks share."""

@@ -1,0 +1,1 @@
+"""Starts, supervises and restarts the local ranks of `lasgd train`."""

@@ -1,0 +1,411 @@
+"""Trains one rank, from set-up to results, with the settings in OUT/settings.json.
+
+    python -m lasgd.recipe.rank OUT [--resume DIR] [--link-emulation X] [--trackers X Y]
+
+Reading order: setup.py makes what a rank needs, resume.py restores an earlier state, loop.py trains, results.py writes.
+Rank 0 also shows the display, evaluates the model and prints the summary. In an elastic run rank 0 may be lost. So the
+first of those who are there writes (recording/shared_folder.py), and the process that has started them shows.
+"""
+
+from __future__ import annotations
+
+import argparse
+import functools
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from pathlib import Path
+from typing import cast
+
+import torch
+from torch import nn
+
+from lasgd.core.layout import Layout
+from lasgd.core.run_state import End
+from lasgd.errors import LasgdError, PeerError
+from lasgd.lab.emulation.injection import TriedRank
+from lasgd.lab.emulation.padding import StepPadding
+from lasgd.processes.interrupt import ENDS, asking
+from lasgd.processes.lasting_output import LastingOutput, lasting_output
+from lasgd.processes.rank_process import INTERRUPTED, SUPERVISOR
+from lasgd.processes.visible import visible
+from lasgd.recipe import nodes
+from lasgd.recipe.checkpoint import Checkpoints
+from lasgd.recipe.data.batches import training_batches
+from lasgd.recipe.data.pinned import PinnedBatches
+from lasgd.recipe.display.display_sink import Shown
+from lasgd.recipe.display.live import Display, print_summary
+from lasgd.recipe.eval_snapshots import KeptModels
+from lasgd.recipe.loop import Notes, Saver, Trainer
+from lasgd.recipe.moving_average import MovingAverage
+from lasgd.recipe.nodes import MeansOfNode
+from lasgd.recipe.results import Results
+from lasgd.recipe.resume import StartingPoint, wait_resumed
+from lasgd.recipe.settings import Settings
+from lasgd.recipe.setup import (
+    budget,
+    images_for,
+    make_model,
+    make_optimizer,
+    pick_device,
+    seed_of_rank,
+    wait_attached,
+    wait_connected,
+)
+from lasgd.recording.leader_only import OfTheFirst
+from lasgd.recording.rank_recorder import Diary, ProgressOutput, RankReport, Told
+from lasgd.recording.shared_folder import SharedFolder
+from lasgd.recording.trackers import Tracked
+from lasgd.run_folder.background_writer import BackgroundWriter
+from lasgd.run_folder.disk_space import DiskRoom
+from lasgd.run_folder.model_file import save_model
+from lasgd.run_folder.records import LinkEmulation, RunRecord, read_json, write_json_atomically
+from lasgd.run_folder.status import look
+
+WRITE_TIMEOUT_S = 600.0
+
+
+def run_rank(
+    settings: Settings, out: Path, resume: Path | None, link_emulation: LinkEmulation, trackers: Sequence[str] = ()
+) -> int:
+    """Trains the rank that the environment names (RANK, WORLD_SIZE ...). Returns 0, or 130 if it was interrupted.
+
+    Raises LasgdError.
+    """
+    begin_s = time.monotonic()
+    rank = int(os.environ.get("RANK", "0"))
+    with ExitStack() as stack:
+        output = stack.enter_context(lasting_output())
+        shows = rank == 0 and not settings.elastic
+        display = stack.enter_context(Display(_title(settings))) if shows else None
+        if display:
+            display.status("opening data and model")
+        # Opened before the ranks meet: one that does not work ends the run before it begins.
+        tracked = [functools.partial(Tracked.opened, name, out, settings.model_dump(mode="json")) for name in trackers]
+        opened = [open_tracker() for open_tracker in tracked if shows]
+        run = _Run(settings, out, resume, link_emulation, begin_s, display, output)
+        for tracker in opened:
+            run.averaging.logbook.add_output(tracker)
+        if run.shared is not None:
+            for open_tracker in tracked:
+                run.averaging.logbook.add_output(OfTheFirst(run.is_first, open_tracker))
+        if settings.elastic:
+            stack.enter_context(asking(run.leave, [signal.SIGTERM]))
+        with asking(run.stop, [signal.SIGINT] if SUPERVISOR in os.environ else ENDS):
+            run.train()
+            code = run.finish()
+            if SUPERVISOR in os.environ:
+                # This rank is done. If Ctrl-C ended it from here on, the others would seem to be unable to finish.
+                signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+            return code
+
+
+class _Run:
+    """One rank's run."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        out: Path,
+        resume: Path | None,
+        link_emulation: LinkEmulation,
+        begin_s: float,
+        display: Display | None,
+        output: LastingOutput | None,
+    ):
+        self.out, self.output = out, output
+        self.link_emulation: LinkEmulation = link_emulation
+        self.begin_s, self.display = begin_s, display
+        self.device = pick_device(settings.device)
+        self.data = images_for(settings)
+        self.model = make_model(settings, self.data).to(self.device)
+        self.optimizer = make_optimizer(settings, self.model)
+        self.budget = budget(settings, self.data)
+        if display:
+            display.status("waiting for the other ranks")
+        self.everyone, self.settings = wait_connected(settings, self.data, resumes=resume is not None)
+        machines_differ, settings = self.settings.nodes != settings.nodes, self.settings
+        try:
+            self.averaging = wait_attached(
+                settings, link_emulation, self.budget, self.everyone, self.model, self.optimizer
+            )
+        except BaseException as error:
+            self.everyone.leave(f"{type(error).__name__}: {error}")
+            raise
+        self.rank = self.averaging.rank
+        self.notes = Notes(say=None if display else self._print_note)
+        if machines_differ and self.rank == 0:
+            self.notes.add("the machines have different numbers of ranks or GPUs, so every rank trains by itself")
+        if (self.rank or machines_differ) and os.environ.get("LOCAL_RANK") == "0" and not settings.elastic:
+            self._keep_settings()
+        torch.manual_seed(seed_of_rank(settings, self.rank))
+        has_joined = self.averaging.has_joined
+        self.before = StartingPoint(wall_s=self.averaging.pace.elapsed_s if has_joined else 0.0)
+        if resume is not None and not has_joined:
+            try:
+                self.before = wait_resumed(
+                    resume, out, settings, self.averaging, self.everyone, self.model, self.optimizer
+                )
+            except BaseException as error:
+                self.close(str(error))  # the others are still asking rank 0's store
+                raise
+        self.moving_average = None if settings.ema is None else MovingAverage(self.model, settings.ema)
+        if self.moving_average is not None and self.before.moving_average is not None:
+            self.moving_average.load_state_dict(self.before.moving_average)
+        self.writer = BackgroundWriter(self.notes.add)
+        self.kept = KeptModels(
+            out,
+            self.everyone,
+            self.averaging,
+            self.writer,
+            self.notes,
+            earlier_wall_s=self.before.wall_s,
+            is_first=self.is_first,
+        )
+        if resume is not None and not has_joined and self.rank == self.everyone.members[0]:
+            for note in self.before.notes:
+                self.notes.add(note)
+            self.kept.forget_later()
+        self.diary = Diary(self.averaging, self.everyone, Layout(self.model))
+        self.averaging.logbook.note = self.notes.add
+        if display:
+            self.averaging.logbook.add_output(ProgressOutput(out, _title(settings), self.averaging))
+            self.averaging.logbook.add_output(Shown(display, self.averaging.pace, self.notes.lines))
+        if os.environ.get("LOCAL_RANK", "0") == "0":
+            local_ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+            planned = planned_bytes(settings, self.model, local_ranks)
+            self.averaging.logbook.add_output(DiskRoom(out, planned, self.notes.add))
+        self.asked_to_stop = False
+        if settings.nodes is None:
+            self.averaging.on_replica(self.kept.save_replica)
+        if settings.nodes is None and (self.rank == 0 or settings.elastic) and not self.averaging.writes_messages:
+            self.averaging.on_evaluation(self.kept.save_mean)
+        self.padding = StepPadding(
+            settings.condition,
+            int(os.environ["LOCAL_RANK"]) if settings.elastic else self.rank,
+            settings.world_size,
+            settings.seed,
+            local_step=self.averaging.tally.local_steps,
+            waited_s=lambda: self.averaging.waited_within_passes_s,
+        )
+        self.shared: SharedFolder | None = None
+        if settings.elastic:
+            self.shared = SharedFolder.logged(out, _title(settings), self.averaging, self._report)
+
+    def stop(self) -> None:
+        """Asks all ranks to end their local steps early, or rank 0 to end its evaluations early."""
+        self.asked_to_stop = True
+        self.averaging.stop()
+
+    def leave(self) -> None:
+        """Leaves the run to the others; after its end, leaves the evaluations to them."""
+        if self.averaging.finished:
+            self.asked_to_stop = True
+        else:
+            self.averaging.leave()
+
+    def train(self) -> None:
+        """Takes local steps until the agreed end, and waits for the last exact average."""
+        batches = training_batches(
+            self.data,
+            seed=self.settings.seed,
+            rank=self.rank,
+            batch_size=self.settings.batch_size,
+            position=self.before.position,
+            workers=self.settings.workers,
+            note=self.notes.add,
+        )
+        if self.device.type == "cuda" and self.settings.workers:
+            batches = PinnedBatches(batches)
+        trainer = Trainer(
+            self.settings,
+            self.model,
+            self.optimizer,
+            batches,
+            self.averaging,
+            padding=self.padding,
+            saver=Saver(self._checkpoints(), self.writer, self.averaging, self.notes, saves=self.is_first),
+            notes=self.notes,
+            before=self.before,
+            moving_average=self.moving_average,
+            at_boundary=self._at_boundary(),
+        )
+        with closing(batches):
+            try:
+                trainer.fetch()
+                if not self.settings.elastic:
+                    # The clock starts when every rank has a batch, so that slowly starting workers make no straggler.
+                    self.everyone.wait_exchange("ready", b"", self.settings.start_timeout_s)
+                if self.display:
+                    self.display.status("")
+                if self.averaging.first_step_s is None:  # else this rank has joined a run that goes on
+                    self.averaging.start()
+                trainer.run()
+                self.averaging.wait_end()
+            except BaseException as error:
+                self.close(f"{type(error).__name__}: {error}")
+                raise
+        if not self.writer.wait_written(WRITE_TIMEOUT_S):
+            self.notes.add(f"a checkpoint was not written within {WRITE_TIMEOUT_S:g} s")
+
+    def _at_boundary(self) -> list[Callable[[], None]]:
+        """What this rank does after each local step, beside training."""
+        calls: list[Callable[[], None]] = []
+        if self.settings.nodes is not None and self.rank < self.settings.world_size // self.settings.nodes:
+            calls.append(MeansOfNode(self.averaging, self.model, self.kept.save_mean).save_if_due)
+        if self.settings.faults:
+            tried = TriedRank(self.settings.faults, self.rank, self.out)
+            calls.append(lambda: tried.at_boundary(self.model, self.averaging.pace.round, self.averaging.tally))
+        return calls
+
+    def close(self, reason: str | None = None) -> None:
+        """Leaves the others, and tells them the `reason`."""
+        self.averaging.close(reason)
+        self.everyone.leave(reason)
+        if self.settings.nodes is not None and reason is None:  # else the others may be waiting in a collective
+            nodes.part()
+
+    def finish(self) -> int:
+        """Collects the reports of all ranks, which one of them turns into the results. Returns the exit code."""
+        was_interrupted = self.averaging.pace.end is End.STOP
+        if self.averaging.pace.end is End.GONE:  # the others have what this rank has learnt, and go on
+            self.close()
+            return 0
+        told = self._wait_told()
+        self.close()
+        if self.shared is not None:
+            self.shared.wait_written(
+                lambda: look(self.out).run is not None, lambda: self._write_results(told, was_interrupted)
+            )
+            was_interrupted = (look(self.out).run or {}).get("status") == "interrupted"
+        elif self.rank == 0:
+            record = self._write_results(told, was_interrupted)
+            if self.display:
+                self.display.status("")
+                self.display.close()
+            print_summary(record.model_dump(mode="json"), out=str(self.out))
+            was_interrupted = record.status == "interrupted"
+        elif not (self.out / "logs").exists():  # which rank 0's host has from the beginning, so this is another disk
+            self.kept.forget_replicas()
+        return INTERRUPTED if was_interrupted else 0
+
+    def _wait_told(self) -> Told:
+        """What all ranks tell each other; in an elastic run also what those who are gone had noted here."""
+        own = self._report()
+        try:
+            told = self.diary.wait_told(own, self.settings.timeout_s)
+        except PeerError as error:
+            if self.shared is None:
+                if self.rank == 0 and self.averaging.pace.end is not End.STOP:
+                    save_model(self.out, self.model.state_dict())  # the last average is there, whoever is lost
+                raise
+            self.notes.add(f"not all ranks could tell what they have done: {error}")
+            told = Told([own], [self.diary.timeline], None)
+        if self.shared is None:
+            return told
+        return replace(told, reports=self.shared.with_lost(told.reports, self.averaging.pace.counted))
+
+    def _write_results(self, told: Told, was_interrupted: bool) -> RunRecord:
+        if not was_interrupted:
+            try:
+                self.kept.compare_replicas()
+            except LasgdError as error:  # a full disk: the model matters more
+                told.reports[0].notes.append(str(error))
+        first_step_s = self.averaging.first_step_s or self.begin_s
+        end_s = self.averaging.end_agreed_s or first_step_s
+        without_s = self.before.wall_s if self.before.samples is None else 0.0  # of the run before this rank has joined
+        return Results(
+            out=self.out,
+            settings=self.settings,
+            link_emulation=self.link_emulation,
+            budget=self.budget,
+            data=self.data,
+            model=self.model,
+            moving_average=None if self.moving_average is None else self.moving_average.model,
+            device=self.device,
+            layout=Layout(self.model),
+            pace=self.averaging.pace,
+            fragments=len(self.averaging.replica.fragments),
+            means=self.kept.means,
+            before=replace(self.before, wall_s=self.before.wall_s - without_s),
+            start_s=first_step_s - self.begin_s,
+            wall_s=without_s + end_s - first_step_s,
+            end_s=end_s,
+            average_s=max(0.0, (self.averaging.arrived_s or end_s) - end_s),
+            display=self.display,
+            asked_to_stop=lambda: self.asked_to_stop,
+        ).write(told.reports, told.timelines, told.identical, was_interrupted)
+
+    def _checkpoints(self) -> Checkpoints:
+        """The checkpoints of this rank. In an elastic run, one rank's part is enough for all."""
+        return Checkpoints(self.out, *((0, 1) if self.shared else (self.rank, self.everyone.world_size)))
+
+    def is_first(self) -> bool:
+        """Whether this rank saves what one rank saves for all; where all ranks stay, each has a part of it."""
+        return self.shared is None or self.shared.is_first()
+
+    def _keep_settings(self) -> None:
+        """On other hosts than rank 0's, which may have disks of their own and then resume from these."""
+        try:
+            self.out.mkdir(parents=True, exist_ok=True)
+            write_json_atomically(self.out / "settings.json", self.settings.model_dump(mode="json"))
+        except (OSError, LasgdError) as error:
+            self.notes.add(f"this host cannot resume by itself: {error}")
+
+    def _print_note(self, note: str) -> None:
+        # Into logs/rank-N.log, unless torchrun started the rank.
+        print(visible(f"rank {self.rank}: {note}"), flush=True)
+
+    def _report(self) -> RankReport:
+        if self.output is not None and self.output.lost:
+            self.notes.add(f"standard output could not be written ({self.output.lost}); the run continued without it")
+            self.output = None
+        record = self.diary.record()
+        if self.settings.nodes is not None:  # which counts the samples of the whole node
+            record.samples //= self.settings.world_size // self.settings.nodes
+        return RankReport(
+            record=record,
+            padded_steps=self.padding.steps,
+            overruns=self.padding.overruns,
+            skipped_images=list(self.notes.skipped_images),
+            notes=self.notes.troubles,
+        )
+
+
+def planned_bytes(settings: Settings, model: nn.Module, ranks: int) -> dict[str, int]:
+    """What `ranks` ranks may write into a run folder at most, by purpose."""
+    size = sum(tensor.nbytes for tensor in model.state_dict().values() if isinstance(tensor, torch.Tensor))
+    # A part of a checkpoint holds model, momentum, residual and latest mean; the checkpoint before goes after the next.
+    saves = settings.checkpoints > 0 or settings.checkpoint_every_s > 0
+    evaluations = settings.evaluations * (ranks + 1)  # every replica, and the mean
+    return {"the model": size, "checkpoints": 2 * 4 * size * ranks * saves, "evaluations": size * evaluations}
+
+
+def _title(settings: Settings) -> str:
+    return f"{settings.algorithm}: {settings.model} on {Path(settings.data).name}, condition {settings.condition}"
+
+
+def main(argv: list[str]) -> int:
+    """Runs the command line above and returns its exit code."""
+    parser = argparse.ArgumentParser(prog="lasgd.recipe.rank")
+    parser.add_argument("out", type=Path)
+    parser.add_argument("--resume", type=Path)
+    parser.add_argument("--link-emulation", default="none")
+    parser.add_argument("--trackers", nargs="+", default=())
+    arguments = parser.parse_args(argv)
+    settings = Settings.model_validate(read_json(arguments.out / "settings.json"))
+    return run_rank(
+        settings,
+        arguments.out,
+        arguments.resume,
+        link_emulation=cast(LinkEmulation, arguments.link_emulation),
+        trackers=arguments.trackers,
+    )
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

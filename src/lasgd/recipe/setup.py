@@ -1,0 +1,183 @@
+"""Makes what one rank needs from the settings of a run: device, model, optimizer, budget and averaging."""
+
+from __future__ import annotations
+
+import math
+import os
+
+import torch
+from torch import nn
+
+from lasgd.algorithms import registry
+from lasgd.algorithms.registry import Algorithm
+from lasgd.api import attach
+from lasgd.core.layout import Layout
+from lasgd.errors import ConfigurationError
+from lasgd.lab.emulation.link_cost import EmulatedLink
+from lasgd.lab.emulation.padded_group import PaddedGroup
+from lasgd.recipe.data.batches import ImageData, open_data
+from lasgd.recipe.dataset_check import wait_same_data
+from lasgd.recipe.models import build_model, check_model, check_single_images
+from lasgd.recipe.nodes import wait_agreed_nodes, wait_joined
+from lasgd.recipe.settings import MAY_DIFFER, Settings
+from lasgd.rendezvous.group import ElasticGroup, wait_agreed
+from lasgd.run_folder.records import LinkEmulation
+from lasgd.runtime.averaging import Averaging
+from lasgd.runtime.validation import check_budget
+from lasgd.transport import c10d
+from lasgd.transport.base import Group
+from lasgd.transport.c10d import C10dGroup
+
+DIGITS_EPOCHS, EPOCHS = 60.0, 10.0  # the default budget
+
+
+def pick_device(name: str) -> torch.device:
+    """The device called `cpu` or `cuda`; for `auto` this local rank's GPU if any. Raises ConfigurationError."""
+    if name == "cpu" or (name == "auto" and not torch.cuda.is_available()):
+        return torch.device("cpu")
+    if not torch.cuda.is_available():
+        raise ConfigurationError(f"--device {name}: PyTorch finds no usable GPU here. Use --device cpu")
+    return torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")) % torch.cuda.device_count())
+
+
+def make_model(settings: Settings, data: ImageData) -> nn.Module:
+    """The model that the settings name, after a test with blank images. Raises ConfigurationError."""
+    torch.manual_seed(settings.seed)
+    model = build_model(settings.model, num_classes=len(data.classes), channels=data.channels, norm=settings.norm)
+    check_model(model, channels=data.channels, image_size=data.image_size, num_classes=len(data.classes))
+    if settings.batch_size == 1:
+        check_single_images(model, channels=data.channels, image_size=data.image_size)
+    if settings.channels_last:
+        model.to(memory_format=torch.channels_last)  # pyright: ignore[reportCallIssue]  the stubs lack it
+    return model
+
+
+def make_optimizer(settings: Settings, model: nn.Module) -> torch.optim.Optimizer:
+    """SGD with momentum and weight decay. Before each step, local_step.py sets the learning rate."""
+    decayed = [p for p in model.parameters() if settings.decay_biases or p.dim() > 1]
+    others = [p for p in model.parameters() if not settings.decay_biases and p.dim() <= 1]
+    return torch.optim.SGD(
+        [{"params": decayed}, {"params": others, "weight_decay": 0.0}] if others else decayed,
+        lr=settings.lr,
+        momentum=settings.momentum,
+        weight_decay=settings.weight_decay,
+        fused=True,  # much faster on a CPU, with the same results bit for bit
+    )
+
+
+def seed_of_rank(settings: Settings, rank: int) -> int:
+    """The seed of torch's generator on a rank, so that dropout differs between ranks."""
+    return settings.seed * 1_000_003 + rank
+
+
+def algorithm_of(settings: Settings) -> Algorithm:
+    """The algorithm and its settings. Raises ConfigurationError for settings that do not suit the algorithm."""
+    algorithm = registry.find(settings.algorithm, settings.algorithm_settings())
+    algorithm.wire(settings.wire)
+    algorithm.check_momentum(settings.momentum_of_ranks)
+    return algorithm
+
+
+def images_for(settings: Settings) -> ImageData:
+    """The training and validation images of a run. Raises ConfigurationError, DataError."""
+    data = open_data(settings.data, settings.image_size, settings.augmentation)
+    samples = budget(settings, data)
+    return data if samples is None else data.for_run(samples / len(data.train))
+
+
+def budget(settings: Settings, data: ImageData | None) -> int | None:
+    """Samples that all ranks process together: --samples, or --epochs times the training images; None for --seconds.
+
+    Raises ConfigurationError if that is less than one batch on every rank, or if epochs are given without `data`.
+    """
+    if settings.seconds is not None:
+        return None
+    if settings.samples is not None:
+        samples, what = settings.samples, f"--samples: {settings.samples:,}"
+    elif data is None:
+        raise ConfigurationError("--model-bytes: without data there are no epochs; give --samples or --seconds.")
+    else:
+        epochs = settings.epochs or (DIGITS_EPOCHS if data.name == "digits" else EPOCHS)
+        samples = math.ceil(epochs * len(data.train))
+        what = f"--epochs: {epochs:g} times {len(data.train):,} images"
+    check_budget(what, samples, settings.world_size, settings.batch_size)
+    return samples
+
+
+def wait_connected(settings: Settings, data: ImageData, resumes: bool) -> tuple[Group, Settings]:
+    """Connects to the other ranks and compares data. Returns the settings with the nodes on which all ranks agree.
+
+    Raises ConfigurationError, and PeerError if ranks disagree or are still missing after start_timeout_s.
+    """
+    timeout_s = settings.start_timeout_s
+    group: Group
+    if settings.elastic:
+        group = ElasticGroup.wait_entered(os.environ["LASGD_LIGHTHOUSE"], timeout_s, resumes)
+    else:
+        group = c10d.connect(timeout_s)
+    try:
+        if not settings.elastic:
+            settings = settings.model_copy(update={"nodes": wait_agreed_nodes(group, settings)})
+        wait_agreed(group, lambda: wait_same_data(group, settings.data, data, timeout_s), timeout_s)
+    except BaseException as error:
+        group.leave(f"{type(error).__name__}: {error}")
+        raise
+    return group, settings
+
+
+def wait_attached(
+    settings: Settings,
+    link_emulation: LinkEmulation,
+    samples: int | None,
+    group: Group,
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+) -> Averaging:
+    """Attaches the model, over links as slow as the condition says.
+
+    Takes over `group`, unless the ranks of a node train together: then they have groups of their own. Raises
+    ConfigurationError, and PeerError if ranks disagree or are silent for start_timeout_s.
+    """
+    timeout_s = settings.start_timeout_s
+    condition = settings.condition
+    own_group: Group | None = group
+    if settings.nodes is not None:
+        assert isinstance(group, C10dGroup)
+        model, own_group = wait_joined(model, settings.nodes, group, timeout_s), None
+    in_user_space = link_emulation == "user space"
+    if own_group is not None and (condition.round_s is not None or in_user_space):
+        layout = Layout(model)
+        link = EmulatedLink(
+            world_size=group.world_size,
+            vector_bytes=layout.size * layout.dtype.itemsize,
+            round_s=condition.round_s,
+            bandwidth_bytes_per_s=condition.bandwidth_bytes_per_s if in_user_space else None,
+            latency_s=condition.latency_s if in_user_space else 0.0,
+        )
+        own_group = PaddedGroup(group, link)
+    return attach(
+        model,
+        optimizer,
+        samples=samples,
+        seconds=settings.seconds,
+        batch_size=settings.batch_size,
+        algorithm=settings.algorithm,
+        algorithm_settings=settings.given_to_algorithm(),
+        adapt_steps=settings.shares_momentum,
+        merge=settings.merge,
+        wire=settings.wire,
+        fragments=settings.fragments,
+        steps_per_round=settings.steps_per_round,
+        averages_on=settings.averages_on,
+        evaluations=settings.evaluations,
+        checkpoints=settings.checkpoints,
+        checkpoint_every_s=settings.checkpoint_every_s if settings.checkpoints else 0.0,
+        timeout_s=settings.timeout_s,
+        start_timeout_s=timeout_s,
+        keep_mean=settings.nodes is not None,
+        must_match={k: v for k, v in settings.model_dump(mode="json").items() if k not in MAY_DIFFER},
+        ddp=algorithm_of(settings).averages_gradients,
+        group=own_group,
+        min_ranks=settings.min_ranks,
+        wait_for_ranks=settings.wait_for_ranks,
+    )

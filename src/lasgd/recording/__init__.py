@@ -1,0 +1,1 @@
+"""Records a run in a run folder and in experiment trackers."""

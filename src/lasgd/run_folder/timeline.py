@@ -1,0 +1,145 @@
+"""The timeline of a run, which shows what each rank did when, for Perfetto or chrome://tracing.
+
+A rank's two threads add intervals to its `Timeline`. At the end, each rank sends it to rank 0 (`to_bytes`), and rank 0
+writes timeline.json.gz: one process per rank, with a row for each thread.
+"""
+
+from __future__ import annotations
+
+import gzip
+import json
+import zlib
+from collections.abc import Iterable
+from itertools import accumulate, pairwise
+from pathlib import Path
+from typing import Any
+
+from lasgd.errors import DataError, ProtocolError
+from lasgd.run_folder.records import replacing
+
+COMMUNICATE_KINDS = frozenset({"snapshot", "round", "correction", "exchange"})
+"""The kinds of intervals that the communicator adds; the training thread adds all others."""
+
+_THREADS = ("compute", "communicate")
+
+
+class Timeline:
+    """The intervals of one rank. It keeps `capacity` of them, and only counts those that come later.
+
+    Two threads add intervals without a lock: appending to a list is atomic, and each kind of interval, with its count,
+    has only one thread that adds it. The list may exceed `capacity` by one.
+    """
+
+    def __init__(self, rank: int, capacity: int = 100_000) -> None:
+        self.rank = rank
+        self.capacity = capacity
+        self.start_s: float | None = None
+        """The common start of all ranks, on this rank's clock; None if all ranks read the same clock."""
+        self._intervals: list[tuple[str, float, float]] = []
+        self._dropped: dict[str, int] = {}
+
+    def add(self, kind: str, begin_s: float, end_s: float) -> None:
+        """Adds an interval, given in seconds of this rank's monotonic clock."""
+        if len(self._intervals) < self.capacity:
+            self._intervals.append((kind, begin_s, end_s))
+        else:
+            self._dropped[kind] = self._dropped.get(kind, 0) + 1
+
+    @property
+    def intervals(self) -> list[tuple[str, float, float]]:
+        """A copy of the intervals (kind, begin_s, end_s), in the order in which they were added."""
+        return list(self._intervals)
+
+    @property
+    def dropped(self) -> int:
+        """The number of intervals that came too late to be kept."""
+        return sum(self._dropped.copy().values())
+
+    def to_bytes(self) -> bytes:
+        """The timeline as compressed bytes, about 5 for each interval. Times are rounded to microseconds."""
+        intervals = self.intervals
+        begins_us = [round(begin_s * 1e6) for _, begin_s, _ in intervals]
+        fields = {
+            "rank": self.rank,
+            "capacity": self.capacity,
+            "start_s": self.start_s,
+            "dropped": self._dropped.copy(),
+            "kinds": [kind for kind, _, _ in intervals],
+            # The differences between successive begins are small numbers, which compress well.
+            "steps_us": [begin_us - before_us for before_us, begin_us in pairwise([0, *begins_us])],
+            "durations_us": [round((end_s - begin_s) * 1e6) for _, begin_s, end_s in intervals],
+        }
+        return zlib.compress(json.dumps(fields, separators=(",", ":")).encode())
+
+    @classmethod
+    def from_bytes(cls, data: bytes) -> Timeline:
+        """Reads what `to_bytes` wrote. Raises ProtocolError for anything else."""
+        try:
+            fields = json.loads(zlib.decompress(data))
+            timeline = cls(fields["rank"], fields["capacity"])
+            timeline.start_s, timeline._dropped = fields["start_s"], fields["dropped"]
+            begins_us = accumulate(fields["steps_us"])
+            for kind, begin_us, duration_us in zip(fields["kinds"], begins_us, fields["durations_us"], strict=True):
+                timeline._intervals.append((kind, begin_us / 1e6, (begin_us + duration_us) / 1e6))
+        except (zlib.error, ValueError, KeyError) as error:
+            raise ProtocolError(f"{len(data)} bytes are no timeline: {error}") from error
+        return timeline
+
+
+def write_chrome_trace(path: Path, timelines: Iterable[Timeline]) -> None:
+    """Writes timeline.json.gz, with times in microseconds since the common start. Raises LasgdError."""
+    timelines = list(timelines)
+    same_clock_s = min((begin for t in timelines if t.start_s is None for _, begin, _ in t.intervals), default=0.0)
+    events: list[dict] = []
+    for timeline in sorted(timelines, key=lambda t: t.rank):
+        events += _events(timeline, same_clock_s if timeline.start_s is None else timeline.start_s)
+    trace = {
+        "traceEvents": events,
+        "displayTimeUnit": "ms",
+        "otherData": {"dropped": {f"rank {t.rank}": t.dropped for t in timelines if t.dropped}},
+    }
+    data = gzip.compress(json.dumps(trace, separators=(",", ":")).encode(), compresslevel=6)
+    with replacing(path) as temporary:
+        temporary.write_bytes(data)
+
+
+def read_chrome_trace(path: Path) -> list[dict[str, Any]]:
+    """The events in a timeline.json.gz; those with `ph` X are intervals. Raises DataError, naming the file."""
+    try:
+        events = json.loads(gzip.decompress(path.read_bytes()))["traceEvents"]
+        for event in events:
+            if type(event["pid"]) is not int or event["pid"] < 0:
+                raise ValueError("a pid is not a rank")
+            if event["ph"] == "X" and not all(isinstance(event[key], int | float) for key in ("ts", "dur")):
+                raise ValueError(f"rank {event['pid']} has a `{event['name']}` interval without a duration")
+    except (OSError, EOFError, zlib.error, ValueError, KeyError, TypeError) as error:
+        why = f"no {error}" if isinstance(error, KeyError) else error
+        raise DataError(f"{path} is not a timeline that a run has written: {why}.") from error
+    return events
+
+
+def _events(timeline: Timeline, start_s: float) -> list[dict]:
+    rank = timeline.rank
+    name = f"rank {rank}"
+    if timeline.dropped:
+        name += f" ({timeline.dropped:,} later intervals were not kept)"
+    events: list[dict] = [
+        {"ph": "M", "pid": rank, "name": "process_name", "args": {"name": name}},
+        {"ph": "M", "pid": rank, "name": "process_sort_index", "args": {"sort_index": rank}},
+    ]
+    for tid, thread in enumerate(_THREADS):
+        events.append({"ph": "M", "pid": rank, "tid": tid, "name": "thread_name", "args": {"name": thread}})
+        events.append({"ph": "M", "pid": rank, "tid": tid, "name": "thread_sort_index", "args": {"sort_index": tid}})
+    for kind, begin_s, end_s in timeline.intervals:
+        events.append(
+            {
+                "ph": "X",
+                "pid": rank,
+                "tid": int(kind in COMMUNICATE_KINDS),
+                "name": kind,
+                "cat": _THREADS[kind in COMMUNICATE_KINDS],
+                "ts": round((begin_s - start_s) * 1e6, 3),
+                "dur": round((end_s - begin_s) * 1e6, 3),
+            }
+        )
+    return events

@@ -1,0 +1,1 @@
+"""The threads that execute an algorithm's communication requests."""

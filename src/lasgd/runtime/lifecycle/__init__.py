@@ -1,0 +1,1 @@
+"""The phases of a run, the component interface and the optimizer hooks."""

@@ -1,0 +1,103 @@
+"""All ranks begin alike: with the same settings, models of equal structure, and rank 0's values."""
+
+from __future__ import annotations
+
+import itertools
+import json
+from collections.abc import Hashable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from lasgd.core.layout import Layout, check_no_element_twice, described, memory_key, own_values
+from lasgd.errors import ConfigurationError
+from lasgd.runtime.membership.broadcast import wait_broadcast
+from lasgd.transport.base import Group
+
+Description = list[tuple[str, list[int], str]]
+"""Name, shape and dtype of each tensor of a model."""
+
+
+def wait_equal_start(
+    group: Group, settings: Mapping[str, Any], model: nn.Module, layout: Layout, timeout_s: float
+) -> None:
+    """Compares settings and models, and gives every rank rank 0's parameters and buffers.
+
+    Raises the same ConfigurationError on all ranks if they disagree, and PeerError if one is missing.
+    """
+    _wait_equal_settings(group, settings, timeout_s)
+    state = _state_once(model)
+    others = [described(name, tensor) for name, tensor in _others(model, layout).items()]
+    _wait_equal_models(group, layout.describe(), others, timeout_s)
+    wait_broadcast(group, state.values(), timeout_s)
+
+
+def not_averaged(model: nn.Module, layout: Layout) -> list[Tensor]:
+    """The model's frozen parameters, and persistent buffers of integers or with infinity."""
+    return list(_others(model, layout).values())
+
+
+def _others(model: nn.Module, layout: Layout) -> dict[str, Tensor]:
+    averaged = {memory_key(place.tensor()) for place in layout.places}
+    return {name: tensor for name, tensor in _state_once(model).items() if memory_key(tensor) not in averaged}
+
+
+def check_writable(model: nn.Module) -> None:
+    """Raises ConfigurationError for a tensor whose elements cannot be written one by one."""
+    for name, tensor in _state_once(model).items():
+        check_no_element_twice(name, tensor)
+
+
+def _state_once(model: nn.Module) -> dict[str, Tensor]:
+    """The model's live parameters and persistent buffers; tied ones once, under their first name."""
+    state: dict[Hashable, tuple[str, Tensor]] = {}
+    for name, tensor in model.state_dict(keep_vars=True).items():
+        if isinstance(tensor, Tensor):
+            state.setdefault(memory_key(tensor), (name, own_values(tensor)))
+    return dict(state.values())
+
+
+def _wait_equal_settings(group: Group, settings: Mapping[str, Any], timeout_s: float) -> None:
+    all_settings = [json.loads(text) for text in group.wait_exchange("settings", _encode(settings), timeout_s)]
+    for rank, theirs in zip(group.members, all_settings, strict=True):
+        # The algorithm's last: they may follow from another setting, which is the one to name.
+        for key in sorted(all_settings[0].keys() | theirs.keys(), key=lambda key: (key == "algorithm_settings", key)):
+            first = all_settings[0].get(key)
+            if theirs.get(key) != first:
+                raise ConfigurationError(
+                    f"ranks disagree on {key}: rank {group.members[0]} has {first!r}, rank {rank} has "
+                    f"{theirs.get(key)!r}. Start all ranks with the same settings"
+                )
+
+
+def _wait_equal_models(group: Group, averaged: Description, others: Description, timeout_s: float) -> None:
+    models = [json.loads(text) for text in group.wait_exchange("model", _encode([averaged, others]), timeout_s)]
+    first, (first_averaged, first_others) = group.members[0], models[0]
+    for rank, (averaged, others) in zip(group.members, models, strict=True):
+        if (averaged, others) == (first_averaged, first_others):
+            continue
+        if unlike := [t for t in first_averaged if t in others] + [t for t in averaged if t in first_others]:
+            raise ConfigurationError(
+                f"{unlike[0][0]!r} is averaged on one of the ranks {first} and {rank}, but not on the other, where it "
+                "is frozen or holds infinity. All replicas need the same model"
+            )
+        reference, model = first_averaged + first_others, averaged + others
+        counts = [sum(torch.Size(shape).numel() for _, shape, _ in tensors) for tensors in (reference, model)]
+        ours, theirs = next(pair for pair in itertools.zip_longest(reference, model) if pair[0] != pair[1])
+        raise ConfigurationError(
+            f"ranks disagree on the model: rank {first} has {counts[0]:,} elements, rank {rank} has "
+            f"{counts[1]:,}. First difference: {_tensor(ours)} on rank {first}, {_tensor(theirs)} on rank {rank}. "
+            "All replicas need the same model"
+        )
+
+
+def _encode(value: Any) -> bytes:
+    return json.dumps(value, sort_keys=True, default=str).encode()
+
+
+def _tensor(described: Sequence[Any] | None) -> str:
+    if described is None:
+        return "nothing more"
+    name, shape, dtype = described
+    return f"{name!r} {dtype} {tuple(shape)}"

@@ -1,0 +1,1 @@
+"""Statistics, metrics logging, and checks that detect problems during a run."""

@@ -1,0 +1,41 @@
+"""Notices parameters that optimizers get after `attach`. Nobody averages them, so the ranks' copies would differ."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from torch import nn
+from torch.optim import Optimizer
+
+from lasgd.core.replica import Replica
+from lasgd.errors import ConfigurationError
+from lasgd.runtime.lifecycle.phase import Course
+
+
+class LateParameters:
+    """Used by the communicator."""
+
+    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], replica: Replica, course: Course):
+        self._model, self._optimizers, self._replica, self._course = model, optimizers, replica, course
+        self._known = {id(parameter): parameter for parameter in self._parameters()}
+
+    def check(self) -> None:
+        """Raises ConfigurationError if there are any. Called in every round, so it counts before it looks."""
+        count = sum(len(group["params"]) for optimizer in self._optimizers for group in optimizer.param_groups)
+        if count == len(self._known):
+            return
+        # What has been put in the place of an averaged parameter is averaged there.
+        held = self._known.keys() | {id(place.tensor()) for place in self._replica.layout.places}
+        for parameter in self._parameters():
+            if parameter.requires_grad and id(parameter) not in held:
+                names = [repr(name) for name, own in tuple(self._model.named_parameters()) if own is parameter]
+                which = names[0] if names else f"of shape {tuple(parameter.shape)}"
+                raise ConfigurationError(
+                    f"{self._course.where}: the parameter {which} has been given to an optimizer since lasgd.attach "
+                    "was called, and would not be averaged. End this averaging, and attach anew after adding it"
+                )
+
+    def _parameters(self) -> Iterator[nn.Parameter]:
+        for optimizer in self._optimizers:
+            for group in optimizer.param_groups:
+                yield from tuple(group["params"])

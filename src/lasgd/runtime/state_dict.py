@@ -1,0 +1,101 @@
+"""What a checkpoint holds of one rank's averaging, and how all ranks go on from their parts of it."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from lasgd.core.replica import Replica
+from lasgd.core.run_state import Pace
+from lasgd.errors import ConfigurationError
+from lasgd.runtime.assembly import Connections
+from lasgd.runtime.data_iterator import Loop
+from lasgd.runtime.engine.rounds import Averager
+from lasgd.runtime.membership.broadcast import wait_broadcast
+from lasgd.runtime.resharding import check_saved_together, is_out_of_proportion
+
+VERSION = 1
+
+
+class SavedState:
+    """One rank's part of checkpoints. Used by the training thread."""
+
+    def __init__(self, replica: Replica, pace: Pace, loop: Loop, averager: Averager, connections: Connections):
+        self._replica, self._pace, self._loop = replica, pace, loop
+        self._averager, self._connections = averager, connections
+        self._loads = 0
+
+    def taken(self) -> dict[str, Any]:
+        """See `Averaging.state_dict`."""
+        tally, pace, rank = self._replica.tally, self._pace, self._connections.group.rank
+        # Where members come and go, their numbers have gaps. The first one answers for the samples of those who went.
+        members = pace.members
+        place = members.index(rank) if rank in members else rank
+        return {
+            "version": VERSION,
+            "rank": place,
+            "world_size": len(members),
+            "local_steps": tally.local_steps,
+            "samples": tally.samples + (0 if place else pace.samples_of_gone),
+            "agreed_samples": pace.samples,
+            "elapsed_s": pace.elapsed_s,
+            "round": pace.round,
+            "checkpoint": pace.checkpoint,
+            "evaluation": pace.evaluation,
+            **self._loop.state(),
+            "layout": self._replica.layout.digest(),
+            **self._replica.wait_state(self._connections.timeout_s),
+            **self._averager.state(),
+        }
+
+    def wait_loaded(self, state: dict[str, Any]) -> None:
+        """See `Averaging.load_state_dict`."""
+        words = self._wait_words(state)
+        # Equal on all ranks, whose parts differ because a slow rank has saved its own some rounds later.
+        agreed = {key: max(word[key] for word in words) for key in words[0]}
+        if "latest_mean" in state:
+            state = state | {"latest_mean": state["latest_mean"].clone()}
+            wait_broadcast(self._connections.group, [state["latest_mean"]], self._connections.start_timeout_s)
+            if is_out_of_proportion(self._replica.parameters(), state["latest_mean"], self._replica.layout):
+                state = state | {"is_sitting_out": True}  # so that it takes the others' mean
+        self._averager.load_state(state)
+        self._replica.load_state(state)
+        self._loop.load_state(agreed)
+        elapsed_s, checkpoint = agreed["elapsed_s"], agreed["checkpoint"]
+        self._replica.tally.resume(state["local_steps"], state["samples"], checkpoint, elapsed_s)
+        samples = sum(word["samples"] for word in words)
+        self._pace.resume(agreed["round"], samples, checkpoint, agreed["evaluation"], elapsed_s)
+
+    def _wait_words(self, state: dict[str, Any]) -> list[dict[str, Any]]:
+        """The numbers in all ranks' parts. Raises the same ConfigurationError on all ranks if they do not fit."""
+        trouble = self._trouble(state)
+        state = self._loop.state() | state
+        numbers = {key: value for key, value in state.items() if isinstance(value, int | float)}
+        self._loads += 1  # a topic can be used once
+        texts = self._connections.group.wait_exchange(
+            f"loaded state {self._loads}",
+            json.dumps([trouble, numbers]).encode(),
+            self._connections.start_timeout_s,
+        )
+        answers = [json.loads(text) for text in texts]
+        if troubles := [trouble for trouble, _ in answers if trouble]:
+            raise ConfigurationError("; ".join(troubles))
+        words = [numbers for _, numbers in answers]
+        check_saved_together(words)
+        return words
+
+    def _trouble(self, state: dict[str, Any]) -> str:
+        group = self._connections.group
+        for key, now in (
+            ("version", VERSION),
+            ("world_size", group.world_size),
+            ("rank", group.members.index(group.rank)),
+            ("layout", self._replica.layout.digest()),
+        ):
+            if state.get(key) != now:
+                remedy = ". averaging.part_of(...) makes one that can" if key in ("world_size", "rank") else ""
+                return (
+                    f"rank {group.rank}: this state cannot be resumed: its {key} is {state.get(key)!r}, "
+                    f"here it is {now!r}{remedy}"
+                )
+        return ""

@@ -1,0 +1,82 @@
+"""Which models, optimizers and budgets can be attached, and what to pass instead of those that cannot."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from torch import nn
+from torch.nn.parallel import DataParallel, DistributedDataParallel
+from torch.optim import Optimizer
+
+from lasgd.errors import ConfigurationError, counted
+from lasgd.runtime.lifecycle.optimizer_hooks import check_optimizers
+
+
+def plain_optimizers(given: Any) -> list[Optimizer]:
+    """The optimizers in `given`, one or several, each without the wrapper that a framework has put around it.
+
+    Raises ConfigurationError for what cannot be attached.
+    """
+    given = list(given) if isinstance(given, list | tuple) else [given]
+    if not given:
+        raise ConfigurationError("expected a torch.optim.Optimizer or several of them, got none")
+    optimizers = [_unwrapped(one) for one in given]
+    check_optimizers(optimizers)
+    return optimizers
+
+
+def _unwrapped(optimizer: Any) -> Any:
+    """What steps in the end. Accelerate's and Lightning's wrappers are optimizers by class, but never made as such."""
+    if type(optimizer).__name__ == "Lookahead":  # of several libraries
+        raise ConfigurationError(
+            "Lookahead pulls the weights back towards older ones, which undoes a part of every average. Give "
+            "lasgd.attach the optimizer within it, and call that one's step() in your loop"
+        )
+    base = getattr(optimizer, "base_optimizer", None)
+    if isinstance(base, Optimizer):  # SAM and its kin, whose two steps for each batch end with the one of this
+        return _unwrapped(base)
+    inner = getattr(optimizer, "optimizer", None)
+    has_hooks = "_optimizer_step_post_hooks" in getattr(optimizer, "__dict__", {})
+    return _unwrapped(inner) if isinstance(inner, Optimizer) and not has_hooks else optimizer
+
+
+def check_model(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
+    """Raises ConfigurationError for a wrapped model, and for optimizers that update what is not in the model."""
+    if not isinstance(model, nn.Module):
+        raise ConfigurationError(f"model should be a torch.nn.Module, got {type(model).__name__}")
+    for name, module in model.named_modules():
+        _check_not_wrapped(name, module)
+    own = {id(p) for p in model.parameters()}
+    for index, optimizer in enumerate(optimizers):
+        strangers = [p for g in optimizer.param_groups for p in g["params"] if id(p) not in own]
+        if strangers:
+            raise ConfigurationError(
+                f"optimizer {index} updates {len(strangers)} parameters that are not in the model, the first of shape "
+                f"{tuple(strangers[0].shape)}: they would not be averaged. Attach a module that holds them all, "
+                "for example nn.ModuleList([model, loss])"
+            )
+
+
+def _check_not_wrapped(name: str, module: nn.Module) -> None:
+    kind, path = type(module).__name__, f"model.{name}" if name else "model"
+    if isinstance(module, DistributedDataParallel | DataParallel):
+        raise ConfigurationError(
+            f"{path} is wrapped by {kind}, which lasgd replaces. Use {path}.module instead of {path}, in lasgd.attach "
+            "and in your loop; or, if nodes have several GPUs, wrap it over the ranks of a node (docs/nodes.md)"
+        )
+    if kind == "FullyShardedDataParallel":  # by name, because importing it takes long
+        raise ConfigurationError(
+            f"{path} is wrapped by {kind}, so that no rank holds all of it. lasgd needs the whole model on every rank: "
+            "leave the wrapper out"
+        )
+
+
+def check_budget(what: str, samples: int, world_size: int, batch_size: int) -> None:
+    """Raises ConfigurationError if `samples`, which `what` names, are less than one batch on every rank."""
+    least = world_size * batch_size
+    if samples < least:
+        raise ConfigurationError(
+            f"{what} is less than one batch on every rank: {counted(world_size, 'rank')} times a batch of "
+            f"{batch_size} need at least {least:,}."
+        )

@@ -1,0 +1,27 @@
+"""Which runs of a trial can be judged."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from lasgd.errors import LasgdError
+from lasgd.lab.compare import chaos
+from lasgd.lab.compare.child import Interrupts
+from lasgd.recipe.settings import Settings
+
+
+def test_a_run_in_which_a_fault_did_not_happen_is_judged_and_one_without_results_is_not(tmp_path, monkeypatch):
+    monkeypatch.setattr(chaos, "run_child", lambda *_, **__: 1)
+
+    def came_of(name, **run):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "run.json").write_text(json.dumps({"status": "failed", "error": "lost"} | run))
+        return chaos._run(Settings(), tmp_path / name, Interrupts(), 1.0)
+
+    late = [{"fault": "kill=1@9s", "happened_s": None}]
+    assert came_of("late", final={"top1": 0.9}, faults=late)["faults"] == late
+    for name, run in (("lost", {"final": None, "faults": late}), ("wrong", {"final": {"top1": 0.9}, "faults": []})):
+        with pytest.raises(LasgdError, match="has failed"):
+            came_of(name, **run)

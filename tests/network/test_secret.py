@@ -1,0 +1,58 @@
+"""Where a run's secret comes from, and that it does not show."""
+
+from __future__ import annotations
+
+import tempfile
+
+import pytest
+
+from lasgd.errors import ConfigurationError
+from lasgd.network.secret import Secret
+
+
+def test_it_comes_from_the_environment_or_from_a_file_or_from_nowhere(tmp_path):
+    (tmp_path / "secret").write_text("in a file, 16 characters\n")
+    in_file = {"LASGD_SECRET_FILE": str(tmp_path / "secret")}
+    assert Secret.given({}) is None
+    assert Secret.given(in_file) == Secret("in a file, 16 characters")
+    assert Secret.given(in_file | {"LASGD_SECRET": "in the environment"}) == Secret("in the environment")
+    fresh = Secret.fresh()
+    assert Secret.given(fresh.environment()) == fresh != Secret.fresh()
+
+
+def test_a_users_secret_is_only_taken_from_a_file_that_nobody_else_can_read(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr(tempfile, "gettempdir", lambda: str(tmp_path))
+    first = Secret.of_user()
+    assert first == Secret.of_user()
+    (tmp_path / "cache" / "lasgd" / "secret").chmod(0o644)
+    second = Secret.of_user()
+    assert second == Secret.of_user() != first
+    [other] = tmp_path.glob("lasgd-*/secret")
+    other.unlink()
+    other.symlink_to(tmp_path / "cache" / "lasgd" / "secret")
+    with pytest.raises(ConfigurationError, match=r"no place for a secret .*others can read it.*symbolic"):
+        Secret.of_user()
+
+
+@pytest.mark.parametrize(
+    ("environment", "words"),
+    [
+        ({"LASGD_SECRET": "password"}, "LASGD_SECRET has 8 characters and should have 16 .*secrets.token_hex"),
+        ({"LASGD_SECRET_FILE": "/none"}, r"cannot read the secret in /none \(LASGD_SECRET_FILE\): No such file"),
+        ({"LASGD_SECRET_FILE": "/dev/zero"}, "the file /dev/zero .* has 4098 characters"),
+        ({"LASGD_SECRET_FILE": "/"}, "Is a directory"),
+    ],
+)
+def test_one_that_cannot_be_used_is_refused(environment, words):
+    with pytest.raises(ConfigurationError, match=words) as refused:
+        Secret.given(environment)
+    assert "password" not in str(refused.value)
+
+
+def test_it_does_not_show_and_gives_other_keys_for_every_purpose():
+    secret = Secret("correct horse battery staple")
+    assert "horse" not in f"{secret} {secret!r}"
+    keys = {*secret.server_keys, *secret.client_keys, *Secret("correct horse battery stapler").server_keys}
+    assert len(keys) == 6 and {len(key) for key in keys} == {40}
+    assert secret.derived("one") != secret.derived("two")

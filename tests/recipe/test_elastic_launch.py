@@ -1,0 +1,71 @@
+"""Elastic runs: which losses the others outlive, and who takes the place of a lost rank. Their ranks are fakes."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+
+from fake_ranks import Fakes
+from lasgd.errors import ConfigurationError, LasgdError
+from lasgd.recipe.launcher.launch import LEFT
+from lasgd.run_folder.records import read_run
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+
+
+@pytest.fixture
+def fakes(tmp_path, monkeypatch):
+    fakes = Fakes(tmp_path, monkeypatch)
+    yield fakes
+    fakes.close()
+
+
+def test_a_killed_rank_is_replaced_by_one_with_a_new_number_in_its_place(fakes):
+    fakes.behave(rank_1="killed", other="end")
+    assert fakes.launch(2, elastic=True) == 0
+    lines = fakes.lines(3)
+    assert sorted(lines) == ["0", "1", "2"]
+    assert lines["2"].environment["LOCAL_RANK"] == "1"
+    assert len({line.environment["LASGD_LIGHTHOUSE"] for line in lines.values()}) == 1
+    assert read_run(fakes.out).error == LEFT  # no fake has written the results
+
+
+def test_without_restarts_the_others_go_on_alone(fakes):
+    fakes.behave(rank_1="killed", other="end")
+    assert fakes.launch(2, elastic=True, max_restarts=0) == 0
+    assert sorted(fakes.lines(2)) == ["0", "1"]
+
+
+def test_a_rank_that_lost_contact_is_replaced_too(fakes):
+    fakes.behave(rank_0="blame", other="end")
+    assert fakes.launch(2, elastic=True, max_restarts=1) == 0
+    assert sorted(fakes.lines(3)) == ["0", "1", "2"]
+
+
+@pytest.mark.parametrize(("behaviour", "kind"), [("refuse", ConfigurationError), ("raise", LasgdError)])
+def test_an_error_that_would_meet_every_rank_ends_the_run_at_once(fakes, behaviour, kind):
+    fakes.behave(rank_1=behaviour, other="wait")
+    with pytest.raises(kind, match="rank 1"):
+        fakes.launch(2, elastic=True)
+    assert sorted(fakes.lines(2)) == ["0", "1"]
+
+
+def test_the_run_has_failed_when_all_are_lost_and_nobody_may_be_started_any_more(fakes):
+    fakes.behave(other="killed")
+    with pytest.raises(LasgdError, match="was killed by SIGKILL"):
+        fakes.launch(2, elastic=True, max_restarts=3)
+    assert len(fakes.lines(5)) == 5
+    assert read_run(fakes.out).status == "failed"
+
+
+def test_ctrl_c_ends_those_who_are_there_and_starts_nobody(fakes):
+    fakes.behave(rank_0="not yet training", other="wait")
+    with fakes.parent(2, elastic=True) as parent:
+        lines = fakes.lines(2)
+        assert [line.next() for line in lines.values()] == ["ready"] * 2
+        parent.signal(signal.SIGINT)
+        assert lines["0"].rest() == []
+        assert lines["1"].rest() == ["interrupted"]
+        assert parent.wait(30) == 130
+    assert read_run(fakes.out).notes == []

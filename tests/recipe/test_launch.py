@@ -1,0 +1,367 @@
+"""Ranks that live and die together: real processes, but with a fake rank that only says where it is and how it ends."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from fake_ranks import FAKE, Fakes
+from lasgd.errors import ConfigurationError, DataError, LasgdError, PeerError
+from lasgd.lab.emulation import links
+from lasgd.recipe.launcher.launch import launch
+from lasgd.recipe.settings import Settings
+from lasgd.run_folder.records import read_run
+from training_runs import Command, running
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+
+
+@pytest.fixture
+def fakes(tmp_path, monkeypatch):
+    fakes = Fakes(tmp_path, monkeypatch)
+    yield fakes
+    fakes.close()
+
+
+def test_ranks_that_end_well_return_zero_and_know_their_place(fakes, monkeypatch):
+    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
+    fakes.behave(other="end")
+    assert fakes.launch(3) == 0
+    lines = fakes.lines(3)
+    cores = len(os.sched_getaffinity(0))
+    for rank in range(3):
+        line = lines[str(rank)]
+        assert line.rest() == []
+        assert line.argv == [str(fakes.out), "--link-emulation", "none"]
+        place = {name: line.environment[name] for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")}
+        assert place == {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": "3", "LOCAL_WORLD_SIZE": "3"}
+        assert line.environment["MASTER_ADDR"] == "127.0.0.1"
+        assert line.environment["LASGD_STORE"].startswith("127.0.0.1:")
+        assert line.environment["OMP_NUM_THREADS"] == str(max(1, cores // 3))
+    for name in ("LASGD_STORE", "LASGD_SECRET", "MASTER_PORT"):
+        assert len({line.environment[name] for line in lines.values()}) == 1
+    assert json.loads((fakes.out / "settings.json").read_text()) == Settings(ranks=3).model_dump(mode="json")
+    assert not (fakes.out / "run.json").exists()  # rank 0's to write
+
+
+def test_an_exception_in_one_rank_ends_all_and_is_named_with_its_log(fakes):
+    fakes.behave(rank_2="raise", other="wait")
+    with pytest.raises(LasgdError, match=r"rank 2 of 4 failed .* ValueError: boom\nSee .*rank-2\.log$") as caught:
+        fakes.launch(4)
+    for line in fakes.lines(4).values():
+        assert "interrupted" not in line.rest()
+    assert "boom" in (fakes.out / "logs" / "rank-2.log").read_text()
+    run = read_run(fakes.out)
+    assert run.status == "failed"
+    assert run.error == str(caught.value).splitlines()[0]
+
+
+def test_an_error_of_our_own_keeps_its_class_and_its_words(fakes):
+    fakes.behave(rank_1="raise ours", other="wait")
+    with pytest.raises(DataError, match=r"^rank 1 of 2: a folder is missing\.\nSee "):
+        fakes.launch(2)
+
+
+def test_a_killed_rank_ends_all_and_its_signal_is_named(fakes):
+    fakes.behave(rank_1="killed", other="wait")
+    with pytest.raises(LasgdError, match="rank 1 of 2 was killed by SIGKILL"):
+        fakes.launch(2)
+    for line in fakes.lines(2).values():
+        line.rest()
+    assert read_run(fakes.out).status == "failed"
+
+
+def test_an_exit_code_without_a_reason_points_to_the_log(fakes):
+    fakes.behave(rank_1="code", other="wait")
+    with pytest.raises(LasgdError, match=r"(?s)rank 1 of 2 exited with code 3 .*rank-1\.log"):
+        fakes.launch(2)
+    assert "some last words" in (fakes.out / "logs" / "rank-1.log").read_text()
+
+
+def has_trained(out: Path, rounds: int) -> None:
+    """What rank 0 would have written."""
+    out.mkdir()
+    line = {"samples": 100, "elapsed_s": 1.0, "rounds": rounds, "at": time.time()}
+    (out / "progress.jsonl").write_text(json.dumps(line) + "\n")
+
+
+def test_a_planned_death_ends_a_run_that_cannot_lose_ranks_and_is_told_from_others(fakes):
+    has_trained(fakes.out, rounds=7)
+    fakes.behave(other="wait")
+    with pytest.raises(LasgdError, match=r"rank 1 of 2 was killed, as --faults asked \(kill=1@round5\)"):
+        fakes.launch(2, faults="kill=1@round5")
+    [record] = read_run(fakes.out).faults
+    assert record.fault == "kill=1@round5"
+    assert record.round == 7
+    assert record.happened_s is not None
+
+
+def test_a_run_whose_faults_did_not_all_happen_fails_and_names_them(fakes):
+    has_trained(fakes.out, rounds=7)
+    fakes.behave(other="end")
+    with pytest.raises(LasgdError, match=r"not everything has happened: kill=1@round8 \(the run ended before"):
+        fakes.launch(2, faults="kill=1@round8")
+    run = read_run(fakes.out)
+    assert run.status == "failed"
+    assert [record.happened_s for record in run.faults] == [None]
+
+
+def make_cut(out: Path, world_size: int) -> None:
+    cut = out / "checkpoints" / "000001"
+    cut.mkdir(parents=True)
+    for rank in range(world_size):
+        (cut / f"rank-{rank}-of-{world_size}.pt").touch()
+
+
+def test_a_failed_run_with_a_checkpoint_says_how_to_go_on(fakes):
+    make_cut(fakes.out, 2)
+    fakes.behave(rank_1="raise", other="wait")
+    with pytest.raises(LasgdError, match=r"go on with: lasgd train --resume .*out$"):
+        fakes.launch(2)
+
+
+def test_a_checkpoint_that_cannot_be_resumed_is_not_what_to_go_on_with(fakes):
+    make_cut(fakes.out, 2)
+    fakes.behave(rank_1="refuse", other="wait")
+    with pytest.raises(ConfigurationError, match="cannot be read") as caught:
+        launch(Settings(ranks=2), fakes.out, fakes.out, command=FAKE)
+    assert "go on with" not in str(caught.value)
+
+
+def test_the_workers_of_a_killed_rank_are_killed_too(fakes):
+    fakes.behave(rank_1="killed with worker", other="wait")
+    with pytest.raises(LasgdError, match="rank 1"):
+        fakes.launch(2)
+    lines = fakes.lines(3)
+    assert lines["worker"].rest() == []
+
+
+def test_the_culprit_is_named_and_not_the_rank_that_only_blamed_a_peer_first(fakes):
+    fakes.behave(rank_0="blame", rank_1="raise after the blame", other="wait")
+    with pytest.raises(LasgdError, match=r"rank 1 of 3 failed .* ValueError: boom"):
+        fakes.launch(3)
+
+
+def test_where_all_only_blame_a_peer_the_blame_is_the_error(fakes):
+    fakes.behave(rank_1="blame", other="wait")
+    with pytest.raises(PeerError, match="rank 1 of 2: somebody is silent"):
+        fakes.launch(2)
+
+
+def test_a_rank_that_ignores_sigterm_is_killed_after_the_grace_period(fakes):
+    fakes.behave(rank_0="deaf", other="wait")
+    with fakes.parent(2, grace_s=0.5) as parent:
+        lines = fakes.lines(2)
+        assert lines["0"].next() == "ready"
+        os.kill(lines["1"].pid, signal.SIGKILL)
+        assert lines["0"].rest() == ["terminated"]
+        assert parent.wait(30) == 1
+    assert "rank 1 of 2 was killed by SIGKILL" in parent.err
+
+
+def test_ctrl_c_reaches_every_rank_exactly_once_and_waits_for_the_clean_end(fakes):
+    fakes.behave(other="wait")
+    with fakes.parent(3) as parent:
+        lines = fakes.lines(3)
+        assert [line.next() for line in lines.values()] == ["ready"] * 3
+        parent.signal(signal.SIGINT)
+        assert [line.rest() for line in lines.values()] == [["interrupted"]] * 3
+        assert parent.wait(30) == 130
+    assert read_run(fakes.out).status == "interrupted"
+
+
+def test_ranks_are_groups_of_their_own_in_the_parents_session(fakes):
+    fakes.behave(other="wait")
+    with fakes.parent(2) as parent:
+        for line in fakes.lines(2).values():
+            assert line.next() == "ready"
+            assert os.getsid(line.pid) == parent.process.pid, "a session of its own is another share of the cores"
+            assert os.getpgid(line.pid) == line.pid
+
+
+def test_sigterm_to_the_parent_is_a_ctrl_c(fakes):
+    fakes.behave(other="wait")
+    with fakes.parent(2) as parent:
+        lines = fakes.lines(2)
+        assert [line.next() for line in lines.values()] == ["ready"] * 2
+        parent.signal(signal.SIGTERM)
+        assert [line.rest() for line in lines.values()] == [["interrupted"]] * 2
+        assert parent.wait(30) == 130
+
+
+def test_a_second_ctrl_c_kills_at_once(fakes):
+    fakes.behave(other="deaf")
+    with fakes.parent(2, grace_s=1000.0) as parent:
+        lines = fakes.lines(2)
+        assert [line.next() for line in lines.values()] == ["ready"] * 2
+        parent.signal(signal.SIGINT)
+        assert [line.next() for line in lines.values()] == ["interrupted"] * 2
+        parent.signal(signal.SIGINT)
+        assert [line.rest() for line in lines.values()] == [[], []]
+        assert parent.wait(30) == 130
+    assert read_run(fakes.out).status == "interrupted"
+
+
+def test_ctrl_c_before_a_rank_trains_ends_all_without_a_traceback(fakes):
+    fakes.behave(rank_0="not yet training", other="deaf")
+    with fakes.parent(2, grace_s=0.5) as parent:
+        lines = fakes.lines(2)
+        assert [line.next() for line in lines.values()] == ["ready"] * 2
+        parent.signal(signal.SIGINT)
+        assert lines["0"].rest() == []
+        assert lines["1"].rest() == ["interrupted", "terminated"]
+        assert parent.wait(30) == 130
+    assert parent.err == ""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the kernel's parent-death signal is Linux's")
+def test_ranks_do_not_outlive_a_killed_parent(fakes):
+    fakes.behave(other="deaf")
+    with fakes.parent(3) as parent:
+        lines = fakes.lines(3)
+        assert [line.next() for line in lines.values()] == ["ready"] * 3
+        parent.signal(signal.SIGKILL)
+        assert [line.rest() for line in lines.values()] == [[], [], []]
+
+
+def test_a_failure_leaves_what_rank_0_wrote_in_run_json_and_adds_the_cause(fakes, monkeypatch):
+    fakes.behave(rank_1="raise", other="end")
+    written = {"status": "failed", "error": "rank 0: somebody is silent", "algorithm": "lasgd", "condition": "fast"}
+    written |= {"settings": {}, "environment": {}, "world_size": 2, "samples": 77}
+
+    import lasgd.recipe.launcher.launch as module
+
+    def wait_ended(supervisor, timeout_s=None):
+        outcome = original(supervisor, timeout_s)
+        (fakes.out / "run.json").write_text(json.dumps(written))
+        return outcome
+
+    original = module.Supervisor.wait_ended
+    monkeypatch.setattr(module.Supervisor, "wait_ended", wait_ended)
+    with pytest.raises(LasgdError, match="boom"):
+        fakes.launch(2)
+    run = read_run(fakes.out)
+    assert run.samples == 77
+    assert "ValueError: boom" in (run.error or "")
+
+
+@pytest.mark.parametrize("status", ["finished", "interrupted", "failed"])
+def test_a_resumption_that_fails_takes_nothing_away_from_what_was_reached(fakes, status):
+    fakes.behave(rank_1="raise", other="wait")
+    fakes.out.mkdir()
+    earlier = {"status": status, "algorithm": "lasgd", "condition": "fast", "settings": {}, "environment": {}}
+    earlier |= {"world_size": 2, "samples": 77, "final": {"top1": 0.9, "top5": 1.0, "loss": 0.3}}
+    (fakes.out / "run.json").write_text(json.dumps(earlier))
+    before = read_run(fakes.out)
+    with pytest.raises(LasgdError):
+        fakes.launch(2)
+    run = read_run(fakes.out)
+    assert (run.samples, run.final) == (77, before.final)
+    if status == "finished":
+        assert run == before
+    else:
+        assert run.status == "failed"
+        assert "ValueError: boom" in (run.error or "")
+
+
+class FakeNetwork:
+    """A `ShapedNetwork` that shows in the ranks' environment what it was asked for."""
+
+    host_address = "127.0.0.1"
+
+    def __init__(self, world_size, bandwidth_bytes_per_s, latency_s):
+        self.bandwidth_bytes_per_s = bandwidth_bytes_per_s
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        pass
+
+    def command_prefix(self, rank):
+        return ["env", f"NAMESPACE={rank}"]
+
+    def rank_address(self, rank):
+        return f"127.0.0.{2 + rank}"
+
+    def environment(self, rank):
+        return {"GLOO_SOCKET_IFNAME": f"veth{rank}", "RATE": str(self.bandwidth_bytes_per_s)}
+
+
+def use_network(monkeypatch, why_not: str | None) -> None:
+    monkeypatch.setattr(links, "why_not_namespaces", lambda latency_s, world_size: why_not)
+    monkeypatch.setattr(links, "ShapedNetwork", FakeNetwork)
+
+
+def test_a_shaped_link_puts_each_rank_into_its_namespace(fakes, monkeypatch):
+    use_network(monkeypatch, None)
+    fakes.behave(other="end")
+    assert launch(Settings(ranks=2, condition="link=20mbit"), fakes.out, fakes.out / "a", command=FAKE) == 0
+    for rank, line in fakes.lines(2).items():
+        assert line.environment["NAMESPACE"] == rank
+        assert line.environment["GLOO_SOCKET_IFNAME"] == f"veth{rank}"
+        assert float(line.environment["RATE"]) == 2.5e6
+        assert line.argv == [str(fakes.out), "--resume", str(fakes.out / "a"), "--link-emulation", "namespaces"]
+
+
+def test_without_namespaces_the_reason_is_said_once_and_the_ranks_throttle_themselves(fakes, monkeypatch, capfd):
+    use_network(monkeypatch, "not root")
+    fakes.behave(other="end")
+    assert launch(Settings(ranks=2, condition="link=20mbit"), fakes.out, None, command=FAKE) == 0
+    assert [line.argv[-1] for line in fakes.lines(2).values()] == ["user space"] * 2
+    assert capfd.readouterr().err.count("not root") == 1
+
+
+RENDEZVOUS = """
+import os, torch, torch.distributed as dist
+from lasgd.transport.c10d import connect
+group = connect(50.0)
+x = torch.ones(1) * (1 + group.rank)
+group.wait_all_reduce(torch.zeros(1), x, 50.0)
+assert x.item() == 3, x
+host, port = os.environ["LASGD_STORE"].split(":")
+port = f"{int(port):04X}"
+if host == "127.0.0.1" and os.path.exists("/proc/net/tcp6"):
+    rows = [row.split() for name in ("tcp", "tcp6") for row in open(f"/proc/net/{name}").readlines()[1:]]
+    listening = [row[1] for row in rows if row[3] == "0A" and row[1].endswith(":" + port)]
+    assert listening == ["0100007F:" + port], listening
+group.leave()
+dist.init_process_group("gloo")  # as other libraries do it
+dist.all_reduce(x)
+assert x.item() == 6, x
+dist.destroy_process_group()
+"""
+
+
+LAUNCH = """
+import sys
+from pathlib import Path
+from lasgd.recipe.launcher.launch import launch
+from lasgd.recipe.settings import Settings
+command = ("-m", "lasgd.processes.rank_process", "rendezvous_rank")
+sys.exit(launch(Settings(ranks=2, condition=sys.argv[1]), Path("out"), None, command=command))
+"""
+
+
+def rendezvous(folder: Path, condition: str) -> None:
+    (folder / "rendezvous_rank.py").write_text(RENDEZVOUS)
+    with running(Command(condition, cwd=folder, command=("-c", LAUNCH))) as launched:
+        assert launched.wait() == 0, launched.err
+
+
+def test_ranks_find_each_other_at_a_store_that_only_this_machine_reaches(tmp_path):
+    rendezvous(tmp_path, "fast")
+
+
+@pytest.mark.root
+def test_ranks_find_each_other_across_shaped_links(tmp_path):
+    why_not = links.why_not_namespaces()
+    if why_not is not None:
+        pytest.skip(why_not)
+    rendezvous(tmp_path, "link=20mbit")

@@ -1,0 +1,24 @@
+"""The process of a rank, from its start to its end."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+from types import SimpleNamespace
+
+from lasgd.processes.rank_process import SUPERVISOR
+from lasgd.recipe import rank
+from lasgd.recipe.settings import Settings
+
+
+def test_ctrl_c_does_not_kill_a_rank_that_is_done_while_others_still_write(monkeypatch, tmp_path):
+    run = SimpleNamespace(shared=None, stop=lambda: None, train=lambda: None, finish=lambda: 0)
+    monkeypatch.setattr(rank, "_Run", lambda *_: run)
+    monkeypatch.setenv("RANK", "1")
+    monkeypatch.setenv(SUPERVISOR, "1")
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    try:
+        assert rank.run_rank(Settings(), Path(tmp_path), None, "none") == 0
+        assert signal.SIGINT in signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)

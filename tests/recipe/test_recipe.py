@@ -1,0 +1,137 @@
+"""The parts of the recipe for ImageNet, each by itself, and the preset that puts them together."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+
+from lasgd.cli import config
+from lasgd.errors import ConfigurationError
+from lasgd.recipe import local_step
+from lasgd.recipe.data.batches import open_data
+from lasgd.recipe.models import build_model
+from lasgd.recipe.moving_average import MovingAverage
+from lasgd.recipe.presets import IMAGENET, preset
+from lasgd.recipe.settings import Settings
+from lasgd.recipe.setup import make_model, make_optimizer
+
+DIGITS = open_data("digits")
+IMAGES, LABELS = torch.randn(8, 1, 8, 8, generator=torch.Generator().manual_seed(0)), torch.arange(8)
+
+
+def gradient(**settings) -> tuple[float, nn.Module]:
+    chosen = Settings(model="cnn4", **settings)
+    model = make_model(chosen, DIGITS)
+    return float(local_step.gradient(model, IMAGES, LABELS, chosen)), model
+
+
+def test_smoothed_labels_spread_a_part_of_the_loss_over_all_classes():
+    plain, model = gradient()
+    with torch.no_grad():
+        over_all = -nn.functional.log_softmax(model(IMAGES), dim=1).mean().item()
+    assert gradient(label_smoothing=0.1)[0] == pytest.approx(0.9 * plain + 0.1 * over_all, rel=1e-4)
+
+
+def test_passes_in_bf16_give_about_the_same_gradients_to_parameters_that_stay_fp32():
+    (plain, exact), (coarse, model) = gradient(), gradient(precision="bf16")
+    assert coarse != plain and coarse == pytest.approx(plain, rel=0.02)
+    for ours, theirs in zip(model.parameters(), exact.parameters(), strict=True):
+        assert ours.dtype == ours.grad.dtype == torch.float32
+        assert nn.functional.cosine_similarity(ours.grad.flatten(), theirs.grad.flatten(), dim=0) > 0.95
+
+
+def test_channels_last_changes_how_filters_lie_in_memory_and_nothing_else():
+    (plain, one), (last, other) = gradient(), gradient(channels_last=True)
+    assert last == pytest.approx(plain, rel=1e-5)
+    filters = [p for p in other.parameters() if p.dim() == 4 and p.shape[1] > 1]
+    assert filters and all(p.is_contiguous(memory_format=torch.channels_last) for p in filters)
+    assert all(map(torch.equal, one.parameters(), other.parameters()))
+
+
+def test_biases_and_norms_are_not_decayed_if_so_asked():
+    chosen = Settings(model="cnn4", decay_biases=False, weight_decay=0.1)
+    model = make_model(chosen, DIGITS)
+    decay = {
+        id(p): group["weight_decay"] for group in make_optimizer(chosen, model).param_groups for p in group["params"]
+    }
+    assert {p.dim() > 1: decay[id(p)] for p in model.parameters()} == {True: 0.1, False: 0.0}
+    assert len(make_optimizer(Settings(), model).param_groups) == 1
+
+
+def test_a_moving_average_follows_the_model_and_goes_on_from_its_state():
+    model = nn.Linear(1, 1, bias=False)
+    nn.init.ones_(model.weight)
+    average = MovingAverage(model, 0.1)
+    average.step_done()
+    model.weight.data.fill_(2.0)
+    average.step_done()
+    assert average.model.weight.item() == pytest.approx(0.1 * 1 + 0.9 * 2)
+    another = MovingAverage(model, 0.1)
+    another.load_state_dict(average.state_dict())
+    another.step_done()
+    assert another.model.weight.item() == pytest.approx(0.1 * 1.9 + 0.9 * 2)
+
+
+def test_a_moving_average_soon_forgets_where_training_began_and_what_was_no_number():
+    model = nn.Sequential(nn.Linear(1, 1, bias=False), nn.BatchNorm1d(1))
+    average = MovingAverage(model, 0.9999)
+    weight = next(average.model.parameters())
+    for step in range(1000):
+        model[0].weight.data.fill_(100.0 if step < 10 else 1.0)
+        average.step_done()
+    assert weight.item() == pytest.approx(1.0, abs=1e-3)
+    model[0].weight.data.fill_(torch.nan)
+    average.step_done()
+    model[0].weight.data.fill_(2.0)
+    average.begin_anew()
+    assert weight.item() == 2.0
+
+
+def test_resnet50_has_the_published_number_of_parameters():
+    model = build_model("resnet50", num_classes=1000, channels=3, norm="batch")
+    assert sum(p.numel() for p in model.parameters()) == 25_557_032
+
+
+def test_the_learning_rate_of_the_preset_grows_with_the_samples_of_one_step():
+    assert preset("imagenet", {"data": "x"}, {"WORLD_SIZE": "8"})["lr"] == pytest.approx(0.8)
+    assert preset("imagenet", {"data": "x", "ranks": 2, "batch_size": 192}, {})["lr"] == pytest.approx(0.15)
+    assert preset("imagenet", {"data": "x", "ranks": 2, "batch_size": 64}, {})["lr"] == pytest.approx(0.1)
+    with pytest.raises(ConfigurationError, match="Give the same --lr on all machines"):
+        preset("imagenet", {"data": "x"}, {}, joins=True)
+    assert preset("imagenet", {"data": "x", "lr": 0.3}, {}, joins=True)
+
+
+def test_the_preset_starts_no_more_processes_than_there_are_cores(monkeypatch):
+    monkeypatch.setattr("lasgd.recipe.presets.usable_cores", lambda: 16)
+    workers = [preset("imagenet", {"data": "x", "ranks": ranks}, {})["workers"] for ranks in (1, 4, 32)]
+    assert workers == [8, 4, 1]
+    torchrun = {"WORLD_SIZE": "16", "LOCAL_WORLD_SIZE": "4"}
+    assert preset("imagenet", {"data": "x"}, torchrun)["workers"] == 4
+    assert preset("imagenet", {"data": "x"}, torchrun | {"SLURM_NTASKS": "16"})["workers"] == 8, "each has its own"
+
+
+def test_options_take_precedence_over_the_config_file_and_this_over_the_preset(tmp_path, monkeypatch):
+    monkeypatch.delenv("WORLD_SIZE", raising=False)
+    file = tmp_path / "own.toml"
+    file.write_text("samples = 5000\nlabel-smoothing = 0.2\nwarmup = 0.5")
+    merged = config.merged(Settings(data="x", warmup=0.25), file, preset="imagenet")
+    assert (merged.samples, merged.epochs, merged.label_smoothing, merged.warmup) == (5000, None, 0.2, 0.25)
+    assert merged.model == "resnet50" and merged.weight_decay == IMAGENET["weight_decay"]
+
+
+def test_a_preset_needs_images_and_a_name_that_is_known():
+    with pytest.raises(ConfigurationError, match="say where the images are, with --data DIR"):
+        preset("imagenet", {}, {})
+    with pytest.raises(ConfigurationError, match=r"preset 'imagent' is not known.*Did you mean 'imagenet'"):
+        preset("imagent", {"data": "x"}, {})
+
+
+def test_a_preset_is_met_by_bad_values_and_changes_nothing_in_a_resumed_run(tmp_path, monkeypatch):
+    monkeypatch.delenv("WORLD_SIZE", raising=False)
+    file = tmp_path / "own.toml"
+    file.write_text('batch-size = "64"')
+    with pytest.raises(ConfigurationError, match="batch-size"):
+        config.merged(Settings(data="x"), file, preset="imagenet")
+    stored = Settings(data="x", ranks=8, lr=0.8)
+    assert config.merged(Settings(data="x"), None, stored, preset="imagenet") == stored

@@ -1,0 +1,107 @@
+"""What a stranger can do to Gloo's connections: nothing once the ranks have met, and no harm before."""
+
+from __future__ import annotations
+
+import fcntl
+import socket
+import subprocess
+import sys
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from helpers import LIMIT_S, raise_any, wait_all
+from lasgd.errors import PeerError
+from lasgd.network import sockets as port
+from lasgd.transport import c10d, gloo_port
+from lasgd.transport.c10d import C10dGroup
+from lasgd.transport.gloo import GlooConnections
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux closes a port that is in use")
+
+
+def groups(world_size: int = 2) -> list:
+    store = dist.HashStore()
+    joins = [lambda r=r: C10dGroup(dist.PrefixStore("run", store), r, world_size, LIMIT_S) for r in range(world_size)]
+    return wait_all(joins)
+
+
+def sums(members: list[C10dGroup]) -> list[float]:
+    def total(member: C10dGroup) -> float:
+        vector = torch.ones(5)
+        member.wait_all_reduce(torch.zeros(1), vector, LIMIT_S)
+        return vector[0].item()
+
+    return raise_any(wait_all([lambda member=member: total(member) for member in members]))
+
+
+@pytest.fixture
+def ports(monkeypatch) -> list[int]:
+    """Where the ranks' Gloo devices listen."""
+    found: list[int] = []
+    shut = gloo_port._shut
+
+    def noted(number, place):
+        found.append(place[1])
+        shut(number, place)
+
+    monkeypatch.setattr(gloo_port, "_shut", noted)
+    return found
+
+
+def test_looking_for_ports_leaves_the_locks_on_files_alone(tmp_path):
+    file = tmp_path / "locked"
+    with open(file, "w") as mine:
+        fcntl.lockf(mine, fcntl.LOCK_EX)
+        assert isinstance(port.listening(), dict)
+        script = f"import fcntl; fcntl.lockf(open({str(file)!r}, 'w'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
+        assert subprocess.run([sys.executable, "-c", script], capture_output=True).returncode, (
+            "somebody else has it now"
+        )
+
+
+def test_nobody_can_connect_once_the_ranks_have_met(ports):
+    members = raise_any(groups())
+    assert len(ports) == 2
+    for number in ports:
+        with pytest.raises(TimeoutError):
+            socket.create_connection(("127.0.0.1", number), timeout=0.05)
+    assert sums(members) == [2.0, 2.0]
+    wait_all([member.leave for member in members])
+
+
+def test_who_does_not_know_the_ranks_keys_is_found_out():
+    members = raise_any(groups())
+    keys = members[0]._keys
+    stranger = [keys[0], bytes(16)]
+    found = [
+        lambda m=m, k=k: m._connections.is_among_ranks(k, m.rank, LIMIT_S)
+        for m, k in zip(members, (keys, stranger), strict=True)
+    ]
+    assert wait_all(found) == [True, False]
+    found = [lambda m=m: m._connections.is_among_ranks(keys, m.rank, LIMIT_S) for m in members]
+    assert wait_all(found) == [True, True]
+    wait_all([member.leave for member in members])
+
+
+@pytest.mark.parametrize("times", [1, 9])
+def test_ranks_connect_again_if_a_stranger_took_the_place_of_one_and_say_so_in_the_end(monkeypatch, times):
+    is_among_ranks, finds = GlooConnections.is_among_ranks, []
+
+    def found(self, keys, rank, timeout_s):
+        is_sound = is_among_ranks(self, keys, rank, timeout_s)
+        if rank == 1:
+            finds.append(is_sound)
+        return is_sound and (rank == 0 or len(finds) > times)
+
+    monkeypatch.setattr(GlooConnections, "is_among_ranks", found)
+    monkeypatch.setattr(c10d, "ATTEMPTS", 2)
+    members = groups()
+    assert finds == [True, True]
+    if times == 1:
+        assert sums(raise_any(members)) == [2.0, 2.0]
+        wait_all([member.leave for member in members])
+    else:
+        for error in members:
+            assert isinstance(error, PeerError) and "somebody without this run's secret" in str(error)
