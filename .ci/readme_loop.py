@@ -43,7 +43,7 @@ def main() -> None:
     dist.destroy_process_group()
     assert all(torch.equal(other, replica) for other in replicas), replicas
     assert (replica - torch.tensor([1.0, 1, 1, 1, 0])).abs().max() < 1e-3, f"has not learnt the sum: {replica}"
-    steps = names["averaging"].tally.local_steps
+    steps = names["averaging"].counters.local_steps
     print(f"rank {os.environ['RANK']} of {len(replicas)}: {steps:,} local steps, replicas are identical", flush=True)
 
 

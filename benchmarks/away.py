@@ -43,7 +43,7 @@ from lasgd.processes.cores import usable_cores
 from lasgd.recipe.data.augment import stacked
 from lasgd.recipe.data.batches import open_data
 from lasgd.recipe.models import build_model
-from lasgd.runtime.membership.reconfiguration import KEPT_STEPS
+from lasgd.runtime.membership.reconfiguration import MAX_STEPS_ALONE
 from shared.reporting import Bar, Report, arguments_for, run_card, where_to_store
 from shared.virtual_training import Loop, mean_of_run
 
@@ -146,7 +146,7 @@ class Watched(Loop):
 
 def learnt(run: Run) -> Learnt | None:
     """None where the run has diverged."""
-    lasgd.lab.simulator.elastic.KEPT_STEPS = -1 if run.is_dropped else math.inf  # type: ignore[assignment]
+    lasgd.lab.simulator.elastic.MAX_STEPS_ALONE = -1 if run.is_dropped else math.inf  # type: ignore[assignment]
     faults = parse(run.faults)
     first, places = make_model(run), run.ranks + sum(fault.kind == "join" for fault in faults.planned)
     held_out = images_of(run.data, "val")
@@ -264,7 +264,7 @@ def bars(found: dict[str, list[Learnt | None]], reference: str) -> list[Bar]:
     made = []
     for name, each in found.items():
         steps, _, rest = name.replace(",", "").partition(" steps ")
-        others = "dropped" if steps.isdigit() and int(steps) <= KEPT_STEPS else "kept"
+        others = "dropped" if steps.isdigit() and int(steps) <= MAX_STEPS_ALONE else "kept"
         if name.startswith("nobody") or rest == others:
             continue
         lost = [

@@ -81,7 +81,7 @@ Intervals = Mapping[int, Sequence[tuple[str, float, float]]]
 
 
 @dataclass(frozen=True)
-class Seen:
+class RunStatus:
     """One run."""
 
     steps_per_s: float
@@ -116,20 +116,20 @@ def seen(
     exchanges: Sequence[int] = (),
     staleness_steps: Sequence[tuple[float, float]],
     fragments: int | None,
-) -> Seen:
+) -> RunStatus:
     """`wall_s` runs from the first local step to the agreed end; staleness_steps are (mean, most) of each rank."""
     found = registry.find(algorithm)
     settled = rounds_within(intervals, wall_s / 2, wall_s)
     gaps = [later - earlier for (earlier, _), (later, _) in pairwise(settled)]
     in_buckets = algorithm == "sync_sgd"
-    between = [wall_s / own for own in exchanges if own] if found.writes_messages else None
+    between = [wall_s / own for own in exchanges if own] if found.uses_p2p else None
     means, most = zip(*staleness_steps, strict=True)
-    return Seen(
+    return RunStatus(
         steps_per_s=samples / BATCH_SIZE / wall_s,
         steps_per_s_of_rank=[steps / wall_s for steps in local_steps],
         s_per_round=_mean(between) if between is not None else wall_s / rounds if in_buckets else _mean(gaps),
         all_reduce_s=None
-        if in_buckets or found.writes_messages
+        if in_buckets or found.uses_p2p
         else _mean([seconds for _, seconds in settled]) * (fragments or 1),
         fragments=fragments,
         waited_share=statistics.fmean(min(seconds / wall_s, 1.0) for seconds in waited_s),
@@ -204,7 +204,7 @@ def options_of(algorithm: str, condition: str, samples: int, seed: int) -> dict[
     }
 
 
-def predicted(algorithm: str, condition: str, samples: int, seed: int, elements: int) -> Seen:
+def predicted(algorithm: str, condition: str, samples: int, seed: int, elements: int) -> RunStatus:
     """A run without gradients."""
     compute, network = from_condition(parse(condition), RANKS, seed)
     simulation = Simulation(
@@ -219,22 +219,22 @@ def predicted(algorithm: str, condition: str, samples: int, seed: int, elements:
     )
     intervals: dict[int, list[tuple[str, float, float]]] = {rank: [] for rank in range(RANKS)}
     run = simulated(simulation, lambda rank, kind, begin_s, end_s: intervals[rank].append((kind, begin_s, end_s)))
-    tallies = [rank.tally for rank in run.ranks]
+    tallies = [rank.counters for rank in run.ranks]
     return seen(
         algorithm,
         intervals,
         wall_s=run.virtual_s,
         samples=run.samples,
         rounds=run.rounds,
-        local_steps=[tally.local_steps for tally in tallies],
-        waited_s=[tally.waited_s for tally in tallies],
-        exchanges=[tally.exchanges for tally in tallies],
-        staleness_steps=[(tally.staleness.mean_steps, tally.staleness.max_steps) for tally in tallies],
+        local_steps=[counters.local_steps for counters in tallies],
+        waited_s=[counters.waited_s for counters in tallies],
+        exchanges=[counters.exchanges for counters in tallies],
+        staleness_steps=[(counters.staleness.mean_steps, counters.staleness.max_steps) for counters in tallies],
         fragments=run.fragments,
     )
 
 
-def measured(run: RunRecord, timeline: bytes) -> Seen:
+def measured(run: RunRecord, timeline: bytes) -> RunStatus:
     """A run of `lasgd train`, from its run.json and its timeline.json.gz."""
     intervals: dict[int, list[tuple[str, float, float]]] = {rank: [] for rank in range(run.world_size)}
     for event in json.loads(gzip.decompress(timeline))["traceEvents"]:
@@ -425,7 +425,7 @@ def time_part(
     report.notes += table.lines
 
 
-Pairs = Sequence[tuple[Seen, Seen]]
+Pairs = Sequence[tuple[RunStatus, RunStatus]]
 """(predicted, measured) of each seed."""
 
 
@@ -585,8 +585,8 @@ def draw(result: Mapping[str, Any]) -> None:
     save(figure, FIGURE, rows)
 
 
-def _from_json(fields: Mapping[str, Any]) -> Seen:
-    return Seen(**dict(fields) | {"staleness": {int(steps): n for steps, n in fields["staleness"].items()}})
+def _from_json(fields: Mapping[str, Any]) -> RunStatus:
+    return RunStatus(**dict(fields) | {"staleness": {int(steps): n for steps, n in fields["staleness"].items()}})
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -21,7 +21,7 @@ import torch.distributed as dist
 
 from lasgd.core.header import HEADER_COLUMNS
 from lasgd.runtime.monitoring.checksum import FASTEST_BYTES_PER_S, checksum
-from lasgd.transport.c10d import C10dGroup
+from lasgd.transport.c10d import GlooTransport
 from lasgd.transport.cost import ring_bytes_sent
 from shared.reporting import Bar, Report, arguments_for, run_card, spread, where_to_store
 
@@ -37,7 +37,7 @@ Times = list[tuple[float, float]]
 def average(folder: str, rank: int, rounds: int, elements: int) -> Times:
     """One rank."""
     torch.set_num_threads(1)
-    group = C10dGroup(dist.FileStore(str(Path(folder, "store")), RANKS), rank, RANKS, START_S)
+    group = GlooTransport(dist.FileStore(str(Path(folder, "store")), RANKS), rank, RANKS, START_S)
     times = []
     for _ in range(rounds):
         vector, header = torch.ones(elements), torch.zeros(RANKS, HEADER_COLUMNS, dtype=torch.float64)

@@ -38,7 +38,7 @@ HEADER_BYTES = 8 * len(Column)
 """Of each rank, in every round."""
 METHODS = ("ring", "halving_doubling")
 """On equal links a tree is never faster than both."""
-LEAST_STEPS, LEAST_ROUNDS = 40, 3
+LEAST_STEPS, MIN_ROUNDS = 40, 3
 DRIFTING_STEPS = 200
 """Of LASGD's runs: ranks begin together, a straggler late, and staleness is another once they have drifted apart."""
 
@@ -109,7 +109,7 @@ def settled_fragments(delay_steps: Callable[[int], float]) -> int:
     delay, asked = Delay(), 1
     for _ in range(20):  # it changes its mind once or twice
         parts = asked
-        for _ in range(max(parts, Delay.LEAST_ROUNDS)):
+        for _ in range(max(parts, Delay.MIN_ROUNDS)):
             asked = delay.fragments(asked, parts, delay_steps(parts))
         if asked == parts:
             break
@@ -123,7 +123,7 @@ def run(line: Line, compute: ComputeModel, network: Network, least_steps: int) -
     steps = line.steps_per_round * -(-least_steps // line.steps_per_round)
     if algorithm.takes_fragments:
         fragments = settled_fragments(lambda parts: round_s(network, parts) / STEP_S)
-        steps = max(steps, round(LEAST_ROUNDS * round_s(network, fragments) / STEP_S))
+        steps = max(steps, round(MIN_ROUNDS * round_s(network, fragments) / STEP_S))
     method = best_method(network, VECTOR.nbytes / fragments + HEADER_BYTES * ranks)
     simulation = Simulation(
         algorithm,
@@ -155,7 +155,7 @@ def point(
     """What the figures show of one run."""
     enough = DRIFTING_STEPS if line.algorithm == "lasgd" else LEAST_STEPS
     outcome, method = run(line, compute, network, least_steps or enough)
-    local_steps = sum(rank.tally.local_steps for rank in outcome.ranks) / len(outcome.ranks)
+    local_steps = sum(rank.counters.local_steps for rank in outcome.ranks) / len(outcome.ranks)
     rounds = outcome.rounds - outcome.fragments * (line.algorithm == "lasgd")  # but for the last exact average
     return {
         "retention": outcome.steps_per_s / alone_per_s,

@@ -33,7 +33,7 @@ from torch.nn import functional
 
 import lasgd
 from lasgd.recipe.models import build_model
-from lasgd.transport.c10d import C10dGroup
+from lasgd.transport.c10d import GlooTransport
 from shared import gpu_correctness as correctness
 from shared.gpu_jobs import JOBS, sgd
 from shared.reporting import Bar, Report, arguments_for, retention_bars, run_card, spread, where_to_store
@@ -101,7 +101,7 @@ def steps_per_s(work: Workload, world_size: int, with_averaging: bool, fragments
         settle(work.device)
         return work.steps / (time.perf_counter() - begin_s)
 
-    def body(rank: int, group: C10dGroup) -> float:
+    def body(rank: int, group: GlooTransport) -> float:
         model, optimizer, step = jobs[rank]
         if not with_averaging:
             return timed(step)
@@ -138,7 +138,7 @@ def peak_bytes(work: Workload, fragments: int | None) -> int:
     model, optimizer, step = work.rank(0)
     torch.cuda.reset_peak_memory_stats(work.device)
 
-    def body(rank: int, group: C10dGroup) -> None:
+    def body(rank: int, group: GlooTransport) -> None:
         if fragments is None:
             for _ in range(work.warm_up):
                 step()
@@ -149,12 +149,12 @@ def peak_bytes(work: Workload, fragments: int | None) -> int:
         with averaging:
             deadline_s = time.monotonic() + correctness.STUCK_S
             steps = 0
-            while steps < work.warm_up or averaging.tally.staleness.merges < 2 * fragments:
+            while steps < work.warm_up or averaging.counters.staleness.merges < 2 * fragments:
                 step()
                 settle(work.device)
                 steps += 1
                 if time.monotonic() > deadline_s:
-                    raise RuntimeError(f"only {averaging.tally.staleness.merges} merges in {steps} steps")
+                    raise RuntimeError(f"only {averaging.counters.staleness.merges} merges in {steps} steps")
 
     run_ranks(1, work.device, body)
     torch.cuda.synchronize(work.device)
@@ -186,16 +186,16 @@ def runtime_calls(device: torch.device, with_averaging: bool, steps: int) -> dic
             for name in ("cudaDeviceSynchronize", "cudaStreamSynchronize", "cudaEventSynchronize")
         }
 
-    def body(rank: int, group: C10dGroup) -> dict[str, int]:
+    def body(rank: int, group: GlooTransport) -> dict[str, int]:
         if not with_averaging:
             return profiled()
         averaging = lasgd.attach(
             job.model, job.optimizer, samples=correctness.EVER, batch_size=1, fragments=2, group=group
         )
         with averaging:
-            before = averaging.pace.round
+            before = averaging.run_state.round
             counts = profiled()
-            counts["rounds"] = averaging.pace.round - before
+            counts["rounds"] = averaging.run_state.round - before
         return counts
 
     return run_ranks(1, device, body)[0]

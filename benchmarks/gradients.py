@@ -85,7 +85,7 @@ def simulated_s(data: Path, condition: str, steps: int, cores: int) -> float:
         begin_s = time.perf_counter()
         outcome = run.run()
         seconds = time.perf_counter() - begin_s
-        return seconds / sum(rank.tally.local_steps for rank in outcome.ranks)
+        return seconds / sum(rank.counters.local_steps for rank in outcome.ranks)
 
 
 def vmap_s(models: Sequence[nn.Module], batches: Sequence[Any], rounds: int) -> float:

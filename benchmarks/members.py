@@ -25,7 +25,7 @@ from typing import Any
 
 from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
-from lasgd.rendezvous.membership_service import Roster
+from lasgd.rendezvous.membership_service import MembershipService
 from shared.reporting import Bar, Report, arguments_for, run_card, spread, where_to_store
 
 STEP_S = 0.1
@@ -91,7 +91,7 @@ class Run:
     def __init__(self, folder: Path, ranks: int, parameters: int):
         self.folder, self.parameters = folder, parameters
         self.secret = Secret.fresh()
-        self.server = StoreServer("127.0.0.1", 0, self.secret, [Roster(ranks)])
+        self.server = StoreServer("127.0.0.1", 0, self.secret, [MembershipService(ranks)])
         self.started: dict[str, Any] = {}
         for rank in range(ranks):
             self.start(str(rank))
@@ -145,7 +145,7 @@ def events() -> dict[str, float]:
         run.server.close()
         closed_s = time.monotonic()
         time.sleep(PAUSE_S)
-        run.server = StoreServer(host, int(port), run.secret, [Roster(4)])
+        run.server = StoreServer(host, int(port), run.secret, [MembershipService(4)])
         time.sleep(PAUSE_S)
         first, last, joiner, stopped = run.end("0", "3", "joiner", "2")
     survivors = [first, last]

@@ -36,7 +36,7 @@ from torch.utils._pytree import tree_leaves
 
 import lasgd
 from lasgd.runtime.averaging import Averaging
-from lasgd.transport.c10d import C10dGroup
+from lasgd.transport.c10d import GlooTransport
 from shared.reporting import Bar, Report, arguments_for, run_card, where_to_store
 from shared.resnet50 import parameter_bytes, seeded_resnet50
 
@@ -208,7 +208,7 @@ def rank_main(rank: int, cell: Cell, rounds: int, cycles: int, seed: int, folder
         optimizer.param_groups[0]["momentum"] = 0.0
         optimizer.state.clear()
 
-    group = C10dGroup(dist.FileStore(f"{folder}/store", RANKS), rank, RANKS, 120.0)
+    group = GlooTransport(dist.FileStore(f"{folder}/store", RANKS), rank, RANKS, 120.0)
     averaging = lasgd.attach(
         *(model, optimizer),
         samples=10**12,
@@ -251,9 +251,9 @@ def measure(
     for _ in range(3):
         next(cycle_times_s(averaging, step, clock))
     settled_tensors, settled = tensor_bytes(), resident_bytes()
-    begin_round, boundary_s, copy_s = averaging.pace.round, [], []
+    begin_round, boundary_s, copy_s = averaging.run_state.round, [], []
     timed = cycle_times_s(averaging, step, clock)
-    while averaging.pace.round < begin_round + rounds or len(boundary_s) < cycles:
+    while averaging.run_state.round < begin_round + rounds or len(boundary_s) < cycles:
         boundary_s.append(next(timed))
         copy_s.append(plain_copy_s(copies, parameters))
     later = resident_bytes()
@@ -268,13 +268,13 @@ def measure(
         "fragments": fragments,
         "extra_bytes": {key: settled[key] - alone[key] for key in alone},
         "tensor_bytes": settled_tensors,
-        "rounds": averaging.pace.round - begin_round,
+        "rounds": averaging.run_state.round - begin_round,
         "growth_bytes": {key: later[key] - settled[key] for key in later},
         "boundary_s_per_cycle": quantiles(boundary_s),
         "plain_copy_s": quantiles(copy_s),
         "boundary_in_copies": statistics.median(boundary_s) / statistics.median(copy_s),
         "deferred_merges": averaging.replica.deferred_merges,
-        "waited_s": averaging.tally.waited_s,
+        "waited_s": averaging.counters.waited_s,
         "allocated_per_round": {
             "rounds": on_round.rounds,
             "tensors": (on_round.counter.tensors + boundary_counter.tensors) / on_round.rounds,
@@ -289,7 +289,7 @@ def cycle_times_s(averaging: Averaging, step: Callable[[], object], clock: Bound
 
     Steps as often as that takes; boundaries with nothing to show are counted in.
     """
-    staleness, fragments = averaging.tally.staleness, len(averaging.replica.fragments)
+    staleness, fragments = averaging.counters.staleness, len(averaging.replica.fragments)
     while True:
         before = staleness.merges
         clock.take_s()

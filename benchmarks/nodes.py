@@ -114,7 +114,7 @@ def learn(rank: int, ranks: int, port: int, kind: str, epochs: int, seed: int) -
     return {"curve": curve, "digest": digest}
 
 
-def pace(rank: int, ranks: int, port: int, averages: bool, steps: int) -> float:
+def run_state(rank: int, ranks: int, port: int, averages: bool, steps: int) -> float:
     """One rank: steps per second of the first node, of which the other one is three times as slow."""
     warnings.simplefilter("ignore")  # lasgd says that the run ends early, as it is meant to
     set_up(rank, ranks, port)
@@ -161,7 +161,7 @@ def main() -> int:
             print(f"    {kind}, seed {seed}: {', '.join(f'{top1:.1f}' for top1 in found[-1])} %", flush=True)
     kept = []
     for _ in range(repeats):
-        alone, averaging = (on_all(pace, 4, averages, steps)[0] for averages in (False, True))
+        alone, averaging = (on_all(run_state, 4, averages, steps)[0] for averages in (False, True))
         kept.append(averaging / alone)
         print(f"    steps per second of the fast node: {alone:.2f} alone, {averaging:.2f} with lasgd", flush=True)
 

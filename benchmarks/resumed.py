@@ -29,7 +29,7 @@ RANKS, OTHERS = 4, (1, 2, 4, 8)
 BATCH, EPOCHS, LR, SEEDS = 32, 30, 0.05, 3
 LIMIT_S = 600.0
 
-Parts = dict[str, Any]
+Components = dict[str, Any]
 Data = tuple[Tensor, Tensor]
 
 
@@ -51,10 +51,10 @@ def make_model(seed: int) -> nn.Module:
     )  # fmt: skip
 
 
-def train(ranks: int, seed: int, data: Data, saved: list[Parts] | None) -> tuple[nn.Module, list[Parts]]:
+def train(ranks: int, seed: int, data: Data, saved: list[Components] | None) -> tuple[nn.Module, list[Components]]:
     """Trains to the end, from the start or from `saved`. Returns the last average and what was saved halfway."""
     network, models = ScriptedNetwork(ranks, deliver_at_once=True), [make_model(seed) for _ in range(ranks)]
-    halfway: list[Parts] = [{} for _ in range(ranks)]
+    halfway: list[Components] = [{} for _ in range(ranks)]
     images, labels = data
 
     def rank(r: int) -> None:

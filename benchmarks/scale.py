@@ -79,7 +79,7 @@ def measure(cell: Cell, ranks: int, steps: int, seed: int) -> dict[str, Any]:
         return {
             "ranks": ranks,
             "steps": steps,
-            "local_steps": sum(rank.tally.local_steps for rank in outcome.ranks),
+            "local_steps": sum(rank.counters.local_steps for rank in outcome.ranks),
             "rounds": outcome.rounds,
             "virtual_s": outcome.virtual_s,
             "cpu_s": cpu_s,

@@ -27,7 +27,7 @@ from pathlib import Path
 import psutil
 import zmq
 
-from lasgd.network.authentication import introduce
+from lasgd.network.authentication import configure_client
 from lasgd.network.secret import Secret
 from lasgd.network.store_client import StoreClient
 from lasgd.network.store_server import HEAD
@@ -38,13 +38,13 @@ GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00CURVE" + bytes(47)
 """With which ZeroMQ begins."""
 WAIT_S = 0.05
 
-Place = tuple[str, int]
+TensorSlot = tuple[str, int]
 
 
-def says(*words: bytes, pause_s: float = 0.0) -> Callable[[Place], bool]:
+def says(*words: bytes, pause_s: float = 0.0) -> Callable[[TensorSlot], bool]:
     """A stranger who says this; True if he is let in, which ZeroMQ confirms by READY."""
 
-    def attempt(place: Place) -> bool:
+    def attempt(place: TensorSlot) -> bool:
         heard = b""
         with contextlib.suppress(OSError), socket.create_connection(place, timeout=WAIT_S) as connection:
             for word in words:
@@ -57,14 +57,14 @@ def says(*words: bytes, pause_s: float = 0.0) -> Callable[[Place], bool]:
     return attempt
 
 
-def speaks_zeromq(secret: Secret | None) -> Callable[[Place], bool]:
+def speaks_zeromq(secret: Secret | None) -> Callable[[TensorSlot], bool]:
     """A stranger with ZeroMQ, who guesses the secret or has none, and wants to write to the store and to a box."""
 
-    def attempt(place: Place) -> bool:
+    def attempt(place: TensorSlot) -> bool:
         with zmq.Context() as context, context.socket(zmq.DEALER) as guest:
             guest.setsockopt(zmq.LINGER, 0)
             if secret is not None:
-                introduce(guest, secret)
+                configure_client(guest, secret)
             events = guest.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED)
             guest.connect(f"tcp://{place[0]}:{place[1]}")
             guest.send_multipart([HEAD.pack(os.urandom(16), 1000), b"set", b"stranger", b"was here"])
@@ -76,7 +76,7 @@ def speaks_zeromq(secret: Secret | None) -> Callable[[Place], bool]:
     return attempt
 
 
-ATTEMPTS: dict[str, Callable[[Place], bool]] = {
+ATTEMPTS: dict[str, Callable[[TensorSlot], bool]] = {
     "scans the port": says(),
     "sends nonsense": says(os.urandom(4096)),
     "stops in the middle": says(GREETING[:30]),
@@ -91,7 +91,7 @@ ATTEMPTS: dict[str, Callable[[Place], bool]] = {
 class Tape:
     """Stands between a client and the store, and keeps what the client says."""
 
-    def __init__(self, store: Place):
+    def __init__(self, store: TensorSlot):
         self._store, self.said = store, b""
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
@@ -111,7 +111,7 @@ class Tape:
                 target.sendall(data)
 
 
-def ports_of(run: psutil.Process) -> list[Place]:
+def ports_of(run: psutil.Process) -> list[TensorSlot]:
     """Where the processes of the run listen."""
     found = set()
     for process in (run, *run.children(recursive=True)):
@@ -129,7 +129,7 @@ def megabytes(run: psutil.Process) -> float:
     return max(sizes) / 1e6
 
 
-def place_and_secret(run: psutil.Process) -> tuple[Place, Secret]:
+def place_and_secret(run: psutil.Process) -> tuple[TensorSlot, Secret]:
     """What the ranks know; the user who started them can read it."""
     for process in run.children(recursive=True):
         with contextlib.suppress(psutil.Error):

@@ -22,7 +22,7 @@ import torch
 from torch import nn
 
 import lasgd
-from lasgd.transport.c10d import C10dGroup
+from lasgd.transport.c10d import GlooTransport
 from shared.reporting import Bar, Report, arguments_for, run_card, spread, where_to_store
 from shared.thread_ranks import run_ranks
 
@@ -44,7 +44,7 @@ class Cost:
 def run(seconds: float, out: Path | None) -> Cost:
     """Trains a tiny model on one rank; watched, if there is a folder for it."""
 
-    def body(rank: int, group: C10dGroup) -> Cost:
+    def body(rank: int, group: GlooTransport) -> Cost:
         model = nn.Linear(8, 1)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
         options = {} if out is None else {"run": out, "trackers": ["tensorboard"]}
@@ -61,7 +61,7 @@ def run(seconds: float, out: Path | None) -> Cost:
                     averaging.log(loss=loss)
             end_s = time.thread_time()
             writing_s = sum(processor_s(t) for t in threading.enumerate() if t.name == "lasgd-logbook")
-        return Cost((end_s - begin_s) / averaging.tally.local_steps, writing_s / seconds)
+        return Cost((end_s - begin_s) / averaging.counters.local_steps, writing_s / seconds)
 
     [cost] = run_ranks(1, torch.device("cpu"), body)
     return cost

@@ -21,7 +21,7 @@ import torch.distributed as dist
 
 from lasgd.core.header import HEADER_COLUMNS
 from lasgd.processes.cores import usable_cores
-from lasgd.transport.c10d import C10dGroup
+from lasgd.transport.c10d import GlooTransport
 from shared.reporting import Bar, Report, arguments_for, run_card, spread, where_to_store
 
 RANKS = 2
@@ -35,7 +35,7 @@ def average(folder: str, rank: int, rounds: int, elements: int) -> dict[int, lis
     torch.set_num_threads(1)
     store = dist.FileStore(str(Path(folder, "store")), RANKS)
     groups = {
-        number: C10dGroup(dist.PrefixStore(str(number), store), rank, RANKS, START_S, to_each=number)
+        number: GlooTransport(dist.PrefixStore(str(number), store), rank, RANKS, START_S, to_each=number)
         for number in CONNECTIONS
     }
     vector, header = torch.zeros(elements), torch.zeros(RANKS, HEADER_COLUMNS, dtype=torch.float64)

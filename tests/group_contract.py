@@ -16,7 +16,7 @@ import torch
 
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.errors import PeerError
-from lasgd.transport.base import Group, GroupWithPieces
+from lasgd.transport.base import SupportsAllToAll, Transport
 
 SHORT_S = 0.3
 """For waits that are to end in a time-out."""
@@ -25,10 +25,10 @@ SHORT_S = 0.3
 class GroupContract:
     """The claims."""
 
-    def make(self, world_size: int) -> list[Callable[[], Group]]:
+    def make(self, world_size: int) -> list[Callable[[], Transport]]:
         raise NotImplementedError
 
-    def on_all(self, world_size: int, body: Callable[[Group], object]) -> list:
+    def on_all(self, world_size: int, body: Callable[[Transport], object]) -> list:
         """body(group) on every rank, each in a thread; results or exceptions, by rank. Leaves afterwards."""
         all_done = threading.Barrier(world_size)
 
@@ -45,7 +45,7 @@ class GroupContract:
     @pytest.mark.parametrize("world_size", [1, 2, 3])
     @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
     def test_sums_are_exact_where_they_can_be_and_bit_identical_everywhere(self, world_size, dtype):
-        def body(group: Group):
+        def body(group: Transport):
             header = torch.zeros(world_size, 3, dtype=torch.float64)
             header[group.rank] = torch.tensor([2.0**24 + 1, group.rank, 2.0**53 - 1], dtype=torch.float64)
             exact = torch.arange(100, dtype=dtype) * (group.rank + 1)
@@ -68,7 +68,7 @@ class GroupContract:
 
     @pytest.mark.parametrize("world_size", [1, 3])
     def test_the_header_arrives_no_later_than_the_vector_and_both_within_the_call(self, world_size):
-        def body(group: Group):
+        def body(group: Transport):
             begin_s = time.monotonic()
             joined_s, arrived_s = group.wait_all_reduce(
                 torch.zeros(world_size, 2, dtype=torch.float64), torch.ones(50_000), LIMIT_S
@@ -82,8 +82,8 @@ class GroupContract:
 
     @pytest.mark.parametrize("world_size", [1, 2, 3])
     def test_pieces_go_where_they_are_addressed_and_come_from_everybody(self, world_size):
-        def body(group: Group):
-            assert isinstance(group, GroupWithPieces)
+        def body(group: Transport):
+            assert isinstance(group, SupportsAllToAll)
             header = torch.zeros(world_size, 1, dtype=torch.float64)
             header[group.rank] = group.rank + 0.5
             pieces = torch.tensor([[group.rank, k, 7] for k in range(world_size)], dtype=torch.uint8)
@@ -100,8 +100,8 @@ class GroupContract:
             assert everything == [[r, r, 7] for r in range(world_size)]
 
     def test_bytes_of_pieces_are_counted_but_for_the_own(self):
-        def body(group: Group):
-            assert isinstance(group, GroupWithPieces)
+        def body(group: Transport):
+            assert isinstance(group, SupportsAllToAll)
             pieces = torch.zeros(3, 100, dtype=torch.uint8)
             group.wait_all_to_all(torch.zeros(3, 1, dtype=torch.float64), pieces, pieces.clone(), LIMIT_S)
             group.wait_all_gather(pieces[0], pieces.clone(), LIMIT_S)
@@ -111,7 +111,7 @@ class GroupContract:
 
     @pytest.mark.parametrize("world_size", [1, 2, 3])
     def test_a_broadcast_gives_all_the_sources_bytes(self, world_size):
-        def body(group: Group):
+        def body(group: Transport):
             tensor = torch.full((10,), group.rank, dtype=torch.uint8)
             group.wait_broadcast(tensor, world_size - 1, LIMIT_S)
             return tensor.tolist()
@@ -120,7 +120,7 @@ class GroupContract:
 
     @pytest.mark.parametrize("world_size", [1, 2, 3])
     def test_an_exchange_gives_all_every_value_in_the_order_of_ranks(self, world_size):
-        def body(group: Group):
+        def body(group: Transport):
             first = group.wait_exchange("first", b"%d" % group.rank, LIMIT_S)
             empty = group.wait_exchange("second", b"" if group.rank else b"-\x00\xff", LIMIT_S)
             return first, empty
@@ -130,7 +130,7 @@ class GroupContract:
         assert raise_any(self.on_all(world_size, body)) == [(values, empties)] * world_size
 
     def test_ranks_and_members_are_known_and_bytes_are_counted(self):
-        def body(group: Group):
+        def body(group: Transport):
             header, vector = torch.zeros(3, 1, dtype=torch.float64), torch.zeros(300)
             group.wait_all_reduce(header, vector, LIMIT_S)
             return group.rank, group.world_size, group.members, group.bytes_sent
@@ -138,7 +138,7 @@ class GroupContract:
         assert raise_any(self.on_all(3, body)) == [(r, 3, (0, 1, 2), 2 * 2 * (1200 + 24) // 3) for r in range(3)]
 
     def test_many_rounds_of_changing_size_keep_their_order(self):
-        def body(group: Group):
+        def body(group: Transport):
             sums = []
             for round_ in range(30):
                 vector = torch.full((1 + round_ % 7,), float(round_))
@@ -161,7 +161,7 @@ class GroupContract:
 
     @pytest.mark.parametrize("absent", [0, 2])
     def test_a_member_that_does_not_come_is_named_within_the_time_out(self, absent):
-        def body(group: Group):
+        def body(group: Transport):
             group.wait_all_reduce(torch.zeros(3, 1, dtype=torch.float64), torch.zeros(5), LIMIT_S)  # all have started
             if group.rank == absent:
                 return None
@@ -174,7 +174,7 @@ class GroupContract:
             assert result is None or result[0] < LIMIT_S / 2
 
     def test_a_reason_left_behind_reaches_the_others_message(self):
-        def body(group: Group):
+        def body(group: Transport):
             if group.rank == 1:
                 group.leave("ValueError: too many bananas")
                 return None
@@ -188,7 +188,7 @@ class GroupContract:
         assert time.monotonic() - begin_s < LIMIT_S / 2  # at once, not after the time-out
 
     def test_leaving_twice_is_harmless_and_a_collective_afterwards_is_a_peer_error(self):
-        def body(group: Group):
+        def body(group: Transport):
             group.leave("first")
             group.leave()
             with pytest.raises(PeerError):
@@ -199,7 +199,7 @@ class GroupContract:
     def test_leaving_while_a_collective_of_the_own_rank_is_on_its_way_does_not_wait_for_it(self):
         left = threading.Event()
 
-        def body(group: Group):
+        def body(group: Transport):
             def collective() -> None:
                 with contextlib.suppress(PeerError):
                     group.wait_all_reduce(torch.zeros(2, 1, dtype=torch.float64), torch.zeros(5), LIMIT_S)
@@ -223,4 +223,4 @@ class GroupContract:
         assert not is_alive
 
     def test_it_offers_the_whole_contract(self):
-        assert raise_any(self.on_all(1, lambda group: isinstance(group, Group))) == [True]
+        assert raise_any(self.on_all(1, lambda group: isinstance(group, Transport))) == [True]

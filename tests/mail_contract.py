@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from helpers import LIMIT_S
-from lasgd.transport.base import Mail
+from lasgd.transport.base import P2PTransport
 
 SHORT_S = 0.05
 
@@ -22,17 +22,17 @@ SHORT_S = 0.05
 class MailContract:
     """The claims."""
 
-    def make(self, world_size: int) -> list[Mail]:
+    def make(self, world_size: int) -> list[P2PTransport]:
         raise NotImplementedError
 
     @contextlib.contextmanager
-    def mails(self, world_size: int) -> Iterator[list[Mail]]:
+    def mails(self, world_size: int) -> Iterator[list[P2PTransport]]:
         mails = self.make(world_size)
         try:
             yield mails
         finally:
-            for mail in mails:
-                mail.leave()
+            for p2p in mails:
+                p2p.leave()
 
     @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
     def test_a_letter_arrives_as_it_was_when_it_was_sent(self, dtype):
@@ -54,9 +54,9 @@ class MailContract:
             assert torch.equal(letter.values, values)
 
     def test_what_arrives_is_the_receivers_to_change(self):
-        with self.mails(1) as (mail,):
-            mail.send(0, 0, torch.ones(3), 1.0, 0)
-            letter = mail.wait_receive(0, 0, LIMIT_S)
+        with self.mails(1) as (p2p,):
+            p2p.send(0, 0, torch.ones(3), 1.0, 0)
+            letter = p2p.wait_receive(0, 0, LIMIT_S)
             assert letter is not None and letter.values is not None
             assert torch.equal(letter.values.mul_(2), torch.full((3,), 2.0))
 

@@ -18,9 +18,9 @@ from torch import Tensor
 
 from lasgd.algorithms import registry
 from lasgd.core.codec import wire as wire_named
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 from lasgd.lab.simulator.cluster import Cluster, Links
 from lasgd.lab.simulator.network_models import Network
 from lasgd.lab.simulator.process import Rank, ScheduledCall
@@ -106,7 +106,7 @@ class Run:
         begin = start or [[0.0] * len(targets[0])] * n
         self.models = [Point(values, dtype) for values in begin]
         self.replicas = [
-            Replica(model, Tally(1, rank), keeps_mean=text.keeps_mean) for rank, model in enumerate(self.models)
+            Replica(model, RankCounters(1, rank), keeps_mean=text.keeps_mean) for rank, model in enumerate(self.models)
         ]
         self.works = [
             Descent(
@@ -121,14 +121,14 @@ class Run:
             Rank(replica, repeat(duration) if isinstance(duration, int | float) else duration, work)
             for replica, work, duration in zip(self.replicas, self.works, each, strict=True)
         ]
-        self.paces = [
-            Pace(n, n * steps, steps_per_round, evaluations=evaluations) for _ in range(1 if text.agrees else n)
+        self.run_states = [
+            RunState(n, n * steps, steps_per_round, evaluations=evaluations) for _ in range(1 if text.agrees else n)
         ]
         self.trace: list[tuple[int, str, float, float]] = []
         self.cluster = Cluster(
             text,
             self.ranks,
-            self.paces,
+            self.run_states,
             Links(
                 lambda n_bytes, share: round_s * share,
                 self.models[0].x.nbytes,
@@ -158,4 +158,4 @@ class Run:
     @property
     def steps(self) -> list[int]:
         """Local steps by rank."""
-        return [rank.tally.local_steps for rank in self.ranks]
+        return [rank.counters.local_steps for rank in self.ranks]

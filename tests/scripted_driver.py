@@ -14,11 +14,11 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.algorithms import registry
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.core.header import Column
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Failure, Gradient, Mean, NextRound, Stop, Update
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 
 
 class Ranks:
@@ -37,16 +37,16 @@ class Ranks:
     ):
         n = len(models)
         self.models, self.lr = models, lr
-        self.tallies = [Tally(batch_size) for _ in models]
+        self.tallies = [RankCounters(batch_size) for _ in models]
         first = 1 if fragments == "auto" else fragments
         text = registry.find(algorithm, settings)
         self.replicas = [
-            Replica(model, tally, first, keeps_mean=text.keeps_mean)
-            for model, tally in zip(models, self.tallies, strict=True)
+            Replica(model, counters, first, keeps_mean=text.keeps_mean)
+            for model, counters in zip(models, self.tallies, strict=True)
         ]
-        self.paces = [Pace(n, samples, fragments=fragments, **pace_options) for _ in models]
-        self._compute = [text.compute(r, p) for r, p in zip(self.replicas, self.paces, strict=True)]
-        self._communicate = [text.communicate(r, p) for r, p in zip(self.replicas, self.paces, strict=True)]
+        self.run_states = [RunState(n, samples, fragments=fragments, **pace_options) for _ in models]
+        self._compute = [text.compute(r, p) for r, p in zip(self.replicas, self.run_states, strict=True)]
+        self._communicate = [text.communicate(r, p) for r, p in zip(self.replicas, self.run_states, strict=True)]
         for part in self._compute:
             assert isinstance(next(part), Gradient)
         self.pending = [next(part) for part in self._communicate]
@@ -77,8 +77,8 @@ class Ranks:
                 with torch.no_grad():
                     for p, g in zip(parameters, grads, strict=True):
                         p.add_(g, alpha=-self.lr)
-            tally = self.tallies[rank]
-            tally.count_step(tally.boundary_s + step_s)
+            counters = self.tallies[rank]
+            counters.count_step(counters.boundary_s + step_s)
             assert isinstance(self._compute[rank].send(None), Gradient)
 
         return finish
@@ -99,7 +99,7 @@ class Ranks:
         weight = sum(c.weight for c in contributions)
         total = sum(c.values * c.weight if c.weight else c.values for c in contributions)
         headers = [
-            self.paces[rank].header(
+            self.run_states[rank].header(
                 rank, self.tallies[rank], c.weight, self.replicas[rank].health, round_s, self.round_parts
             )
             for rank, c in enumerate(contributions)
@@ -112,7 +112,7 @@ class Ranks:
 
     def fail(self, error: Exception) -> None:
         """The round fails on every rank."""
-        self.faults.append((self.paces[0].round + 1, error))
+        self.faults.append((self.run_states[0].round + 1, error))
         for rank in range(self.n):
             self._answer(rank, Failure(error))
 
@@ -136,7 +136,7 @@ class Ranks:
         while any(asked is not None for asked in self.pending):
             self.round()
         for replica in self.replicas:
-            replica.show_average()
+            replica.apply_final_average()
 
     def close(self) -> None:
         for rank, asked in enumerate(self.pending):
@@ -146,7 +146,7 @@ class Ranks:
     def z(self, rank: int) -> Tensor:
         """What the rank stands for: x + r of the parameters, float64, (d,)."""
         replica = self.replicas[rank]
-        x = torch.cat([e.tensor().detach().double().reshape(-1) for e in replica.layout.places])
+        x = torch.cat([e.tensor().detach().double().reshape(-1) for e in replica.layout.slots])
         return x + replica.wait_state(1.0)["residual"].double()
 
     def sum_of_z(self) -> Tensor:

@@ -32,7 +32,7 @@ import torch, lasgd
 from lasgd.algorithms import registry
 
 for name in registry.names():
-    if registry.find(name).writes_messages:
+    if registry.find(name).uses_p2p:
         continue
     model = torch.nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

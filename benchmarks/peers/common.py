@@ -67,13 +67,13 @@ class Replica:
 
 
 @dataclass(frozen=True)
-class Agreed:
+class NodeRunState:
     """What `Results` asks of a run's pace."""
 
     samples: int
     wire: str = "fp32"
     counted: Mapping[int, int] = field(default_factory=dict)
-    sicknesses: Sequence[Any] = ()
+    health_incidents: Sequence[Any] = ()
     changes: Sequence[Any] = ()
 
 
@@ -227,7 +227,7 @@ class Run:
         self.timeline.add("wait", begin_s, end_s)
 
     def _replica(self) -> Replica:
-        parts = [entry.tensor().detach().reshape(-1) for entry in self.layout.places]
+        parts = [entry.tensor().detach().reshape(-1) for entry in self.layout.slots]
         vector = torch.cat([part.to("cpu", self.layout.dtype) for part in parts])
         return Replica(vector, self.counts.local_steps * self.settings.batch_size, self.end_s)
 
@@ -264,7 +264,7 @@ class Run:
             model=self.model,
             device=torch.device("cpu"),
             layout=self.layout,
-            pace=Agreed(
+            run_state=NodeRunState(
                 sum(replica.samples for replica in final),
                 counted={rank: replica.samples for rank, replica in enumerate(final)},
             ),

@@ -16,13 +16,13 @@ from torch import Tensor, nn
 
 import lasgd
 from lasgd.core.boost import Boost
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.core.header import Column
 from lasgd.core.layout import Layout
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Mean
 from lasgd.runtime.averaging import Averaging
-from lasgd.transport.c10d import C10dGroup
+from lasgd.transport.c10d import GlooTransport
 from shared.gpu_jobs import BATCH_SIZE, Job, Make, sgd
 from shared.thread_ranks import run_ranks, settle
 
@@ -54,7 +54,7 @@ class Spinner:
             torch.cuda._sleep(int(seconds * self._cycles_per_s))
 
 
-def train(job: Job, group: C10dGroup, steps: int, device: torch.device, **options: Any) -> Averaging:
+def train(job: Job, group: GlooTransport, steps: int, device: torch.device, **options: Any) -> Averaging:
     """`steps` local steps with averaging, and the agreed end. Raises RuntimeError if the ranks end unequal.
 
     `options` are those of `lasgd.attach`.
@@ -79,7 +79,7 @@ def train(job: Job, group: C10dGroup, steps: int, device: torch.device, **option
 def _paced(averaging: Averaging, number: int, steps: int) -> None:
     """Lets a tiny model's steps not run away from its rounds: half-way through there is one merge at least."""
     deadline_s = time.monotonic() + STUCK_S
-    while number == steps // 2 and averaging.pace.round < 4 and time.monotonic() < deadline_s:
+    while number == steps // 2 and averaging.run_state.round < 4 and time.monotonic() < deadline_s:
         time.sleep(0.001)
 
 
@@ -89,7 +89,7 @@ def one_rank_is_plain_training(make: Make, device: torch.device, steps: int) -> 
     def plain() -> list[Tensor]:
         job = make(device, 0)
 
-        def body(rank: int, group: C10dGroup) -> list[Tensor]:
+        def body(rank: int, group: GlooTransport) -> list[Tensor]:
             for _ in range(steps):
                 job.step()
             settle(device)
@@ -99,18 +99,18 @@ def one_rank_is_plain_training(make: Make, device: torch.device, steps: int) -> 
 
     job = make(device, 0)
 
-    def averaged(rank: int, group: C10dGroup) -> tuple[list[Tensor], Averaging]:
+    def averaged(rank: int, group: GlooTransport) -> tuple[list[Tensor], Averaging]:
         averaging = train(job, group, steps, device)
         settle(device)
         return _copies(job.model), averaging
 
     first, again = plain(), plain()
     [(values, averaging)] = run_ranks(1, device, averaged)
-    counted_right = averaging.tally.samples == BATCH_SIZE * (steps - len(job.skipped_steps))
+    counted_right = averaging.counters.samples == BATCH_SIZE * (steps - len(job.skipped_steps))
     figures = {
-        "steps": averaging.tally.local_steps,
-        "rounds": averaging.pace.round,
-        "merges": averaging.tally.staleness.merges,
+        "steps": averaging.counters.local_steps,
+        "rounds": averaging.run_state.round,
+        "merges": averaging.counters.staleness.merges,
         "samples_counted_right": counted_right,
         "is_reproducible_without_averaging": _equal(first, again),
     }
@@ -118,7 +118,7 @@ def one_rank_is_plain_training(make: Make, device: torch.device, steps: int) -> 
     figures["is_equal"] = is_equal
     if not figures["is_reproducible_without_averaging"]:
         return (None if counted_right else False), figures
-    return is_equal and counted_right and averaging.tally.staleness.merges > 0, figures
+    return is_equal and counted_right and averaging.counters.staleness.merges > 0, figures
 
 
 def two_ranks_end_identical(make: Make, device: torch.device, steps: int, **options: Any) -> Outcome:
@@ -126,18 +126,18 @@ def two_ranks_end_identical(make: Make, device: torch.device, steps: int, **opti
     jobs = [make(device, rank) for rank in range(2)]  # before any thread: a CUDA graph is recorded alone
     start = _copies(jobs[0].model)
 
-    def body(rank: int, group: C10dGroup) -> Averaging:
+    def body(rank: int, group: GlooTransport) -> Averaging:
         return train(jobs[rank], group, steps + 10 * rank, device, **options)
 
     runs = run_ranks(2, device, body)
     values = [_copies(job.model) for job in jobs]
     counted = [
-        run.tally.samples == BATCH_SIZE * (steps + 10 * r - len(jobs[r].skipped_steps)) for r, run in enumerate(runs)
+        run.counters.samples == BATCH_SIZE * (steps + 10 * r - len(jobs[r].skipped_steps)) for r, run in enumerate(runs)
     ]
     figures = {
-        "rounds": runs[0].pace.round,
-        "merges": [run.tally.staleness.merges for run in runs],
-        "staleness_steps": [run.tally.staleness.mean_steps for run in runs],
+        "rounds": runs[0].run_state.round,
+        "merges": [run.counters.staleness.merges for run in runs],
+        "staleness_steps": [run.counters.staleness.mean_steps for run in runs],
         "identical": _equal(*values)
         and runs[0].replica.layout.content_digest() == runs[1].replica.layout.content_digest(),
         "finite": all(bool(torch.isfinite(tensor).all()) for tensor in values[0]),
@@ -145,7 +145,7 @@ def two_ranks_end_identical(make: Make, device: torch.device, steps: int, **opti
         "samples_counted_right": all(counted),
     }
     sound = all(figures[key] for key in ("identical", "finite", "has_trained", "samples_counted_right"))
-    return sound and all(run.tally.staleness.merges > 0 for run in runs), figures
+    return sound and all(run.counters.staleness.merges > 0 for run in runs), figures
 
 
 def corrections_cancel(device: torch.device, spinner: Spinner, steps: int) -> Outcome:
@@ -162,7 +162,7 @@ def corrections_cancel(device: torch.device, spinner: Spinner, steps: int) -> Ou
     start = models[0].weight.detach().clone().double()
     gradients = [torch.full_like(models[0].weight, value) for value in (1.0, -0.5)]
 
-    def body(rank: int, group: C10dGroup) -> Averaging:
+    def body(rank: int, group: GlooTransport) -> Averaging:
         optimizer = torch.optim.SGD(models[rank].parameters(), lr=lr)
         models[rank].weight.grad = gradients[rank]
         averaging = lasgd.attach(models[rank], optimizer, samples=EVER, batch_size=1, fragments=2, group=group)
@@ -187,19 +187,19 @@ def corrections_cancel(device: torch.device, spinner: Spinner, steps: int) -> Ou
         count * gradient.double() for count, gradient in zip(counts, gradients, strict=True)
     )
     error = max((model.weight.double() - expected).abs().max().item() for model in models)
-    operations = 4 * runs[0].pace.round + 2 * sum(counts)
+    operations = 4 * runs[0].run_state.round + 2 * sum(counts)
     largest = float(start.abs().max()) + lr * max(counts)
     allowed = operations * largest * torch.finfo(torch.float32).eps / 2
     one_lost = lr * 1.5 / 4
     figures = {
-        "rounds": runs[0].pace.round,
-        "merges": [run.tally.staleness.merges for run in runs],
-        "staleness_steps": [run.tally.staleness.mean_steps for run in runs],
+        "rounds": runs[0].run_state.round,
+        "merges": [run.counters.staleness.merges for run in runs],
+        "staleness_steps": [run.counters.staleness.mean_steps for run in runs],
         "largest_error": error,
         "allowed_by_rounding": allowed,
         "one_lost_correction_would_be": one_lost,
     }
-    return error <= allowed < one_lost and all(run.tally.staleness.merges >= 4 for run in runs), figures
+    return error <= allowed < one_lost and all(run.counters.staleness.merges >= 4 for run in runs), figures
 
 
 def fences_keep_the_order(device: torch.device, spinner: Spinner) -> Outcome:
@@ -234,8 +234,8 @@ class _Scene:
     def __init__(self, device: torch.device) -> None:
         self.device = device
         self.model = nn.Linear(256, 256, bias=False).to(device)
-        self.tally = Tally(1)
-        self.replica = Replica(self.model, self.tally)
+        self.counters = RankCounters(1)
+        self.replica = Replica(self.model, self.counters)
         self.fragment = self.replica.next_fragment(1)
         for shift in (1.0, 2.0):
             sent = self.replica.snapshot(self.fragment)
@@ -296,7 +296,7 @@ def _merge_after_correction(device: torch.device, spinner: Spinner, with_fence: 
     mean = scene.mean_above(sent.values, 5.0)
     if not with_fence:
         replica.fences.before_merge = lambda: None
-    merges = scene.tally.staleness.merges
+    merges = scene.counters.staleness.merges
 
     def communicator() -> None:
         with replica.fences.communicating():
@@ -306,7 +306,7 @@ def _merge_after_correction(device: torch.device, spinner: Spinner, with_fence: 
     thread = threading.Thread(target=communicator, daemon=True)
     thread.start()
     deadline_s = time.monotonic() + STUCK_S
-    while scene.tally.staleness.merges == merges and time.monotonic() < deadline_s:
+    while scene.counters.staleness.merges == merges and time.monotonic() < deadline_s:
         replica.merge()  # a step boundary after the other, until the correction is there to be shown
     settle(device)
     right = scene.shows(mean.values) if mean.values is not None else False
@@ -318,7 +318,7 @@ def a_sick_rank_recovers(device: torch.device, steps: int) -> Outcome:
     """Rank 1's parameters turn NaN half-way: it takes the mean, is reported, and both end finite and identical."""
     jobs = [sgd(device, rank) for rank in range(2)]
 
-    def body(rank: int, group: C10dGroup) -> Averaging:
+    def body(rank: int, group: GlooTransport) -> Averaging:
         job = jobs[rank]
         averaging = lasgd.attach(
             job.model, job.optimizer, samples=EVER, batch_size=BATCH_SIZE, fragments=2, group=group
@@ -330,19 +330,19 @@ def a_sick_rank_recovers(device: torch.device, steps: int) -> Outcome:
                         next(job.model.parameters()).view(-1)[0] = torch.nan
                 job.step()
                 _paced(averaging, number, steps)
-            _wait(lambda: bool(averaging.pace.sicknesses) and not averaging.replica.is_sitting_out)
+            _wait(lambda: bool(averaging.run_state.health_incidents) and not averaging.replica.is_recovering)
             job.step()
             averaging.wait_end()
         return averaging
 
     runs = run_ranks(2, device, body)
     values = [_copies(job.model) for job in jobs]
-    sick = sorted({sickness.rank for sickness in runs[0].pace.sicknesses})
+    sick = sorted({sickness.rank for sickness in runs[0].run_state.health_incidents})
     figures = {
         "reported_ranks": sick,
         "identical": _equal(*values),
         "finite": all(bool(torch.isfinite(tensor).all()) for tensor in values[0]),
-        "rounds": runs[0].pace.round,
+        "rounds": runs[0].run_state.round,
     }
     return sick == [1] and figures["identical"] and figures["finite"], figures
 
@@ -353,27 +353,27 @@ def no_wait_for_the_whole_device(device: torch.device, spinner: Spinner) -> Outc
         return None, {"why": "there is no device to wait for"}
     job = sgd(device, 0)
 
-    def body(rank: int, group: C10dGroup) -> dict[str, Any]:
+    def body(rank: int, group: GlooTransport) -> dict[str, Any]:
         averaging = lasgd.attach(
             job.model, job.optimizer, samples=EVER, batch_size=BATCH_SIZE, fragments=2, group=group
         )
         with averaging:
             deadline_s = time.monotonic() + STUCK_S
-            while averaging.tally.staleness.merges < 10 and time.monotonic() < deadline_s:
+            while averaging.counters.staleness.merges < 10 and time.monotonic() < deadline_s:
                 job.step()  # every kernel is loaded, every buffer made
                 settle(device)
             aside, spun = torch.cuda.Stream(device), torch.cuda.Event()
             with torch.cuda.stream(aside):
                 spinner.spin(1.0)
                 spun.record()
-            before = averaging.pace.round, averaging.tally.staleness.merges
+            before = averaging.run_state.round, averaging.counters.staleness.merges
             steps = 0
             while not spun.query():
                 job.step()
                 settle(device)
                 if not spun.query():
                     steps += 1
-                    after = averaging.pace.round, averaging.tally.staleness.merges
+                    after = averaging.run_state.round, averaging.counters.staleness.merges
             counted = (after[0] - before[0], after[1] - before[1]) if steps else (0, 0)
             averaging.wait_end()
         return {"local_steps": steps, "rounds": counted[0], "merges": counted[1]}

@@ -41,7 +41,7 @@ def rank_main(
     from lasgd.transport.c10d import connect
 
     group = connect(start_timeout_s=60.0)
-    mail, vector = group.wait_mail(60.0), torch.ones(n_bytes // 4)
+    p2p, vector = group.wait_p2p(60.0), torch.ones(n_bytes // 4)
     told = group.wait_exchange("begin", str(time.monotonic()).encode(), 60.0)
     now_s = max(map(float, told)) + _PAUSE_S  # one machine, one clock
     found = []
@@ -52,13 +52,13 @@ def rank_main(
             if group.rank == 0:
                 took_s = [0.0] * len(case)
                 for _ in case:
-                    letter = mail.wait_receive(0, None, 60.0)
+                    letter = p2p.wait_receive(0, None, 60.0)
                     assert letter is not None, "60 s without a letter"
                     took_s[letter.source - 1] = time.monotonic() - begins_s[letter.source - 1]
                 of_case.append(took_s)
             elif group.rank <= len(case):
                 time.sleep(max(0.0, begins_s[group.rank - 1] - time.monotonic()))
-                mail.send(0, 0, vector, 1.0, 0)
+                p2p.send(0, 0, vector, 1.0, 0)
             now_s += max(case) + 1.5 * alone_s * len(case) + _PAUSE_S
         found.append(of_case[1:])
     group.wait_exchange("end", b"", 60.0)

@@ -17,7 +17,7 @@ from torch import nn
 
 import lasgd
 from lasgd.lab.emulation.link_cost import EmulatedLink
-from lasgd.lab.emulation.padded_group import PaddedGroup
+from lasgd.lab.emulation.padded_group import PaddedTransport
 from lasgd.transport import c10d
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
@@ -87,8 +87,8 @@ def run(asked: Asked) -> Answer:
     if asked.ddp:
         torch.distributed.destroy_process_group()
         return Answer(loss)
-    tally = names["averaging"].tally
-    return Answer(loss, tally.step_s, tally.staleness.mean_steps)
+    counters = names["averaging"].counters
+    return Answer(loss, counters.step_s, counters.staleness.mean_steps)
 
 
 def attach_over_slow_links(asked: Asked) -> Any:
@@ -100,7 +100,7 @@ def attach_over_slow_links(asked: Asked) -> Any:
         if asked.round_s is not None:
             n_bytes = sum(parameter.nbytes for parameter in model.parameters())
             link = EmulatedLink(world_size=group.world_size, vector_bytes=n_bytes, round_s=asked.round_s)
-            group = PaddedGroup(group, link)
+            group = PaddedTransport(group, link)
         return attach(model, *given, group=group, **settings, **asked.attach)
 
     return attached

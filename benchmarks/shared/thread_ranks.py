@@ -11,7 +11,7 @@ from typing import TypeVar
 import torch
 import torch.distributed as dist
 
-from lasgd.transport.c10d import C10dGroup
+from lasgd.transport.c10d import GlooTransport
 
 Result = TypeVar("Result")
 
@@ -21,7 +21,7 @@ TIMEOUT_S = 300.0
 _runs = itertools.count()
 
 
-def run_ranks(world_size: int, device: torch.device, body: Callable[[int, C10dGroup], Result]) -> list[Result]:
+def run_ranks(world_size: int, device: torch.device, body: Callable[[int, GlooTransport], Result]) -> list[Result]:
     """Calls body(rank, group) in one thread per rank, on a CUDA device each with a stream of its own.
 
     One rank alone runs in the calling thread: the profiler wants to be started by the main one.
@@ -36,7 +36,7 @@ def run_ranks(world_size: int, device: torch.device, body: Callable[[int, C10dGr
     def rank_main(rank: int) -> None:
         try:
             with own_stream(device):
-                group = C10dGroup(dist.PrefixStore(prefix, store), rank, world_size, START_TIMEOUT_S)
+                group = GlooTransport(dist.PrefixStore(prefix, store), rank, world_size, START_TIMEOUT_S)
                 try:
                     results[rank] = body(rank, group)
                 finally:

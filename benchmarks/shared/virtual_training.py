@@ -7,14 +7,14 @@ from collections.abc import Callable, Sequence
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import End
+from lasgd.core.run_state import EndReason
 from lasgd.lab.emulation.injection import not_happened
 from lasgd.lab.simulator.elastic import happened
 from lasgd.lab.simulator.simulation import Simulation, cluster_of
 from lasgd.recipe.schedule import factor
-from lasgd.runtime.lifecycle.hyperparameters import RankSteps
+from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
 
 WARMUP = 0.05
 """The share of the run in which the learning rate rises. Then it falls as a cosine."""
@@ -62,11 +62,11 @@ def mean_of_run(simulation: Simulation, loops: Sequence[Loop], adapt_steps: bool
     """
     if adapt_steps:
         optimizers, algorithm = [loop.optimizer for loop in loops], simulation.algorithm
-        RankSteps(optimizers, simulation.ranks, algorithm.momentum_of_mean, boost=algorithm.boost)
+        HyperparameterOverride(optimizers, simulation.ranks, algorithm.momentum_of_mean, boost=algorithm.boost)
     replicas = [
         Replica(
             loop.model,
-            Tally(simulation.batch_size, rank),
+            RankCounters(simulation.batch_size, rank),
             simulation.first_fragments,
             keeps_mean=simulation.keeps_mean,
         )
@@ -74,10 +74,10 @@ def mean_of_run(simulation: Simulation, loops: Sequence[Loop], adapt_steps: bool
     ]
     for replica, loop in zip(replicas, loops, strict=True):
         replica.on_recovery = loop.optimizer.state.clear  # as lasgd.attach does
-    cluster, paces = cluster_of(simulation, replicas, loops)
+    cluster, run_states = cluster_of(simulation, replicas, loops)
     cluster.run()
-    if paces[0].end is End.DIVERGED:
+    if run_states[0].end is EndReason.DIVERGED:
         return None
     if (error := not_happened(happened(simulation.faults, cluster))) is not None:
         raise RuntimeError(error)
-    return loops[cluster.present[0].tally.rank].model
+    return loops[cluster.present[0].counters.rank].model

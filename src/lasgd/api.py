@@ -15,12 +15,12 @@ from torch.optim import Optimizer
 from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
 from lasgd.core.codec import wire as wire_named
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.core.layout import Layout
 from lasgd.core.merge import check as check_merge_rule
-from lasgd.core.momentum import LEAST_FRAGMENTS, check_momentum, settings_of_mean
+from lasgd.core.momentum import MIN_FRAGMENTS, check_momentum, settings_of_mean
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
 from lasgd.recording.elastic_outputs import ElasticOutputs
 from lasgd.recording.outputs import Outputs, about, check_outputs
@@ -29,16 +29,16 @@ from lasgd.rendezvous.group import ElasticGroup, wait_agreed
 from lasgd.runtime.assembly import Connections, assemble
 from lasgd.runtime.averaging import Averaging, close_earlier
 from lasgd.runtime.engine.ddp import MeanGradients
-from lasgd.runtime.lifecycle.hyperparameters import RankSteps
+from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
 from lasgd.runtime.membership.initial_sync import check_writable, wait_equal_start
-from lasgd.runtime.membership.intra_node_sync import SameStep
-from lasgd.runtime.membership.min_ranks import EnoughRanks
+from lasgd.runtime.membership.intra_node_sync import IntraNodeSync
+from lasgd.runtime.membership.min_ranks import MinRanksGuard
 from lasgd.runtime.membership.node import Node
-from lasgd.runtime.seeding import draw_apart
+from lasgd.runtime.seeding import seed_per_rank
 from lasgd.runtime.validation import check_budget, check_model, plain_optimizers
-from lasgd.transport.base import Group, GroupWithPieces
+from lasgd.transport.base import SupportsAllToAll, Transport
 
-LONGEST_TIMEOUT_S = 30 * 24 * 3600.0
+MAX_TIMEOUT_S = 30 * 24 * 3600.0
 """Thirty days: far beyond it the system's clocks overflow."""
 
 
@@ -65,7 +65,7 @@ def attach(
     ddp: bool = False,
     algorithm_settings: Mapping[str, Any] | None = None,
     adapt_steps: bool = True,
-    group: Group | None = None,
+    group: Transport | None = None,
     lighthouse: str | None = None,
     min_ranks: int = 1,
     wait_for_ranks: bool = False,
@@ -149,8 +149,8 @@ def attach(
     close_earlier(optimizers)
     _check_numbers(samples, seconds, batch_size, evaluations, checkpoints)
     _check_range(1e-9, 1e6, steps_per_round=steps_per_round)
-    _check_range(0, LONGEST_TIMEOUT_S, checkpoint_every_s=checkpoint_every_s)
-    _check_range(1e-3, LONGEST_TIMEOUT_S, timeout_s=timeout_s, start_timeout_s=start_timeout_s)
+    _check_range(0, MAX_TIMEOUT_S, checkpoint_every_s=checkpoint_every_s)
+    _check_range(1e-3, MAX_TIMEOUT_S, timeout_s=timeout_s, start_timeout_s=start_timeout_s)
     if fragments != "auto" and not _is_whole(fragments, 1):
         raise ConfigurationError(f"fragments should be 'auto' or a whole number from 1 on, got {fragments!r}")
     if averages_on not in ("device", "host"):
@@ -178,7 +178,7 @@ def attach(
         opened.push(_told(group.leave))
         if within is not None:
             opened.push(_told(within.leave))
-        if is_elastic and not found.lets_members_change:
+        if is_elastic and not found.supports_elastic:
             raise ConfigurationError(f"{algorithm} needs the same ranks to its end; leave out the lighthouse")
         ranks = max(group.world_size, 2 if is_elastic else 1)
         adapts = adapt_steps and found.shares_momentum and ranks > 1
@@ -190,7 +190,7 @@ def attach(
             check_momentum(hyperparameters, found.momentum_of_mean)
         else:
             found.check_momentum(max((users.get("momentum", 0.0) for users in hyperparameters), default=0))
-        if wire == "auto" and not isinstance(group, GroupWithPieces):
+        if wire == "auto" and not isinstance(group, SupportsAllToAll):
             wire = "fp32"
         paced = {
             "samples": samples,
@@ -212,8 +212,8 @@ def attach(
             **(must_match or {}),
         }
         replica = (MeanGradients if ddp else Replica)(
-            model if node is None else node.own_share,
-            Tally(batch_size, group.rank),
+            model if node is None else node.local_shard,
+            RankCounters(batch_size, group.rank),
             found.first_fragments(fragments),
             keeps_mean=found.keeps_mean or is_elastic,
             averages_on_host=averages_on == "host",
@@ -227,28 +227,32 @@ def attach(
         if samples is not None:
             check_budget(f"samples: {samples:,}", samples, group.world_size, batch_size)
         connections = Connections.wait_opened(group, found, ddp, timeout_s, start_timeout_s)
-        if (mail := connections.mail) is not None:
-            opened.push(_told(lambda _: mail.leave()))
-        cut = {"fragments": found.fragments(fragments), "least_fragments": found.least_fragments}
-        pace = Pace(group.world_size, **paced, **cut)
-        pace.members = group.members
-        together = None if node is None or within is None else SameStep(node, within, replica, pace, timeout_s)
-        parts = assemble(called, optimizers, found, replica, pace, connections, wire_named(wire), together)
+        if (p2p := connections.p2p) is not None:
+            opened.push(_told(lambda _: p2p.leave()))
+        cut = {"fragments": found.fragments(fragments), "min_fragments": found.min_fragments}
+        run_state = RunState(group.world_size, **paced, **cut)
+        run_state.members = group.members
+        together = (
+            None if node is None or within is None else IntraNodeSync(node, within, replica, run_state, timeout_s)
+        )
+        parts = assemble(called, optimizers, found, replica, run_state, connections, wire_named(wire), together)
         if keep_mean:
             parts.means.keep()
         if adapts:  # before the hooks of Averaging, which may raise an error after a step
-            steps = RankSteps(optimizers, group.world_size, found.momentum_of_mean, boost=found.boost)
+            steps = HyperparameterOverride(optimizers, group.world_size, found.momentum_of_mean, boost=found.boost)
             parts.all.append(steps)
-            parts.hearers.append(steps.enter)
-        averaging = Averaging(model, optimizers, found, replica, pace, connections, parts)
+            parts.membership_callbacks.append(steps.enter)
+        averaging = Averaging(model, optimizers, found, replica, run_state, connections, parts)
         opened.push(_told(averaging.close))
         if together is not None:
             together.forget_by(replica.on_recovery)
         parts.all.extend(outputs.parts(model, averaging))
         if is_elastic and min_ranks > 1:
-            averaging.enough_ranks = EnoughRanks(min_ranks, wait_for_ranks, lambda said: parts.logbook.note(said))
-            parts.hearers.append(averaging.enough_ranks.enter)
-        draw_apart(group.rank, averaging)
+            averaging.min_ranks_guard = MinRanksGuard(
+                min_ranks, wait_for_ranks, lambda said: parts.metrics_logger.note(said)
+            )
+            parts.membership_callbacks.append(averaging.min_ranks_guard.enter)
+        seed_per_rank(group.rank, averaging)
         if is_elastic and group.is_newcomer:
             averaging.wait_joined(start_timeout_s)
         return averaging
@@ -265,12 +269,12 @@ def _told(leave: Callable[[str], None]) -> Callable[..., None]:
 
 
 def _possible(fragments: int | Literal["auto"], shares: Sequence[nn.Module]) -> int | Literal["auto"]:
-    """Returns `fragments`, or fewer than LEAST_FRAGMENTS if one of the model's `shares` has too few rows for more."""
-    fewest = min((len(Layout(share).cut(LEAST_FRAGMENTS)) for share in shares), default=LEAST_FRAGMENTS)
-    return fragments if fewest == LEAST_FRAGMENTS else fewest
+    """Returns `fragments`, or fewer than MIN_FRAGMENTS if one of the model's `shares` has too few rows for more."""
+    fewest = min((len(Layout(share).cut(MIN_FRAGMENTS)) for share in shares), default=MIN_FRAGMENTS)
+    return fragments if fewest == MIN_FRAGMENTS else fewest
 
 
-def _check_for_nodes(algorithm: Algorithm, lighthouse: str | None, group: Group | None) -> None:
+def _check_for_nodes(algorithm: Algorithm, lighthouse: str | None, group: Transport | None) -> None:
     """Raises ConfigurationError for what does not work where the ranks of a node train together."""
     if not algorithm.takes_fragments:  # the ranks of a node divide the model among them
         raise ConfigurationError(
@@ -284,8 +288,8 @@ def _check_for_nodes(algorithm: Algorithm, lighthouse: str | None, group: Group 
 
 
 def _wait_groups(
-    node: Node | None, group: Group | None, lighthouse: str | None, timeout_s: float
-) -> tuple[Group | None, Group]:
+    node: Node | None, group: Transport | None, lighthouse: str | None, timeout_s: float
+) -> tuple[Transport | None, Transport]:
     """Returns the ranks of this node, if there are several, and those that this rank averages with."""
     if node is not None:
         return node.wait_groups(timeout_s)
@@ -299,7 +303,7 @@ def _wait_groups(
 
 
 def _open_outputs(
-    group: Group, run: str | os.PathLike[str] | None, trackers: Sequence[str | Tracker], settings: Mapping[str, Any]
+    group: Transport, run: str | os.PathLike[str] | None, trackers: Sequence[str | Tracker], settings: Mapping[str, Any]
 ) -> Outputs | ElasticOutputs:
     if isinstance(group, ElasticGroup):
         return ElasticOutputs(run, trackers, group.address, settings)
@@ -312,7 +316,7 @@ def _check_numbers(
     if (samples is None) == (seconds is None):
         raise ConfigurationError("give the budget as samples or as seconds: one of the two")
     if seconds is not None:
-        _check_range(1e-3, LONGEST_TIMEOUT_S, seconds=seconds)
+        _check_range(1e-3, MAX_TIMEOUT_S, seconds=seconds)
     least = {"batch_size": (batch_size, 1), "evaluations": (evaluations, 0), "checkpoints": (checkpoints, 0)}
     if samples is not None:
         least = {"samples": (samples, 1), **least}

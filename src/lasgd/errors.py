@@ -56,7 +56,7 @@ def counted(n: int, word: str) -> str:
     return f"{n:,} {word}{'' if n == 1 else 's'}"
 
 
-def ranks_in_words(ranks: Sequence[int]) -> str:
+def format_ranks(ranks: Sequence[int]) -> str:
     """`rank 1`, `ranks 1, 2` or `nobody`."""
     if not ranks:
         return "nobody"

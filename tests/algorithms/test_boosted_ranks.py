@@ -18,7 +18,7 @@ from lasgd.core.health import Health
 from lasgd.core.momentum import settings_of_mean
 from lasgd.core.requests import Mean
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.lifecycle.hyperparameters import RankSteps
+from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
 from lasgd.transport.scripted import ScriptedNetwork
 from scripted_driver import Ranks
 
@@ -60,7 +60,7 @@ def test_a_rank_that_held_nan_has_the_same_mean_as_the_others():
     ranks = descend(ranks_with("auto"), 8)
     ranks.models[1].weight.data.fill_(math.nan)
     common_mean(descend(ranks, 8).replicas)
-    assert ranks.paces[0].sicknesses and ranks.models[1].weight.isfinite().all()
+    assert ranks.run_states[0].health_incidents and ranks.models[1].weight.isfinite().all()
 
 
 @pytest.mark.parametrize("health, known", [(Health.JOINING, 0), (Health.RETURNING, 6)])
@@ -68,7 +68,7 @@ def test_a_rank_that_has_missed_rounds_works_out_the_same_boost_as_the_others(he
     ranks = descend(ranks_with("auto"), 9)
     newcomer = ranks.replicas[1]
     newcomer._latest = descend(ranks_with("auto"), known).replicas[1]._latest
-    newcomer.take_part_anew(newcomer.turn, health)
+    newcomer.rejoin(newcomer.turn, health)
     for rounds in (2, 8):
         common_mean(descend(ranks, rounds).replicas)
 
@@ -106,7 +106,7 @@ def test_attach_boosts_five_ranks_which_keep_the_same_mean(wire, monkeypatch):
                 optimizer.step()
                 optimizer.zero_grad()
                 time.sleep(0.001)  # leaves the interpreter to the five communicators
-                if averaging.pace.round > 16:
+                if averaging.run_state.round > 16:
                     averaging.stop()
         assert not optimizer.state and optimizer.param_groups[0]["momentum"] == 0.9
         return averaging.replica
@@ -120,7 +120,7 @@ def test_sgd_has_momentum_of_its_own_only_while_the_members_are_too_few_for_a_bo
     weight = nn.Parameter(torch.zeros(1))
     weight.grad = torch.ones(1)
     optimizer = torch.optim.SGD([weight], lr=0.1, momentum=0.9, **options)
-    steps = RankSteps([optimizer], ranks=5, of_mean=0.8, boost="auto")
+    steps = HyperparameterOverride([optimizer], ranks=5, of_mean=0.8, boost="auto")
     for members, length in ((5, 0.1), (4, 0.2), (16, 0.1)):
         steps.enter(range(members))
         for _ in range(20):

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from lasgd.algorithms import registry
-from lasgd.core.run_state import End
+from lasgd.core.run_state import EndReason
 from lasgd.lab.simulator.network_models import Network
 from quadratics import Run, decaying
 
@@ -51,7 +51,7 @@ def test_every_algorithm_ends_at_the_optimum_of_the_mean_with_equal_replicas(nam
     # A message is of 80 bytes. At a server whoever waits less counts more: there the link must not make much of it.
     network = Network(4, 8000.0 if name in WAIT_FOR_A_SERVER else 40.0, latency_s=0.01)
     ended = run(name, network=network, round_s=1.7) if is_slow else run(name)
-    assert ended.paces[0].end is End.SAMPLES
+    assert ended.run_states[0].end is EndReason.SAMPLES
     assert all(torch.equal(ended.x(0), x) for x in ended.xs)
     torch.testing.assert_close(ended.x(0), OPTIMUM, rtol=0, atol=0.1)
 
@@ -149,7 +149,7 @@ def test_a_straggler_slows_nobody_who_never_waits(name):
     for rank in range(3):
         steps = slow.of(rank, "compute")
         assert steps[:40] == alone.of(rank, "compute")[:40]
-        assert slow.ranks[rank].tally.waited_s == 0
+        assert slow.ranks[rank].counters.waited_s == 0
         assert not slow.of(rank, "wait")
     assert slow.steps[3] < slow.steps[0] / 3
 
@@ -161,7 +161,7 @@ def test_a_straggler_slows_all_who_wait_for_each_other(name):
     for rank in range(3):
         # Neighbours on a ring may be a step or two ahead of the straggler, not more.
         assert slow.steps[rank] <= slow.steps[3] + 3
-        assert slow.ranks[rank].tally.waited_s > 0.6 * slow.cluster.ended_s
+        assert slow.ranks[rank].counters.waited_s > 0.6 * slow.cluster.ended_s
 
 
 @pytest.mark.parametrize("name", WAIT_FOR_A_SERVER)
@@ -170,7 +170,7 @@ def test_workers_of_a_server_wait_for_its_answer_and_for_no_straggler(name):
     slow = run(name, steps=40, step_s=[1.0, 1.0, 1.0, 4.0], network=network)
     assert slow.steps[1] == slow.steps[2] > 2.8 * slow.steps[3], "1.5 s a step instead of 4.5"
     assert [round(e - b, 9) for b, e in slow.of(1, "wait")[:5]] == [0.5] * 5, "there and back"
-    assert slow.ranks[0].tally.waited_s == 0, "what a rank writes to itself is there at once"
+    assert slow.ranks[0].counters.waited_s == 0, "what a rank writes to itself is there at once"
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -178,12 +178,12 @@ def test_times_add_up_whoever_waits_for_whom(name):
     ended = run(name, steps=50, step_s=[1.0, 1.3, 0.6, 2.0], network=Network(4, 25.0, latency_s=0.02), round_s=2.3)
     for rank in ended.ranks:
         assert rank.left_s is not None
-        assert rank.compute_s + rank.tally.waited_s == pytest.approx(rank.tally.boundary_s)
-        assert rank.tally.boundary_s <= rank.left_s
-        assert sum(rank.tally.staleness.histogram.values()) == rank.tally.staleness.merges
+        assert rank.compute_s + rank.counters.waited_s == pytest.approx(rank.counters.boundary_s)
+        assert rank.counters.boundary_s <= rank.left_s
+        assert sum(rank.counters.staleness.histogram.values()) == rank.counters.staleness.merges
     for rank in range(4):
         waits = ended.of(rank, "wait")
-        assert sum(e - b for b, e in waits) == pytest.approx(ended.ranks[rank].tally.waited_s)
+        assert sum(e - b for b, e in waits) == pytest.approx(ended.ranks[rank].counters.waited_s)
         busy = sorted(ended.of(rank, "compute") + ended.of(rank, "update") + waits)
         assert all(one[1] <= other[0] for one, other in pairwise(busy)), "one thing at a time"
 
@@ -193,17 +193,17 @@ def test_times_add_up_whoever_waits_for_whom(name):
 
 @pytest.mark.parametrize("name", AGREEING)
 def test_staleness_is_counted_by_those_whose_averages_travel_meanwhile(name):
-    tallies = [rank.tally for rank in run(name, steps=60, network=Network(4, 10.0), round_s=2.5).ranks]
+    tallies = [rank.counters for rank in run(name, steps=60, network=Network(4, 10.0), round_s=2.5).ranks]
     stale = {"lasgd", "cocod_sgd", "osgp", "ad_psgd", "parameter_server"}
-    assert (max(tally.staleness.max_steps for tally in tallies) > 0) == (name in stale)
+    assert (max(counters.staleness.max_steps for counters in tallies) > 0) == (name in stale)
 
 
 @pytest.mark.parametrize("name", AGREEING)
 def test_messages_are_counted_as_exchanges_and_in_bytes(name):
     ended = run(name, steps=30)
-    writes = registry.find(name).writes_messages
+    writes = registry.find(name).uses_p2p
     for rank in ended.ranks:
-        assert (rank.tally.exchanges > 0) == writes
+        assert (rank.counters.exchanges > 0) == writes
         assert rank.bytes_sent > 0
 
 
@@ -211,5 +211,5 @@ def test_messages_are_counted_as_exchanges_and_in_bytes(name):
 def test_no_gradient_is_computed_and_no_update_made_after_the_agreed_end(name):
     ended = run(name, steps=30, step_s=[1.0, 1.1, 0.9, 2.5], steps_per_round=4)
     for rank, work in zip(ended.ranks, ended.works, strict=True):
-        assert work.updates == rank.tally.local_steps
+        assert work.updates == rank.counters.local_steps
         assert work.gradients - work.updates in (0, 1), "a local step that waited for a message is dropped"

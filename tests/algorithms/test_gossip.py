@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from test_topology import mixing_matrix
 
 from lasgd.algorithms import ad_psgd, sgp
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Message, Receive, Send
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 from lasgd.lab.simulator.network_models import Network
 from quadratics import Run
 
@@ -44,7 +44,7 @@ def test_d_psgd_contracts_per_round_by_the_second_eigenvalue_and_not_faster_in_t
     spreads = []
     for rounds in range(0, 13, 3):
         ended = cut_off("d_psgd", unequal(n), rounds, settings={"topology": topology})
-        assert {rank.tally.exchanges for rank in ended.ranks} == {rounds}
+        assert {rank.counters.exchanges for rank in ended.ranks} == {rounds}
         mixed = np.linalg.matrix_power(mixing_matrix(topology, n), rounds)
         expected = torch.from_numpy(mixed) @ torch.tensor(unequal(n), dtype=torch.float64)
         torch.testing.assert_close(ended.xs, expected, rtol=0, atol=1e-12)
@@ -123,24 +123,26 @@ def test_ad_psgd_never_deadlocks_and_loses_nothing_at_its_end(n, step_s, bytes_p
         settings={"topology": name},
     )
     assert all(rank.left_s is not None for rank in ended.ranks)
-    assert ended.paces[0].end is not None
+    assert ended.run_states[0].end is not None
     assert all(torch.equal(ended.x(0), x) for x in ended.xs)
     torch.testing.assert_close(ended.x(0), torch.tensor(start, dtype=torch.float64).mean(0), rtol=0, atol=1e-13)
-    pairs = [rank.tally.exchanges for rank in ended.ranks]
+    pairs = [rank.counters.exchanges for rank in ended.ranks]
     assert sum(pairs[0::2]) == sum(pairs[1::2]), "every exchange has an even and an odd rank, and both have finished it"
 
 
 def test_an_even_rank_of_ad_psgd_does_not_wait_for_a_partner_that_computes():
     ended = Run("ad_psgd", [[0.0]] * 4, steps=40, step_s=[1.0, 50.0, 1.0, 1.0], lr=0.1)
     assert ended.steps[0] > 40
-    assert ended.ranks[0].tally.waited_s == 0
-    assert ended.ranks[1].tally.exchanges > 5 * ended.steps[1], "a passive rank answers in the midst of its local step"
+    assert ended.ranks[0].counters.waited_s == 0
+    assert ended.ranks[1].counters.exchanges > 5 * ended.steps[1], (
+        "a passive rank answers in the midst of its local step"
+    )
 
 
 def test_a_passive_rank_serves_who_has_not_seen_the_end_yet_after_another_one_has_left():
     # Rank 0 sees the end first and leaves; rank 2 asks once more before it does.
-    replica = Replica(torch.nn.Linear(1, 1), Tally(batch_size=1, rank=1))
-    text = ad_psgd.exchange(replica, Pace(4, samples=10), ad_psgd.Settings())
+    replica = Replica(torch.nn.Linear(1, 1), RankCounters(batch_size=1, rank=1))
+    text = ad_psgd.exchange(replica, RunState(4, samples=10), ad_psgd.Settings())
     assert isinstance(next(text), Receive)
     assert isinstance(text.send(Message(0, None, 1.0, ad_psgd.Word.BYE)), Receive)
     answer = text.send(Message(2, None, 1.0, ad_psgd.Word.ASK))
@@ -154,8 +156,8 @@ def test_a_passive_rank_serves_who_has_not_seen_the_end_yet_after_another_one_ha
 
 
 def test_what_a_rank_of_sgp_gives_away_is_a_share_of_the_weight_that_it_has():
-    replica = Replica(torch.nn.Linear(1, 1), Tally(batch_size=1, rank=0))
-    text = sgp.compute(replica, Pace(2, samples=10), sgp.Settings())
+    replica = Replica(torch.nn.Linear(1, 1), RankCounters(batch_size=1, rank=0))
+    text = sgp.compute(replica, RunState(2, samples=10), sgp.Settings())
     given = []
     request = next(text)
     while len(given) < 3:

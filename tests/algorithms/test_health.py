@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from lasgd.core.run_state import End, Sickness
+from lasgd.core.run_state import EndReason, HealthIncident
 from scripted_driver import Point, Ranks, towards, vector
 
 
@@ -35,8 +35,8 @@ def test_a_rank_with_nan_or_inf_contributes_nothing_and_takes_the_others_mean(va
     healthy = at < 6 // fragments  # where fragment 0 is sick, rank 1 has never contributed
     if healthy:
         assert all(vector(m).tolist() == [1.0] * 6 for m in ranks.models)  # the mean of 0 and 2
-    assert [s.rank for s in ranks.paces[0].sicknesses] == [1]
-    assert ranks.paces[0].sicknesses == ranks.paces[2].sicknesses
+    assert [s.rank for s in ranks.run_states[0].health_incidents] == [1]
+    assert ranks.run_states[0].health_incidents == ranks.run_states[2].health_incidents
 
 
 def test_a_sick_rank_shows_nothing_until_it_has_adopted_a_whole_cycle():
@@ -72,7 +72,7 @@ def test_the_sickness_is_reported_once_with_rank_and_round():
     for _ in range(6):
         ranks.round()
         ranks.boundary()
-    assert ranks.paces[1].sicknesses == [Sickness(rank=0, round=2)]
+    assert ranks.run_states[1].health_incidents == [HealthIncident(rank=0, round=2)]
 
 
 def test_a_rank_that_falls_ill_twice_is_reported_twice():
@@ -82,7 +82,7 @@ def test_a_rank_that_falls_ill_twice_is_reported_twice():
         for _ in range(3):
             ranks.round()
             ranks.boundary()
-    assert [s.rank for s in ranks.paces[0].sicknesses] == [0, 0]
+    assert [s.rank for s in ranks.run_states[0].health_incidents] == [0, 0]
 
 
 def test_nan_on_all_ranks_is_the_end_on_all_in_the_same_round():
@@ -90,7 +90,7 @@ def test_nan_on_all_ranks_is_the_end_on_all_in_the_same_round():
     for rank in range(3):
         spoil(ranks, rank)
     ranks.round()
-    assert [p.end for p in ranks.paces] == [End.DIVERGED] * 3
+    assert [p.end for p in ranks.run_states] == [EndReason.DIVERGED] * 3
     assert ranks.pending == [None] * 3
 
 
@@ -101,9 +101,9 @@ def test_nan_on_all_ranks_found_only_in_the_last_exact_average_is_divergence_too
     spoil(ranks, 0)
     spoil(ranks, 1)
     ranks.deliver()  # this round was healthy, and found the budget reached
-    assert ranks.paces[0].end is End.SAMPLES
+    assert ranks.run_states[0].end is EndReason.SAMPLES
     ranks.round()
-    assert [p.end for p in ranks.paces] == [End.DIVERGED] * 2
+    assert [p.end for p in ranks.run_states] == [EndReason.DIVERGED] * 2
     assert ranks.pending == [None, None]
 
 
@@ -125,22 +125,22 @@ def test_a_cut_anew_while_a_rank_sits_out_makes_it_take_a_whole_new_cycle(to):
     ranks = three(3)
     ranks.round()
     spoil(ranks, 1, at=3)
-    for pace in ranks.paces:
-        pace.fragments = to
+    for run_state in ranks.run_states:
+        run_state.fragments = to
     for _ in range(2 + 2 * to):
         ranks.round()
         ranks.boundary()
     assert torch.isfinite(vector(ranks.models[1])).all()
     assert torch.allclose(vector(ranks.models[0]), vector(ranks.models[1]))
-    assert not ranks.replicas[1].is_sitting_out
+    assert not ranks.replicas[1].is_recovering
 
 
 def test_a_cut_anew_before_the_recovered_rank_has_shown_anything_loses_nothing():
     ranks = three(2)
     spoil(ranks, 1)
     ranks.cycle()  # adopted, but rank 1 is in the middle of a long step
-    for pace in ranks.paces:
-        pace.fragments = 3
+    for run_state in ranks.run_states:
+        run_state.fragments = 3
     ranks.round()
     recovered = []
     ranks.replicas[1].on_recovery = lambda: recovered.append(True)
@@ -157,10 +157,10 @@ def test_a_failed_round_leaves_the_sick_rank_waiting_for_the_fragment_it_missed(
     ranks.round()
     ranks.begin_round()
     ranks.fail(RuntimeError("lost"))
-    assert ranks.replicas[1].is_sitting_out
+    assert ranks.replicas[1].is_recovering
     ranks.cycle()
     ranks.boundary()
-    assert not ranks.replicas[1].is_sitting_out
+    assert not ranks.replicas[1].is_recovering
     assert torch.isfinite(vector(ranks.models[1])).all()
 
 
@@ -186,7 +186,7 @@ def test_nan_in_a_batchnorm_buffer_heals_like_one_in_a_parameter():
     ranks.round()
     ranks.boundary()
     assert [m.running_mean.tolist() for m in ranks.models] == [[2.0] * 3] * 3
-    assert ranks.paces[0].sicknesses == [Sickness(rank=1, round=1)]
+    assert ranks.run_states[0].health_incidents == [HealthIncident(rank=1, round=1)]
 
 
 def test_nan_is_found_wherever_it_is_in_a_large_vector():
@@ -194,5 +194,5 @@ def test_nan_is_found_wherever_it_is_in_a_large_vector():
         ranks = Ranks([Point(torch.zeros(100_000)), Point(torch.ones(100_000))])
         spoil(ranks, 0, at=at)
         ranks.begin_round()
-        assert ranks.replicas[0].is_sitting_out
-        assert not ranks.replicas[1].is_sitting_out
+        assert ranks.replicas[0].is_recovering
+        assert not ranks.replicas[1].is_recovering

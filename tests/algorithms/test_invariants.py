@@ -29,7 +29,7 @@ def test_one_replica_is_plain_sgd_with_momentum_bit_for_bit(fragments):
             assert torch.equal(vector(ours), vector(plain))
             if step == 20:
                 averaging.mean_weights()  # at least one whole cycle of rounds has come back by now
-        assert averaging.pace.round >= fragments
+        assert averaging.run_state.round >= fragments
     assert torch.equal(vector(ours), vector(plain))
 
 
@@ -107,8 +107,8 @@ def test_a_straggler_changes_others_staleness_but_not_their_steps_nor_the_pace_o
     even, uneven = run(False), run(True)
     assert [t.local_steps for t in even.tallies] == [12, 12, 12]
     assert [t.local_steps for t in uneven.tallies] == [12, 12, 3]
-    assert uneven.paces[0].round == even.paces[0].round == 12
-    assert uneven.paces[0].due_s == even.paces[0].due_s == 1.0
+    assert uneven.run_states[0].round == even.run_states[0].round == 12
+    assert uneven.run_states[0].due_s == even.run_states[0].due_s == 1.0
     # The straggler's own steps are long, so it counts fewer of them per round; the sum is untouched by its absence.
     assert uneven.tallies[0].staleness.max_steps == even.tallies[0].staleness.max_steps
 
@@ -173,7 +173,7 @@ def test_every_planned_fault_fires_changes_nothing_and_the_next_round_makes_up_f
         else:
             ranks.deliver()
     assert [error for _, error in ranks.faults] == list(planned.values())
-    assert ranks.paces[0].round == 7 - 3
+    assert ranks.run_states[0].round == 7 - 3
     ranks.boundary()
     torch.testing.assert_close(ranks.sum_of_z(), total, rtol=0, atol=1e-5)
     torch.testing.assert_close(vector(ranks.models[0]), vector(ranks.models[1]), rtol=0, atol=1e-6)
@@ -207,8 +207,8 @@ def play(ranks: Ranks, schedule, check) -> None:
             ranks.deliver() if what == "deliver" else ranks.fail(PeerError("planned"))
             under_way = False
         elif what == "recut":
-            for pace in ranks.paces:
-                pace.fragments = number
+            for run_state in ranks.run_states:
+                run_state.fragments = number
         check()
 
 
@@ -260,18 +260,18 @@ def test_local_steps_that_finish_after_the_agreed_end_are_discarded():
     finish()
     ranks.deliver()
     for replica in ranks.replicas:
-        replica.show_average()
+        replica.apply_final_average()
     assert [vector(m).item() for m in ranks.models] == [2.0, 2.0]
 
 
 def test_independent_ranks_end_at_their_own_share_of_the_budget_once():
     ranks = Ranks([Point([0.0]), Point([1.0])], samples=6, algorithm="independent")
     for _ in range(3):
-        assert ranks.paces[0].end is None
+        assert ranks.run_states[0].end is None
         ranks.step(0, towards(1.0))
-    assert ranks.paces[0].end.name == "SAMPLES"
+    assert ranks.run_states[0].end.name == "SAMPLES"
     ranks.tallies[0].wants_stop = True
     ranks.step(0)
-    assert ranks.paces[0].end.name == "SAMPLES"
-    assert ranks.paces[0].checkpoint == 0
-    assert ranks.paces[1].end is None
+    assert ranks.run_states[0].end.name == "SAMPLES"
+    assert ranks.run_states[0].checkpoint == 0
+    assert ranks.run_states[1].end is None

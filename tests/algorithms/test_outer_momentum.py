@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from lasgd.algorithms import registry
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Mean
 from lasgd.errors import ConfigurationError
@@ -86,7 +86,7 @@ def test_a_rank_with_nan_takes_the_mean_with_its_momentum():
 
 
 def replica_with(values: list[float], fragments: int = 1) -> Replica:
-    return Replica(Point(values, torch.float64), Tally(1), fragments, keeps_mean=True)
+    return Replica(Point(values, torch.float64), RankCounters(1), fragments, keeps_mean=True)
 
 
 def corrected(replica: Replica, means: list[float], fragments: int = 1) -> None:
@@ -140,7 +140,7 @@ def test_what_is_not_known_of_all_elements_is_not_resumed_from():
 def test_only_with_momentum_does_a_replica_keep_the_mean():
     assert registry.find("lasgd", {"outer_momentum": 0.9}).keeps_mean
     assert not registry.find("lasgd").keeps_mean
-    assert "latest_mean" not in Replica(Point([0.0]), Tally(1)).wait_state(1.0)
+    assert "latest_mean" not in Replica(Point([0.0]), RankCounters(1)).wait_state(1.0)
 
 
 @pytest.mark.parametrize("beta", [-0.1, 1.0, 2.0])

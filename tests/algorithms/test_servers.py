@@ -45,8 +45,8 @@ def test_the_server_takes_updates_in_the_order_of_arrival_each_of_what_its_worke
     for rank in range(3):
         steps_since = ended.steps[rank] % steps
         assert ended.x(rank).item() == pytest.approx(descended(pulled[rank], TARGETS[rank], steps_since), abs=1e-12)
-        counted = ended.ranks[rank].tally.staleness
-        assert counted.merges == len(staleness[rank]) == ended.ranks[rank].tally.exchanges
+        counted = ended.ranks[rank].counters.staleness
+        assert counted.merges == len(staleness[rank]) == ended.ranks[rank].counters.exchanges
         assert counted.total_steps == sum(staleness[rank])
         assert counted.histogram == {s: staleness[rank].count(s) for s in staleness[rank]}
     if steps == 1:
@@ -86,4 +86,4 @@ def test_workers_that_push_at_once_share_the_servers_link(name):
 def test_what_the_server_is_sent_after_the_agreed_end_is_dropped_and_nobody_waits_for_it():
     ended = Run("parameter_server", [[1.0]] * 3, steps=3, lr=LR, network=Network(3, math.inf, latency_s=50.0))
     assert ended.cluster.ended_s is not None and ended.cluster.ended_s < 50.0
-    assert all(rank.tally.waited_s <= ended.cluster.ended_s for rank in ended.ranks)
+    assert all(rank.counters.waited_s <= ended.cluster.ended_s for rank in ended.ranks)

@@ -31,7 +31,7 @@ def test_a_run_with_a_rank_that_is_away_learns_and_is_looked_at_after_the_return
     import lasgd.lab.simulator.elastic
     from away import LOOKS, Run, learnt, runs_of_absences
 
-    monkeypatch.setattr(lasgd.lab.simulator.elastic, "KEPT_STEPS", 0)  # and put back afterwards
+    monkeypatch.setattr(lasgd.lab.simulator.elastic, "MAX_STEPS_ALONE", 0)  # and put back afterwards
     torch.set_num_threads(1)
     run = runs_of_absences(Run("digits", "small", 1), [20])["20 steps, kept"]
     found = learnt(replace(run, steps=4 * 240, is_dropped=is_dropped))

@@ -76,7 +76,7 @@ def test_tiles_cover_each_weight_matrix_once_and_nothing_else(fragments):
     for fragment in layout.cut(fragments):
         for stack in stacks_of(fragment, 1 << 16, 4):
             stack.of(covered[fragment.begin : fragment.end]).add_(1)
-    for place in layout.places:
+    for place in layout.slots:
         assert (covered[place.begin : place.end] == (place.name in ("0.weight", "2.weight"))).all(), place.name
 
 

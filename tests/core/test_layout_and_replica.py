@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.core.fragment_record import Holds
 from lasgd.core.layout import Layout, Section
 from lasgd.core.replica import Replica
@@ -79,7 +79,7 @@ def test_mixed_dtypes_share_one_vector_of_the_finest(fragments):
     assert ranks.replicas[0].layout.dtype == torch.float32
     for rank in range(2):
         z = ranks.z(rank)
-        within = torch.cat([torch.zeros(e.end - e.begin) + (e.name < "2") for e in ranks.replicas[0].layout.places])
+        within = torch.cat([torch.zeros(e.end - e.begin) + (e.name < "2") for e in ranks.replicas[0].layout.slots])
         assert z[within.bool()].unique().tolist() == [1.00390625]
     assert Layout(nn.ModuleList([nn.Linear(2, 2), nn.Linear(2, 2).double()])).dtype == torch.float64
 
@@ -171,7 +171,7 @@ def test_integer_and_non_persistent_buffers_stay_local():
 def test_a_buffer_whose_value_is_not_known_yet_is_not_averaged():
     model = nn.Linear(2, 1)
     model.register_buffer("best_loss", torch.tensor(math.inf))
-    assert [place.name for place in Layout(model).places] == ["weight", "bias"]
+    assert [place.name for place in Layout(model).slots] == ["weight", "bias"]
 
 
 @settings(max_examples=40, deadline=None)
@@ -196,8 +196,8 @@ def test_batchnorm_variance_is_never_negative(schedule, seed):
             ranks.deliver()
             under_way = False
         elif what == "recut":
-            for pace in ranks.paces:
-                pace.fragments = rank + 1
+            for run_state in ranks.run_states:
+                run_state.fragments = rank + 1
         assert all((m.running_var >= 0).all() for m in models)
 
 
@@ -266,8 +266,8 @@ def test_a_cut_anew_counts_no_staleness_for_what_has_been_shown_already():
         ranks.round()
         ranks.boundary()
     assert ranks.tallies[0].staleness.merges == 8
-    for pace in ranks.paces:
-        pace.fragments = 2
+    for run_state in ranks.run_states:
+        run_state.fragments = 2
     ranks.round()
     ranks.boundary()
     assert (ranks.tallies[0].staleness.merges, ranks.tallies[0].staleness.max_steps) == (9, 1)
@@ -278,8 +278,8 @@ def test_a_cut_anew_joins_what_is_shown_and_what_is_not_without_showing_anything
     ranks.round()
     ranks.boundary()  # the first half is shown, its residual is spent
     ranks.round()  # the second half is not
-    for pace in ranks.paces:
-        pace.fragments = 1
+    for run_state in ranks.run_states:
+        run_state.fragments = 1
     total = ranks.sum_of_z()
     ranks.begin_round()
     assert [s.tolist() for s in ranks.sent] == [[4.0] * 4] * 2
@@ -298,8 +298,8 @@ def test_a_cut_anew_sends_the_buffers_own_values_where_no_mean_is_to_be_shown():
         model.running_mean.fill_(5.0)  # a local forward pass
     ranks.begin_round()
     ranks.fail(RuntimeError("lost"))
-    for pace in ranks.paces:
-        pace.fragments = 1
+    for run_state in ranks.run_states:
+        run_state.fragments = 1
     ranks.begin_round()
     assert ranks.sent[0].tolist() == [1.0, 1.0, 0.0, 0.0, 5.0, 5.0, 1.0, 1.0]
 
@@ -331,7 +331,7 @@ def test_the_residual_survives_saving_and_loading():
     again.boundary()
     assert [vector(m).tolist() for m in again.models] == [[1.0] * 4] * 2
     with pytest.raises(ConfigurationError, match="4 elements"):
-        Replica(Point([0.0] * 5), Tally(1)).load_state(saved)
+        Replica(Point([0.0] * 5), RankCounters(1)).load_state(saved)
 
 
 @pytest.mark.parametrize("fragments", [1, 4])
@@ -358,7 +358,7 @@ def test_extra_memory_is_the_residual_and_two_buffers_of_a_fragment():
     torch.manual_seed(0)
     model = nn.Sequential(*[nn.Linear(100, 100) for _ in range(10)])
     for fragments in (1, 5):
-        replica = Replica(model, Tally(1), fragments)
+        replica = Replica(model, RankCounters(1), fragments)
         held = replica._residual.nbytes + replica._staging.sent.nbytes
         largest = max(f.size for f in replica.fragments) * 4  # the communicator holds one more of these
         parameters = sum(parameter.nbytes for parameter in model.parameters())
@@ -413,7 +413,7 @@ def test_parameters_that_are_the_same_memory_are_tied_and_averaged_once():
     memory = torch.arange(6.0).view(2, 3)
     model = Pair(memory, memory)
     layout = Layout(model)
-    assert [(place.name, place.begin, place.end) for place in layout.places] == [("first", 0, 6)]
+    assert [(place.name, place.begin, place.end) for place in layout.slots] == [("first", 0, 6)]
     state = layout.state_dict(model, torch.full((6,), 7.0))
     assert torch.equal(state["second"], torch.full((2, 3), 7.0)) and state["second"] is state["first"]
 
@@ -442,8 +442,8 @@ def test_a_float64_buffer_does_not_double_the_vector():
     model.register_buffer("seen", torch.tensor(3.0, dtype=torch.float64))
     layout = Layout(model)
     assert layout.dtype == torch.float32
-    assert [place.section for place in layout.places] == [Section.EXACT, Section.EXACT, Section.BUFFER]
-    replica = Replica(model, Tally(1))
+    assert [place.section for place in layout.slots] == [Section.EXACT, Section.EXACT, Section.BUFFER]
+    replica = Replica(model, RankCounters(1))
     sent = replica.snapshot(replica.next_fragment(1))
     replica.correct(replica.fragments[0], sent, Mean(sent.values + 1, torch.empty(0)))
     replica.merge()
@@ -452,7 +452,7 @@ def test_a_float64_buffer_does_not_double_the_vector():
 
 def test_a_parameter_that_is_renamed_after_attach_is_named_in_the_error():
     model = nn.Linear(2, 2)
-    replica = Replica(model, Tally(1))
+    replica = Replica(model, RankCounters(1))
     torch.nn.utils.parametrizations.weight_norm(model)
     with pytest.raises(ConfigurationError, match="'weight' has been renamed or removed"):
         replica.snapshot(replica.next_fragment(1))
@@ -462,7 +462,7 @@ def test_a_parameter_that_is_renamed_after_attach_is_named_in_the_error():
 def test_a_buffer_whose_shape_the_first_forward_pass_settles_is_named_in_the_error(fragments):
     model = nn.Linear(2, 2)
     model.register_buffer("scale", torch.ones(1))
-    replica = Replica(model, Tally(1), fragments)
+    replica = Replica(model, RankCounters(1), fragments)
     model.scale.resize_(8).fill_(1.0)
     with pytest.raises(ConfigurationError, match=r"'scale' has changed its shape .* from 1 element to \(8,\)"):
         for _ in replica.fragments:
@@ -486,7 +486,7 @@ class Mixed(nn.Module):
 def test_gradients_travel_whole_with_zeros_for_missing_ones_and_the_buffers_behind():
     model = Mixed()
     model.fine.grad, model.coarse.grad = torch.tensor([0.5, -0.5]), torch.tensor([2.0], dtype=torch.bfloat16)
-    replica = Replica(model, Tally(1))
+    replica = Replica(model, RankCounters(1))
     sent = replica.gradient()
     assert sent.is_gradient and sent.weight == 1.0
     assert sent.values.tolist() == [0.5, -0.5, 0.0, 2.0, 5.0]  # fine, unused, coarse, buffer
@@ -501,7 +501,7 @@ def test_gradients_travel_whole_with_zeros_for_missing_ones_and_the_buffers_behi
 def test_a_gradient_that_is_not_finite_counts_with_weight_zero_and_is_replaced():
     model = Mixed()
     model.fine.grad = torch.tensor([float("inf"), 0.0])
-    replica = Replica(model, Tally(1))
+    replica = Replica(model, RankCounters(1))
     sent = replica.gradient()
     assert (sent.weight, sent.values.abs().sum().item()) == (0.0, 0.0)
     replica.set_gradient(Mean(torch.ones(5), torch.empty(0)))
@@ -511,7 +511,7 @@ def test_a_gradient_that_is_not_finite_counts_with_weight_zero_and_is_replaced()
 def test_a_failed_round_leaves_the_gradients_as_they_are():
     model = Mixed()
     model.fine.grad = torch.tensor([0.5, -0.5])
-    replica = Replica(model, Tally(1))
+    replica = Replica(model, RankCounters(1))
     replica.gradient()
     replica.set_gradient(Failure(RuntimeError("lost")))
     assert model.fine.grad.tolist() == [0.5, -0.5] and model.unused.grad is None
@@ -519,12 +519,12 @@ def test_a_failed_round_leaves_the_gradients_as_they_are():
 
 def test_an_adopted_average_is_shown_bit_for_bit_and_the_next_snapshot_is_of_the_replica_again():
     model = Point([0.1, 0.2, 0.3])
-    replica = Replica(model, Tally(1))
+    replica = Replica(model, RankCounters(1))
     fragment = replica.next_fragment(1)
     replica.snapshot(fragment)
     mean = torch.tensor([1 / 3, 2 / 3, 1.0])
     replica.adopt(fragment, Mean(mean, torch.empty(0)))
-    replica.show_average()
+    replica.apply_final_average()
     assert torch.equal(model.x, mean)
     with torch.no_grad():
         model.x += 1  # a local step

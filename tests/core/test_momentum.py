@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lasgd.core.momentum import MOST_OF_RANKS, hyperparameters_of_rank, momentum_of_mean
+from lasgd.core.momentum import MAX_OF_RANKS, hyperparameters_of_rank, momentum_of_mean
 from lasgd.recipe.settings import Settings
 from lasgd.recipe.setup import algorithm_of
 
@@ -16,7 +16,7 @@ def test_both_momenta_carry_a_gradient_as_far_as_the_users_alone(momentum):
     asked = {"momentum": momentum, "dampening": 0}
     mean = momentum_of_mean([asked], ranks=4, fragments="auto")
     ranks = (asked | hyperparameters_of_rank(asked, 4, mean, is_decoupled=False))["momentum"]
-    assert 0 <= ranks <= MOST_OF_RANKS + 1e-6
+    assert 0 <= ranks <= MAX_OF_RANKS + 1e-6
     assert 0 <= mean < 1
     assert (1 - ranks) * (1 - mean) == pytest.approx(1 - momentum, rel=1e-6)
 
@@ -85,5 +85,5 @@ def test_settings_share_momentum_out_for_lasgd_alone_and_only_where_it_is_cut(gi
 
 
 def test_auto_does_not_go_below_the_least_number_of_fragments_with_it():
-    assert algorithm_of(Settings()).least_fragments == 4
-    assert algorithm_of(Settings(outer_momentum=0)).least_fragments == 1
+    assert algorithm_of(Settings()).min_fragments == 4
+    assert algorithm_of(Settings(outer_momentum=0)).min_fragments == 1

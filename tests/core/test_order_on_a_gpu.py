@@ -21,12 +21,12 @@ import lasgd
 from fake_gpu import NONSENSE, FakeGpu
 from lasgd.core import replica as replica_module
 from lasgd.core.codec import wire as wire_named
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.core.fences import HostFences, _CudaFences, _HostedFences
 from lasgd.core.header import HEADER_COLUMNS, Column
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Contribution, Mean
-from lasgd.runtime.engine.rounds import CodedAverager
+from lasgd.runtime.engine.rounds import QuantizedAverager
 from lasgd.transport.scripted import ScriptedNetwork
 
 STRIDE = 1024
@@ -48,7 +48,7 @@ NEEDED = {
     ("gradient", "trained"),
     ("merge", "before_merge"),
     ("merge", "merged"),
-    ("show_average", "merged"),
+    ("apply_final_average", "merged"),
     ("snapshot", "before_reading"),
     ("snapshot", "used_residual"),
     ("step", "trained"),
@@ -80,8 +80,8 @@ class Run:
     """One rank whose two threads and whose GPU take turns at random."""
 
     def __init__(self, gpu: FakeGpu, keeps_mean: bool = False):
-        self.gpu, self.model, self.tally = gpu, Model(gpu.random.random() < 0.5), Tally(1)
-        self.replica = Replica(self.model, self.tally, fragments=3, keeps_mean=keeps_mean)
+        self.gpu, self.model, self.counters = gpu, Model(gpu.random.random() < 0.5), RankCounters(1)
+        self.replica = Replica(self.model, self.counters, fragments=3, keeps_mean=keeps_mean)
         self.corrections, self.arrived = gpu.host_zeros(SIZE), gpu.host_zeros(SIZE)
         self.above = 0  # how far the latest mean lies above its snapshot
         self.cuts, self.communicator_is = (1, 2, 3), "between"
@@ -104,7 +104,7 @@ class Run:
             for parameter in self.model.parameters():
                 parameter.add_(1)
         self.replica.fences.trained()
-        self.tally.local_steps += 1
+        self.counters.local_steps += 1
         self.replica.merge()
 
     def round(self) -> None:
@@ -115,7 +115,7 @@ class Run:
         sent = self.replica.snapshot(fragment)
         self.communicator_is = "between"
         steps = sent.values - self.corrections[fragment.begin : fragment.end]
-        assert all(0 <= step <= self.tally.local_steps for step in steps.tolist())
+        assert all(0 <= step <= self.counters.local_steps for step in steps.tolist())
         mean = self.mean_of(sent)
         self.communicator_is = "correcting"
         self.replica.correct(fragment, sent, mean)
@@ -131,7 +131,7 @@ class Run:
         """At a step boundary, x and what a checkpoint holds beside it are complete."""
         state = self.replica.wait_state(1.0)
         whole = self.replica.parameters() + state["residual"]
-        corrections = whole - self.tally.local_steps - self.corrections
+        corrections = whole - self.counters.local_steps - self.corrections
         self.gpu.synchronize()
         assert set(corrections.tolist()) <= ({0, self.above} if self.communicator_is == "correcting" else {0})
 
@@ -147,7 +147,7 @@ class Run:
             self.replica.adopt(fragment, mean)
             self.arrived.fill_(NONSENSE)
         self.gpu.meanwhile = lambda: None
-        self.replica.show_average()
+        self.replica.apply_final_average()
         self.gpu.settle()
         shown = torch.cat([p.detach().flatten().float() for p in self.model.parameters()])
         assert all(torch.equal(shown[f.begin : f.end], mean) for f, mean in means)
@@ -158,7 +158,7 @@ class WaitingRun:
 
     def __init__(self, gpu: FakeGpu):
         self.gpu, self.model, self.expected = gpu, Model(), 0
-        self.replica = Replica(self.model, Tally(1))
+        self.replica = Replica(self.model, RankCounters(1))
         self.arrived = gpu.host_zeros(SIZE)
         for parameter in self.model.parameters():
             parameter.grad = torch.zeros_like(parameter)
@@ -181,7 +181,7 @@ class WaitingRun:
         sent = self.replica.snapshot(fragment)
         assert sent.values.tolist() == [self.expected] * SIZE
         self.replica.adopt(fragment, self.mean_of(sent))
-        self.replica.show_average()
+        self.replica.apply_final_average()
         self.expected += STRIDE
 
     def correct_late(self) -> None:
@@ -298,17 +298,17 @@ def test_averages_in_a_wire_format_lose_no_step_wherever_they_are_coded(kind, mo
         monkeypatch.setattr(replica_module, "fences_for", lambda device, averages_on_host: kind(device))
         header = gpu.host_zeros(HEADER_COLUMNS).view(1, -1)
         header[0, Column.WEIGHT] = 1.0
-        pace: Any = SimpleNamespace(wire=gpu.random.choice(("int8", "bf16")))
-        wire = wire_named(pace.wire)
+        run_state: Any = SimpleNamespace(wire=gpu.random.choice(("int8", "bf16")))
+        wire = wire_named(run_state.wire)
         assert wire is not None
         with gpu:
             one = Run(gpu, keeps_mean=True)
-            averager = CodedAverager(wire, Alone(), one.replica, pace)
+            averager = QuantizedAverager(wire, Alone(), one.replica, run_state)
             for _ in range(6):
                 fragment = one.replica.next_fragment(2)
                 sent = one.replica.snapshot(fragment)
                 if gpu.random.random() < 0.2:
-                    pace.wire = "fp32"
+                    run_state.wire = "fp32"
                 with one.replica.fences.communicating():
                     mean, _ = averager.wait_mean(AllReduceMean(sent), header, 1.0)
                 one.replica.correct(fragment, sent, mean, momentum=0.0)
@@ -316,7 +316,7 @@ def test_averages_in_a_wire_format_lose_no_step_wherever_they_are_coded(kind, mo
             gpu.meanwhile = lambda: None
             gpu.settle()
             values = torch.cat([p.detach().flatten() for p in one.model.parameters()])
-            torch.testing.assert_close(values, torch.full((SIZE,), float(one.tally.local_steps)).to(values))
+            torch.testing.assert_close(values, torch.full((SIZE,), float(one.counters.local_steps)).to(values))
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from lasgd.core.codec import BLOCK, CodedMean, piece_bytes, wire
+from lasgd.core.codec import BLOCK, QuantizedAllReduce, piece_bytes, wire
 from lasgd.errors import ConfigurationError
 
 FORMATS = ("bf16", "int8")
@@ -21,7 +21,7 @@ def randn(size: int, seed: int = 0, scale: float = 1.0, dtype=torch.float32) -> 
     return scale * torch.randn(size, dtype=dtype, generator=torch.Generator().manual_seed(seed))
 
 
-def of_all(coded: list[CodedMean], values: list[Tensor], weights: list[float], begin: int = 0) -> list[Tensor]:
+def of_all(coded: list[QuantizedAllReduce], values: list[Tensor], weights: list[float], begin: int = 0) -> list[Tensor]:
     """One round, the bytes handed on in memory; what counted is left in `values`."""
     sent = [c.outgoing(v, w, begin) for c, v, w in zip(coded, values, weights, strict=True)]
     codes = [pieces.clone() for pieces, _ in sent]
@@ -32,10 +32,10 @@ def of_all(coded: list[CodedMean], values: list[Tensor], weights: list[float], b
     return [c.finish(v, w, begin, everything).clone() for c, v, w in zip(coded, values, weights, strict=True)]
 
 
-def parts(name: str, ranks: int, size: int, dtype=torch.float32) -> list[CodedMean]:
+def parts(name: str, ranks: int, size: int, dtype=torch.float32) -> list[QuantizedAllReduce]:
     found = wire(name)
     assert found is not None
-    return [CodedMean(found, k, ranks, torch.zeros(size, dtype=dtype)) for k in range(ranks)]
+    return [QuantizedAllReduce(found, k, ranks, torch.zeros(size, dtype=dtype)) for k in range(ranks)]
 
 
 @pytest.mark.parametrize("name", FORMATS)

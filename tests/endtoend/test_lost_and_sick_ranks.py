@@ -186,7 +186,7 @@ def uneven(num_classes):
 
 
 class Sick(Net):
-    """On the ranks in SICK its weights turn NaN with the 20th training batch, and with every later one in INCURABLE.
+    """On the ranks in UNHEALTHY its weights turn NaN with the 20th training batch, and with every later one in INCURABLE.
 
     With FACTOR given they are multiplied by it instead, once, when the usual drift of four fragments is known.
     """
@@ -200,7 +200,7 @@ class Sick(Net):
         self.batches += self.training
         is_time = len(examined) >= 20 if "FACTOR" in os.environ else self.batches >= 20
         falls_ill = is_time and (not self.was_ill or "INCURABLE" in os.environ)
-        if self.training and falls_ill and os.environ["RANK"] in os.environ["SICK"]:
+        if self.training and falls_ill and os.environ["RANK"] in os.environ["UNHEALTHY"]:
             self.was_ill = True
             with torch.no_grad():
                 self[1].weight.mul_(float(os.environ.get("FACTOR", "nan")))
@@ -225,11 +225,11 @@ def test_a_model_that_differs_between_ranks_is_refused_with_the_rank_and_the_par
         assert "Traceback" not in said
 
 
-SICK = ("--model", "my_models:Sick", "--samples", "6000", *QUICK[4:], "--condition", "step=5ms", "--out", "run")
+UNHEALTHY = ("--model", "my_models:Sick", "--samples", "6000", *QUICK[4:], "--condition", "step=5ms", "--out", "run")
 
 
 def test_nan_on_one_rank_is_reported_and_the_run_finishes(models):
-    with running(Ranks(*SICK, cwd=models, SICK="1")) as ranks:
+    with running(Ranks(*UNHEALTHY, cwd=models, UNHEALTHY="1")) as ranks:
         assert ranks.wait() == [0, 0], ranks.said(0) + ranks.said(1)
     record = finished(models / "run")
     assert {event.rank for event in record.health} == {1}
@@ -240,11 +240,11 @@ def test_nan_on_one_rank_is_reported_and_the_run_finishes(models):
 
 
 def test_a_rank_that_runs_away_is_reported_and_the_run_finishes(models):
-    options = (*SICK[:3], "20000", *SICK[4:], "--fragments", "4")  # enough to know the usual drift first
-    with running(Ranks(*options, cwd=models, SICK="1", FACTOR="10000")) as ranks:
+    options = (*UNHEALTHY[:3], "20000", *UNHEALTHY[4:], "--fragments", "4")  # enough to know the usual drift first
+    with running(Ranks(*options, cwd=models, UNHEALTHY="1", FACTOR="10000")) as ranks:
         assert ranks.wait() == [0, 0], ranks.said(0) + ranks.said(1)
     record = finished(models / "run")
-    assert {(event.rank, event.found) for event in record.health} == {(1, "ran_away")}
+    assert {(event.rank, event.found) for event in record.health} == {(1, "diverged")}
     assert "rank 1 ran away from the mean at round" in ranks.said(0)
     assert record.final is not None
     assert record.final.top1 is not None
@@ -252,7 +252,7 @@ def test_a_rank_that_runs_away_is_reported_and_the_run_finishes(models):
 
 
 def test_nan_on_all_ranks_ends_the_run_with_the_round_and_no_traceback(models):
-    with running(Ranks(*SICK, cwd=models, SICK="0,1", INCURABLE="yes")) as ranks:
+    with running(Ranks(*UNHEALTHY, cwd=models, UNHEALTHY="0,1", INCURABLE="yes")) as ranks:
         assert ranks.wait() == [1, 1]
     for rank in range(2):
         assert "every rank holds NaN or Inf" in ranks.said(rank)

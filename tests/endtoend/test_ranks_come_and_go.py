@@ -15,7 +15,7 @@ from lasgd.errors import ConfigurationError
 from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
 from lasgd.rendezvous.group import ElasticGroup
-from lasgd.rendezvous.membership_service import Roster
+from lasgd.rendezvous.membership_service import MembershipService
 from lasgd.run_folder.progress import read_progress
 from lasgd.run_folder.records import read_run
 from training_runs import wait_until
@@ -49,15 +49,15 @@ def train(folder: str, name: str, environment: dict[str, str]) -> None:
         optimizer.step()
         optimizer.zero_grad()
         time.sleep(STEP_S)
-        note.with_suffix(".now").write_text(json.dumps([averaging.pace.round, *averaging.pace.members]))
+        note.with_suffix(".now").write_text(json.dumps([averaging.run_state.round, *averaging.run_state.members]))
         if Path(folder, "enough").exists():
             break
     averaging.wait_end()
     told = {
         "rank": averaging.rank,
         "has_joined": averaging.has_joined,
-        "end": averaging.pace.end.name,
-        "samples": averaging.pace.samples,
+        "end": averaging.run_state.end.name,
+        "samples": averaging.run_state.samples,
         "model": averaging.replica.layout.content_digest(),
     }
     note.with_suffix(".tmp").write_text(json.dumps(told))
@@ -79,7 +79,7 @@ class Run:
         """`lost`: further founders, which die at once."""
         self.folder, self.record = folder, folder / "run"
         self.secret = Secret.fresh()
-        self.server = StoreServer("127.0.0.1", 0, self.secret, [Roster(founders + lost, is_new=True)])
+        self.server = StoreServer("127.0.0.1", 0, self.secret, [MembershipService(founders + lost, is_new=True)])
         self.processes = {}
         for rank in range(founders):
             self.start(str(rank), rank)
@@ -196,6 +196,6 @@ def test_a_founder_that_dies_at_once_and_a_lost_lighthouse_do_not_stop_the_other
     run.start("joiner")
     run.wait_members("0", (0, 1))
     assert run.now("0")[0] > before
-    run.server = StoreServer(host, int(port), run.secret, [Roster(2)])
+    run.server = StoreServer(host, int(port), run.secret, [MembershipService(2)])
     run.wait_members("0", (0, 1, 3))
     assert len({end["model"] for end in run.end("0", "1", "joiner")}) == 1

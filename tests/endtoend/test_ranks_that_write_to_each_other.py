@@ -16,7 +16,7 @@ from wide_model import BYTES, WIDE
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 
-WRITING = {name for name in registry.names() if registry.find(name).writes_messages}
+WRITING = {name for name in registry.names() if registry.find(name).uses_p2p}
 RESUMED = ("ad_psgd", "d_psgd", "parameter_server")
 """Those whose run is interrupted before it ends."""
 QUICK = (*WIDE, "--samples", "1500", "--batch-size", "16", "--checkpoints", "0", "--workers", "0")

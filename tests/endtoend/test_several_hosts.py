@@ -72,7 +72,7 @@ for (x,) in averaging.batches([(torch.randn(4, 4),)]):
     model(x).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
-print("averaged by ranks", *averaging.pace.members)
+print("averaged by ranks", *averaging.run_state.members)
 """
 
 

@@ -73,7 +73,7 @@ def test_ctrl_c_ends_all_ranks_in_the_same_step_and_the_run_goes_on_from_there(t
     assert read_run(tmp_path / "run").ranks[0].local_steps > first.local_steps
 
 
-SICK = '''
+UNHEALTHY = '''
 import os
 import torch
 from torch import nn
@@ -94,7 +94,7 @@ class Sick(nn.Sequential):
 
 
 def test_nan_on_one_rank_spreads_with_the_mean_and_ends_the_run_on_all(tmp_path):
-    (tmp_path / "my_sick_model.py").write_text(SICK)
+    (tmp_path / "my_sick_model.py").write_text(UNHEALTHY)
     options = ("--model", "my_sick_model:Sick", "--samples", "6000", "--evaluations", "0", "--checkpoints", "0")
     with running(Ranks(*OPTIONS, *options, cwd=tmp_path)) as ranks:
         assert ranks.wait() == [1, 1]

@@ -52,7 +52,7 @@ def prepared(accelerator, *more):
 
 def is_counted(averaging):
     """Steps as short as these would all be over before a round has counted the first."""
-    return averaging.finished or averaging.pace.samples >= averaging.tally.samples
+    return averaging.finished or averaging.run_state.samples >= averaging.counters.samples
 
 
 def train(accelerator, model, optimizer, loader):
@@ -154,7 +154,7 @@ def budget(accelerator, ranks, data, **options):
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
     one.begun(one.prepare(model, optimizer, DataLoader(data, 8, **options))[2])
     one.averaging.close()
-    return one.averaging.pace.budget
+    return one.averaging.run_state.budget
 
 
 @pytest.mark.parametrize(("ranks", "samples"), [(1, 64), (3, 48)])
@@ -213,7 +213,7 @@ def test_a_rank_that_a_limit_stops_after_its_share_waits_for_the_last_average(ac
     with ThreadPoolExecutor() as threads:
         list(threads.map(lambda each: each[0].begun(each[-1]), both))
         ended = threads.submit(train_with_limit, *both[0])
-        wait_until(lambda: fast.averaging.tally.has_left or ended.done(), "the limit")
+        wait_until(lambda: fast.averaging.counters.has_left or ended.done(), "the limit")
         for _ in range(3):
             for (x,) in slow_loader:
                 step(x, slow_model, slow_optimizer)

@@ -46,13 +46,13 @@ def test_a_schedule_whose_length_the_script_has_rounded_down_stays_at_its_end():
 
 
 def test_a_schedule_that_advances_with_the_epochs_does_so_on_a_rank_with_a_single_step_in_one():
-    tally = SimpleNamespace(local_steps=0)
-    run: Any = SimpleNamespace(progress=0.5, averaging=SimpleNamespace(tally=tally))
+    counters = SimpleNamespace(local_steps=0)
+    run: Any = SimpleNamespace(progress=0.5, averaging=SimpleNamespace(counters=counters))
     optimizer, _ = schedule(lambda: 0)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
     scripted = ScriptedSchedule(scheduler, 100, run)
     for steps in (3, 1, 0):
-        tally.local_steps += steps
+        counters.local_steps += steps
         scripted.step()
     assert scheduler.last_epoch == 3
 
@@ -90,7 +90,7 @@ def test_a_rank_that_comes_too_late_for_an_epoch_has_one_batch_in_it():
     optimizer, run = run_of(model)
     for seed in range(15):  # samples for three of the four epochs
         train_step(model, optimizer, seed)
-        wait_until(lambda: run.averaging.pace.samples >= run.averaging.tally.samples, "a round")
+        wait_until(lambda: run.averaging.run_state.samples >= run.averaging.counters.samples, "a round")
     assert train(model, optimizer, run, range(3)) == [1, 1, 1]
     run.averaging.close()
 

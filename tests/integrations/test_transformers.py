@@ -71,7 +71,7 @@ def test_a_batch_size_that_is_found_after_errors_is_the_one_that_counts(trainer)
     def forward_of_few(*arguments, **named):
         if len(named["input_ids"]) > 14:
             raise RuntimeError("CUDA out of memory.")
-        counted.append(finding._run.averaging.tally.batch_size)
+        counted.append(finding._run.averaging.counters.batch_size)
         return forward(*arguments, **named)
 
     finding.model.forward = forward_of_few

@@ -22,7 +22,7 @@ from lasgd.network import key_value_service as key_values
 from lasgd.network import store_server
 from lasgd.network.secret import Secret
 from lasgd.network.store_client import SharedStore, StoreClient, StoreRefused
-from lasgd.network.store_server import HEAD, LONGEST_FRAME, StoreServer
+from lasgd.network.store_server import HEAD, MAX_FRAME, StoreServer
 
 SECRET = Secret("correct horse battery staple")
 SHORT_S = 0.15
@@ -216,7 +216,7 @@ def test_strange_bytes_end_the_connection_and_nothing_else(server, store, sent):
     ids=range(11),
 )
 def test_the_server_survives_requests_that_make_no_sense(server, client, frames, capfd, monkeypatch):
-    monkeypatch.setattr(store_server, "MOST_FRAMES", 100)
+    monkeypatch.setattr(store_server, "MAX_FRAMES", 100)
     connection = client._take_connection()
     assert connection.poll(int(1000 * LIMIT_S), zmq.POLLOUT)
     if frames:
@@ -231,18 +231,18 @@ def test_the_server_survives_requests_that_make_no_sense(server, client, frames,
 
 def test_what_is_too_large_is_refused_on_either_side(client, monkeypatch):
     with pytest.raises(StoreRefused, match="16,777,217 bytes at once; the store takes 16,777,216"):
-        client.request("set", b"a", bytes(LONGEST_FRAME + 1), timeout_s=LIMIT_S)
-    client.request("set", b"a", bytes(LONGEST_FRAME), timeout_s=LIMIT_S)
-    assert client.request("get", b"0", b"a", timeout_s=LIMIT_S) == [bytes(LONGEST_FRAME)]
+        client.request("set", b"a", bytes(MAX_FRAME + 1), timeout_s=LIMIT_S)
+    client.request("set", b"a", bytes(MAX_FRAME), timeout_s=LIMIT_S)
+    assert client.request("get", b"0", b"a", timeout_s=LIMIT_S) == [bytes(MAX_FRAME)]
     client.request("delete", b"a", timeout_s=LIMIT_S)
-    monkeypatch.setattr(key_values, "MOST_BYTES", 100)
+    monkeypatch.setattr(key_values, "MAX_BYTES", 100)
     client.request("set", b"a", bytes(90), timeout_s=LIMIT_S)
     client.request("set", b"a", bytes(91), timeout_s=LIMIT_S)
     with pytest.raises(StoreRefused, match="refuses 'set': the store is full: 1 keys, 92 bytes"):
         client.request("set", b"b", bytes(90), timeout_s=LIMIT_S)
     client.request("delete", b"a", timeout_s=LIMIT_S)
     client.request("set", b"b", bytes(90), timeout_s=LIMIT_S)
-    monkeypatch.setattr(store_server, "MOST_UNANSWERED", 0)
+    monkeypatch.setattr(store_server, "MAX_UNANSWERED", 0)
     with pytest.raises(StoreRefused, match="0 requests wait for answers already"):
         client.request("count", timeout_s=LIMIT_S)
 

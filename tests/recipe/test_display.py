@@ -10,7 +10,7 @@ import torch
 from rich.console import Console
 
 from helpers import alone, small_model
-from lasgd.core.run_state import Sickness
+from lasgd.core.run_state import HealthIncident
 from lasgd.recipe.display.display_sink import Shown
 from lasgd.recipe.display.live import Display, print_summary, warnings
 from lasgd.recipe.display.progress_view import Snapshot, duration, plain_line
@@ -195,7 +195,7 @@ def test_warnings_name_sick_ranks_skipped_images_and_differing_replicas():
 
 
 def test_warnings_tell_a_rank_that_ran_away_from_one_that_held_nan():
-    found = warnings(run(health=[{"rank": 2, "round": 17, "found": "ran_away"}, {"rank": 1, "round": 3}]))
+    found = warnings(run(health=[{"rank": 2, "round": 17, "found": "diverged"}, {"rank": 1, "round": 3}]))
     assert found == [
         "rank 2 ran away from the mean at round 17 and took the mean instead",
         "rank 1 held NaN or Inf at round 3 and took the mean instead",
@@ -236,13 +236,13 @@ def test_durations_read_as_hours_minutes_seconds():
 def test_entries_of_the_logbook_are_shown_with_the_ranks_that_sit_out(monkeypatch):
     model = small_model()
     averaging = alone(model, torch.optim.SGD(model.parameters(), lr=0.1))
-    monkeypatch.setattr("lasgd.recipe.display.display_sink.MOST_LOSSES", 10)
+    monkeypatch.setattr("lasgd.recipe.display.display_sink.MAX_LOSSES", 10)
     display, notes = Display("a run"), []
-    shown = Shown(display, averaging.pace, notes)
+    shown = Shown(display, averaging.run_state, notes)
     for loss in range(1, 30):
-        averaging.tally.loss = float(loss)
+        averaging.counters.loss = float(loss)
         shown.add(LogEntry(averaging.stats(), {}))
-    averaging.pace.sicknesses.append(Sickness(0, 17))
+    averaging.run_state.health_incidents.append(HealthIncident(0, 17))
     shown.add(LogEntry(averaging.stats(), {}))
     shown.add(LogEntry(averaging.stats(), {}))
     averaging.close()

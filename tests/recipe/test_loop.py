@@ -29,8 +29,8 @@ def rank(tmp_path):
         """The checkpoints that are there afterwards."""
         writer = BackgroundWriter(pytest.fail)
         saver = Saver(checkpoints, writer, averaging, Notes())
-        averaging.pace.durable_checkpoint = averaging.tally.saved_checkpoint  # what the next round would tell
-        averaging.pace.checkpoint = number
+        averaging.run_state.durable_checkpoint = averaging.counters.saved_checkpoint  # what the next round would tell
+        averaging.run_state.checkpoint = number
         saver.save_if_due(state)
         assert writer.wait_written(10)
         saver.save_if_due(state)
@@ -43,14 +43,14 @@ def rank(tmp_path):
 def test_a_checkpoint_with_nan_does_not_count_as_saved_and_keeps_the_older_ones(rank):
     model, averaging, save = rank
     assert save(1) == [1]
-    assert averaging.tally.saved_checkpoint == 1
+    assert averaging.counters.saved_checkpoint == 1
     with torch.no_grad():
         model.bias.fill_(torch.nan)
     assert save(2) == [1, 2]
-    assert averaging.tally.saved_checkpoint == 1
+    assert averaging.counters.saved_checkpoint == 1
     assert save(3) == [1, 2, 3]
     with torch.no_grad():
         model.bias.fill_(0.5)
     assert save(4) == [1, 2, 3, 4]
-    assert averaging.tally.saved_checkpoint == 4
+    assert averaging.counters.saved_checkpoint == 4
     assert save(5) == [4, 5]

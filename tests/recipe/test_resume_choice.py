@@ -29,7 +29,7 @@ def write_part(
         "checkpoint": 99,
     }
     averaging["elapsed_s"] = 10.0 * number + rank
-    averaging["is_sitting_out"] = sits_out
+    averaging["is_recovering"] = sits_out
     state = {"model": {"w": torch.tensor([weight, 1.0])}, "averaging": averaging, "position": 100 * number + rank}
     Checkpoints(out, rank, WORLD_SIZE).save(number, state)
 

@@ -6,7 +6,7 @@ import pytest
 
 from lasgd.lab.simulator.drift import Cycle, MeanCycle
 from lasgd.recipe.display.live import warnings
-from lasgd.recipe.stability_margin import LEAST_ROOM, room, room_of
+from lasgd.recipe.stability_margin import MIN_ROOM, room, room_of
 
 
 def run(staleness: float, rounds: int, cut: int, steps: int = 1000, ranks: int = 2, **settings) -> dict:
@@ -40,7 +40,7 @@ def run(staleness: float, rounds: int, cut: int, steps: int = 1000, ranks: int =
 def test_room_is_little_where_learning_was_clearly_worse(
     momentum, outer, fragments, staleness, steps_per_round, is_enough
 ):
-    assert (min(room(momentum, outer, fragments, staleness, steps_per_round)) >= LEAST_ROOM) is is_enough
+    assert (min(room(momentum, outer, fragments, staleness, steps_per_round)) >= MIN_ROOM) is is_enough
 
 
 def test_room_is_either_limit_over_that_of_synchronous_sgd():

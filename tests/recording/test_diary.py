@@ -7,7 +7,7 @@ from torch import nn
 
 from lasgd.api import attach
 from lasgd.errors import PeerError
-from lasgd.recording.rank_recorder import Diary, RankReport
+from lasgd.recording.rank_recorder import RankRecorder, RankReport
 from lasgd.transport.scripted import ScriptedNetwork
 
 
@@ -15,7 +15,7 @@ def test_a_timeline_that_cannot_be_fetched_costs_nothing_else(monkeypatch):
     group = ScriptedNetwork(1, deliver_at_once=True).group(0)
     model = nn.Linear(2, 1)
     averaging = attach(model, torch.optim.SGD(model.parameters(), lr=0.1), samples=10, batch_size=1, group=group)
-    diary, tell = Diary(averaging), group.wait_exchange
+    rank_recorder, tell = RankRecorder(averaging), group.wait_exchange
 
     def exchange(topic: str, value: bytes, timeout_s: float) -> list[bytes]:
         if topic == "timeline":
@@ -23,7 +23,7 @@ def test_a_timeline_that_cannot_be_fetched_costs_nothing_else(monkeypatch):
         return tell(topic, value, timeout_s)
 
     monkeypatch.setattr(group, "wait_exchange", exchange)
-    told = diary.wait_told(RankReport(record=diary.record()), 1.0)
-    assert told.identical and told.timelines == [diary.timeline]
+    told = rank_recorder.wait_told(RankReport(record=rank_recorder.record()), 1.0)
+    assert told.identical and told.timelines == [rank_recorder.timeline]
     assert told.reports[0].notes == ["timeline.json.gz has rank 0 only: the link is too slow"]
     averaging.close()

@@ -40,8 +40,8 @@ def test_a_run_of_ones_own_loop_leaves_what_lasgd_train_leaves(tmp_path):
     found = raise_any(run_attached(3, "lasgd", loop, samples=60, run=out))
     run = read_run(out)
     assert (run.status, run.error, run.replicas_identical, run.notes) == ("finished", None, True, [])
-    assert [rank.local_steps for rank in run.ranks] == [averaging.tally.local_steps for _, averaging in found]
-    assert run.samples == found[0][1].pace.samples and run.settings["optimizer"] == "SGD"
+    assert [rank.local_steps for rank in run.ranks] == [averaging.counters.local_steps for _, averaging in found]
+    assert run.samples == found[0][1].run_state.samples and run.settings["optimizer"] == "SGD"
     saved = safetensors.torch.load((out / "model.safetensors").read_bytes())
     for _, averaging in found:
         assert all(torch.equal(saved[name], value) for name, value in averaging.mean_weights().items())
@@ -54,7 +54,7 @@ def test_a_run_that_fails_says_why_and_what_its_ranks_had_done(tmp_path):
     def loop(rank, model, averaging, optimizer):
         while True:
             train_step(model, optimizer, rank)
-            if averaging.pace.round > 3 and rank == 0:
+            if averaging.run_state.round > 3 and rank == 0:
                 raise ValueError("too many bananas")
 
     first, _ = run_attached(2, "lasgd", loop, samples=10**9, run=tmp_path)
@@ -117,18 +117,18 @@ def test_a_resumed_run_keeps_the_evaluations_from_before_its_checkpoint(tmp_path
     model = small_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with pytest.raises(KeyboardInterrupt), alone(model, optimizer, run=out) as averaging:
-        while not averaging.pace.samples:
+        while not averaging.run_state.samples:
             train_step(model, optimizer, 0)
         averaging.log(top1=0.1)
         state = averaging.state_dict()
-        while averaging.pace.samples <= state["samples"]:  # a round later than all that the checkpoint counts
+        while averaging.run_state.samples <= state["samples"]:  # a round later than all that the checkpoint counts
             train_step(model, optimizer, 0)
         averaging.log(top1=0.2)
         raise KeyboardInterrupt
     assert read_run(out).status == "interrupted"
     with alone(model, optimizer, run=out) as averaging:
         averaging.load_state_dict(state)
-        while averaging.pace.samples <= state["samples"]:
+        while averaging.run_state.samples <= state["samples"]:
             train_step(model, optimizer, 0)
         averaging.log(top1=0.3)
         averaging.stop()

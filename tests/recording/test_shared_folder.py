@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from lasgd.core.counters import Tally
-from lasgd.core.run_state import Change
+from lasgd.core.counters import RankCounters
+from lasgd.core.run_state import MembershipChange
 from lasgd.errors import DataError
-from lasgd.recording.leader_only import OfTheFirst
+from lasgd.recording.leader_only import LeaderOnlySink
 from lasgd.recording.rank_recorder import RankReport, member_events, rank_record
 from lasgd.recording.shared_folder import SharedFolder
 
@@ -22,8 +22,8 @@ def share(tmp_path):
     """Makes a rank's share in the folder. All see the same `members`, a list that the test changes."""
 
     def made(rank: int, members: list[int]) -> SharedFolder:
-        tally = Tally(batch_size=8, local_steps=rank, samples=8 * rank)
-        report = RankReport(record=rank_record(rank, tally, rounds=3, compute_s=1.0, bytes_sent=0))
+        counters = RankCounters(batch_size=8, local_steps=rank, samples=8 * rank)
+        report = RankReport(record=rank_record(rank, counters, rounds=3, compute_s=1.0, bytes_sent=0))
         return SharedFolder(tmp_path, rank, lambda: members, lambda: report)
 
     return made
@@ -43,12 +43,12 @@ def test_lower_ranks_that_write_into_another_folder_do_not_count(share):
 
 def test_what_a_lost_rank_had_done_is_known_to_those_who_share_its_folder(share):
     share(1, [0, 1, 2])
-    own = [RankReport(record=rank_record(rank, Tally(batch_size=8), 3, 1.0, 0)) for rank in (2, 0)]
+    own = [RankReport(record=rank_record(rank, RankCounters(batch_size=8), 3, 1.0, 0)) for rank in (2, 0)]
     known = share(0, [0, 1, 2]).with_lost(own, [0, 1, 2, 7])
     assert [(report.record.rank, report.record.samples) for report in known] == [(0, 0), (1, 8), (2, 0)]
 
 
-class Output:
+class MetricsSink:
     def __init__(self, heard: list[str]):
         self._heard = heard
         heard.append("opened")
@@ -63,7 +63,7 @@ class Output:
 def test_an_output_goes_over_to_the_next_rank_and_is_given_back_to_one_that_returns(share):
     members, heard = [0, 1], []
     share(0, members)
-    output: Any = OfTheFirst(share(1, members).is_first, lambda: Output(heard))
+    output: Any = LeaderOnlySink(share(1, members).is_first, lambda: MetricsSink(heard))
     output.add("before")
     members.remove(0)
     output.add("alone")
@@ -106,7 +106,7 @@ def test_results_that_cannot_be_written_are_tried_once(share):
 
 
 def test_a_rank_that_comes_back_is_told_from_one_that_is_new():
-    changes = [Change(5, joined=(), lost=(1,)), Change(9, joined=(1, 4), lost=())]
+    changes = [MembershipChange(5, joined=(), lost=(1,)), MembershipChange(9, joined=(1, 4), lost=())]
     events = member_events(SimpleNamespace(changes=changes))  # type: ignore[arg-type]
     assert [(event.rank, event.round, event.what) for event in events] == [
         (1, 5, "gone"),

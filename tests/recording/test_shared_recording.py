@@ -10,7 +10,7 @@ from helpers import raise_any, small_model, train_step, wait_all
 from lasgd.errors import ConfigurationError
 from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
-from lasgd.rendezvous.membership_service import Roster
+from lasgd.rendezvous.membership_service import MembershipService
 from lasgd.run_folder.lock import SharedClaim, claimed_for_loop
 from lasgd.run_folder.records import read_metrics, read_run
 
@@ -21,7 +21,7 @@ def lighthouse(monkeypatch):
     secret = Secret.fresh()
     for name, value in secret.environment().items():
         monkeypatch.setenv(name, value)
-    server = StoreServer("127.0.0.1", 0, secret, [Roster(founders=2, is_new=True)])
+    server = StoreServer("127.0.0.1", 0, secret, [MembershipService(founders=2, is_new=True)])
     yield server.address
     server.close()
 
@@ -35,9 +35,9 @@ def test_a_rank_that_fails_ends_the_record_only_if_it_is_the_last_one(tmp_path, 
         ) as averaging:
             if averaging.rank == 0:
                 averaging.log(top1=0.1)
-            while not averaging.pace.round or averaging.pace.members == (0, 1):
+            while not averaging.run_state.round or averaging.run_state.members == (0, 1):
                 train_step(model, optimizer, seed=averaging.rank)
-                if averaging.rank == 0 and averaging.pace.round > 3:
+                if averaging.rank == 0 and averaging.run_state.round > 3:
                     raise ValueError("too many bananas")
             assert not (tmp_path / "run.json").exists()
             averaging.log(top1=0.5)

@@ -12,7 +12,7 @@ from lasgd.network.secret import Secret
 from lasgd.network.store_client import SharedStore, StoreClient
 from lasgd.network.store_server import StoreServer
 from lasgd.rendezvous.group import KEPT_EPOCHS, ElasticGroup
-from lasgd.rendezvous.membership_service import Roster
+from lasgd.rendezvous.membership_service import MembershipService
 from lasgd.transport import c10d
 from training_runs import wait_until
 
@@ -30,7 +30,7 @@ def test_ranks_average_without_one_that_reaches_the_lighthouse_but_not_all_of_th
         group.leave()
         return tuple(group.members)
 
-    with StoreServer("127.0.0.1", 0, secret, [Roster(3, is_new=True)]) as server:
+    with StoreServer("127.0.0.1", 0, secret, [MembershipService(3, is_new=True)]) as server:
         found = wait_all([lambda rank=rank: join(rank, server.address) for rank in range(3)])
     assert found[:2] == [(0, 1), (0, 1)]
     assert isinstance(found[2], PeerError) and "the run has ended without this rank" in str(found[2])
@@ -63,7 +63,7 @@ def test_what_is_kept_for_newcomers_may_grow_while_it_is_being_left():
 @pytest.mark.timeout(60)
 def test_the_store_does_not_grow_with_every_epoch():
     secret = Secret.fresh()
-    with StoreServer("127.0.0.1", 0, secret, [Roster(1, is_new=True)]) as server:
+    with StoreServer("127.0.0.1", 0, secret, [MembershipService(1, is_new=True)]) as server:
         group = ElasticGroup(server.address, secret, 30.0)
         store = SharedStore(client := StoreClient(server.address, secret), LIMIT_S)
 
@@ -90,7 +90,7 @@ def test_a_rank_goes_on_telling_that_it_is_there_whatever_happens_to_one_beat(mo
 
     monkeypatch.setattr(ElasticGroup, "_keep", fails_at_first)
     secret = Secret.fresh()
-    with StoreServer("127.0.0.1", 0, secret, [Roster(1, is_new=True)]) as server:
+    with StoreServer("127.0.0.1", 0, secret, [MembershipService(1, is_new=True)]) as server:
         group = ElasticGroup(server.address, secret, 30.0)
         wait_until(lambda: len(tries) > 3, "more beats")
         group.leave()

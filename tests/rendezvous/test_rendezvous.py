@@ -21,7 +21,7 @@ from lasgd.network.secret import Secret
 from lasgd.rendezvous import torchrun as rendezvous
 from lasgd.rendezvous.torchrun import _torchs_store, _wait_told, meet
 from lasgd.transport import c10d
-from lasgd.transport.c10d import C10dGroup
+from lasgd.transport.c10d import GlooTransport
 from training_runs import wait_until
 from warm_python import server
 
@@ -104,7 +104,8 @@ def test_an_exchange_ends_in_time_when_the_host_of_the_store_stands_still(port):
     host.start()
     try:
         joins = [
-            lambda rank=rank: C10dGroup(dist.PrefixStore("run", client(port)), rank, 2, LIMIT_S) for rank in range(2)
+            lambda rank=rank: GlooTransport(dist.PrefixStore("run", client(port)), rank, 2, LIMIT_S)
+            for rank in range(2)
         ]
         groups = raise_any(wait_all(joins))
         for operation in ("multi_get", "set"):
@@ -199,7 +200,8 @@ def test_a_rank_that_waits_for_others_learns_soon_that_the_store_is_gone(port, m
     host.start()
     try:
         joins = [
-            lambda rank=rank: C10dGroup(dist.PrefixStore("run", client(port)), rank, 2, LIMIT_S) for rank in range(2)
+            lambda rank=rank: GlooTransport(dist.PrefixStore("run", client(port)), rank, 2, LIMIT_S)
+            for rank in range(2)
         ]
         first, second = raise_any(wait_all(joins))
         os.kill(host.pid, number)

@@ -7,7 +7,14 @@ from itertools import pairwise
 
 import pytest
 
-from lasgd.rendezvous.membership_service import APART_S, FOUNDERS_S, LOST_S, PATIENCE_S, SILENT_S, Roster
+from lasgd.rendezvous.membership_service import (
+    APART_S,
+    FOUNDERS_S,
+    HEARTBEAT_TIMEOUT_S,
+    LOST_S,
+    PATIENCE_S,
+    MembershipService,
+)
 
 SAME = "the epoch that it is in"
 
@@ -17,8 +24,8 @@ class Server:
 
     def __init__(self, founders: int = 2):
         self.now_s = 0.0
-        self.roster = Roster(founders, now_s=lambda: self.now_s)
-        self.now_s += SILENT_S
+        self.roster = MembershipService(founders, now_s=lambda: self.now_s)
+        self.now_s += HEARTBEAT_TIMEOUT_S
         self.ranks: list[Rank] = []
 
     def rank(self, rank: int = -1) -> Rank:
@@ -36,7 +43,7 @@ class Server:
 
     def lose(self, rank: Rank) -> None:
         rank.is_alive = False
-        self.pass_s(SILENT_S + 0.2)
+        self.pass_s(HEARTBEAT_TIMEOUT_S + 0.2)
 
     def leave_epoch(self, *members: Rank, **more: object) -> None:
         """These have found that their epoch has failed, and ask for the next one."""
@@ -113,7 +120,7 @@ def test_founders_that_are_lost_before_the_run_begins_are_not_waited_for():
         founder.ask("enter", founds=True)
     third.is_alive = False
     fourth.ask("leave")  # before it has asked for anything: it may still come, and is waited for
-    server.pass_s(SILENT_S + 0.2)
+    server.pass_s(HEARTBEAT_TIMEOUT_S + 0.2)
     assert not first.epoch
     fourth.ask("enter", founds=True)
     assert first.members == second.members == fourth.members == (0, 1, 3)
@@ -217,7 +224,7 @@ def test_one_that_hung_and_is_lost_costs_the_others_nothing():
 def test_ranks_are_never_given_twice():
     server = running()
     server.ranks[2].is_alive = False
-    server.pass_s(2 * SILENT_S)
+    server.pass_s(2 * HEARTBEAT_TIMEOUT_S)
     newcomer = server.rank()
     newcomer.ask("enter", founds=True)
     assert newcomer.rank == 3
@@ -225,20 +232,20 @@ def test_ranks_are_never_given_twice():
 
 def test_a_server_that_is_started_again_learns_who_is_in_before_it_decides():
     server = running()
-    server.roster = Roster(3, now_s=lambda: server.now_s)
+    server.roster = MembershipService(3, now_s=lambda: server.now_s)
     newcomer = server.rank()
     newcomer.ask("enter", founds=True)
     assert newcomer.told == {}
-    server.pass_s(SILENT_S + 0.1)
+    server.pass_s(HEARTBEAT_TIMEOUT_S + 0.1)
     assert newcomer.told == {"is_running": True, "rank": 3, "members": [0, 1, 2]}
 
 
 def test_a_server_that_is_started_again_gives_no_number_before_it_knows_the_members():
     server, given = running(), []
-    server.roster = Roster(3, now_s=lambda: server.now_s)
+    server.roster = MembershipService(3, now_s=lambda: server.now_s)
     server.roster.asked("number", [], given.extend)
     assert not given
-    server.pass_s(SILENT_S + 0.1)
+    server.pass_s(HEARTBEAT_TIMEOUT_S + 0.1)
     assert json.loads(given[0]) == {"has_ended": False, "rank": 3}
 
 

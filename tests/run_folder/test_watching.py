@@ -14,7 +14,7 @@ import pytest
 from lasgd.errors import ConfigurationError
 from lasgd.run_folder.lock import claimed
 from lasgd.run_folder.progress import FILE, ProgressFile
-from lasgd.run_folder.status import SILENT_S, look, newest_run
+from lasgd.run_folder.status import HEARTBEAT_TIMEOUT_S, look, newest_run
 
 
 def write_line(out, started_at: float = 0.0) -> None:
@@ -28,7 +28,7 @@ def age(path, seconds: float) -> None:
 
 def test_a_run_that_writes_is_running_and_one_that_has_ended_says_how(tmp_path):
     write_line(tmp_path)
-    assert look(tmp_path).status == "running" and look(tmp_path).silent_s < SILENT_S
+    assert look(tmp_path).status == "running" and look(tmp_path).silent_s < HEARTBEAT_TIMEOUT_S
     (tmp_path / "run.json").write_text(json.dumps({"status": "failed"}))
     assert look(tmp_path).status == "failed"
 

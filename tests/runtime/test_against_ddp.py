@@ -61,12 +61,12 @@ def rank_main(rank: int, port: int, results) -> None:
             parallel = nn.parallel.DistributedDataParallel(model)
             theirs = trained(model, optimizer, parallel, rank, lambda step: step == STEPS)
             overlapped, averaging = ours(rank, True, norm)
-            found |= {f"{norm}: steps": averaging.tally.local_steps, f"{norm}: ddp": torch.equal(overlapped, theirs)}
+            found |= {f"{norm}: steps": averaging.counters.local_steps, f"{norm}: ddp": torch.equal(overlapped, theirs)}
         alone, averaging_alone = ours(rank, False)
         overlapped, averaging = ours(rank, True)
         found["text"] = torch.equal(overlapped, alone)
-        found["agreed"] = averaging.pace.samples == averaging_alone.pace.samples
-        found["rounds"] = averaging.pace.round == averaging_alone.pace.round == STEPS
+        found["agreed"] = averaging.run_state.samples == averaging_alone.run_state.samples
+        found["rounds"] = averaging.run_state.round == averaging_alone.run_state.round == STEPS
         # Between two ranks the ring sends each once: the gradients in float32, and per step a header of two rows.
         sent = (4 * overlapped.numel() + 8 * 2 * HEADER_COLUMNS) * STEPS
         found["bytes"] = averaging.group.bytes_sent == averaging_alone.group.bytes_sent == sent

@@ -14,9 +14,9 @@ import torch
 import lasgd
 from helpers import LIMIT_S, alone, raise_any, small_model, train_step, wait_all
 from lasgd.core.header import Column
-from lasgd.core.momentum import LEAST_FRAGMENTS
+from lasgd.core.momentum import MIN_FRAGMENTS
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import End
+from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, DivergenceError, PeerError, ProtocolError
 from lasgd.runtime.lifecycle.phase import Phase
 from lasgd.runtime.resharding import is_healthy
@@ -86,9 +86,9 @@ class Stepwise:
         step(self.models[rank], self.optimizers[rank], gradient)
 
     def deliver(self):
-        rounds = [a.pace.round for a in self.averagings]
+        rounds = [a.run_state.round for a in self.averagings]
         self.network.deliver()
-        wait_until(lambda: all(a.pace.round > r for a, r in zip(self.averagings, rounds, strict=True)))
+        wait_until(lambda: all(a.run_state.round > r for a, r in zip(self.averagings, rounds, strict=True)))
 
     def x(self):
         return [m.x.item() for m in self.models]
@@ -125,7 +125,7 @@ def test_a_late_mean_keeps_the_local_steps_taken_meanwhile(two):
     ranks.step(0)
     ranks.step(1)
     assert ranks.x() == [2.0 + 3.0, 2.0]
-    assert ranks.averagings[0].tally.staleness.max_steps == 4
+    assert ranks.averagings[0].counters.staleness.max_steps == 4
 
 
 def test_a_rank_in_the_middle_of_a_long_step_joins_round_after_round(two):
@@ -134,8 +134,8 @@ def test_a_rank_in_the_middle_of_a_long_step_joins_round_after_round(two):
     for _ in range(5):  # rank 1's training thread does nothing at all
         ranks.deliver()
         ranks.step(0)
-    assert [a.tally.local_steps for a in ranks.averagings] == [5, 0]
-    assert ranks.averagings[0].pace.round == 5
+    assert [a.counters.local_steps for a in ranks.averagings] == [5, 0]
+    assert ranks.averagings[0].run_state.round == 5
 
 
 def test_the_boundary_does_not_wait_while_the_communicator_holds_the_residual(two):
@@ -174,7 +174,7 @@ def test_every_planned_fault_fires_on_every_rank_and_its_error_names_rank_and_ro
         wait_until(averaging._parts.communicator.ended.is_set)
         with pytest.raises(PeerError, match=rf"rank {rank} of 2: round {round_}: planned: silent: 1"):
             ranks.step(rank)
-        assert averaging._course.now is Phase.FAILED
+        assert averaging._lifecycle.now is Phase.FAILED
 
 
 def test_a_loop_that_passes_over_errors_of_its_steps_meets_the_failure_at_its_next_batch(two):
@@ -253,9 +253,9 @@ def test_all_replicas_are_equal_bit_for_bit_at_the_agreed_end():
     _, models, attached = attach_points([0.0, 1.0, 5.0], samples=300, lr=0.001)
     ended = raise_any(wait_all([lambda r=r: train_to_the_end(r, models, attached) for r in range(3)]))
     assert len({m.x.item() for m in models}) == 1
-    assert {a.pace.end for a in ended} == {End.SAMPLES}
-    assert len({a.pace.round for a in ended}) == 1
-    assert {a._course.now for a in ended} == {Phase.CLOSED}
+    assert {a.run_state.end for a in ended} == {EndReason.SAMPLES}
+    assert len({a.run_state.round for a in ended}) == 1
+    assert {a._lifecycle.now for a in ended} == {Phase.CLOSED}
 
 
 def test_a_rank_whose_loader_ends_early_goes_on_answering():
@@ -265,7 +265,7 @@ def test_a_rank_whose_loader_ends_early_goes_on_answering():
     def train(r: int) -> lasgd.Averaging:
         averaging, optimizer = attached[r]
         with averaging:
-            while not averaging.finished and averaging.tally.local_steps < (10**9 if r else 3):
+            while not averaging.finished and averaging.counters.local_steps < (10**9 if r else 3):
                 step(models[r], optimizer, r + 1.0)
                 if r:  # or it might use up the budget first, on a busy machine
                     assert has_left.wait(LIMIT_S)
@@ -273,10 +273,10 @@ def test_a_rank_whose_loader_ends_early_goes_on_answering():
         return averaging
 
     ended = raise_any(wait_all([lambda r=r: train(r) for r in range(2)]))
-    assert ended[0].tally.local_steps == 3
-    assert ended[0].pace.samples >= 400
+    assert ended[0].counters.local_steps == 3
+    assert ended[0].run_state.samples >= 400
     assert models[0].x.item() == models[1].x.item()
-    assert ended[0].tally.waited_s > 0
+    assert ended[0].counters.waited_s > 0
 
 
 def test_when_all_loaders_end_early_that_is_the_end_and_every_rank_says_so():
@@ -284,7 +284,7 @@ def test_when_all_loaders_end_early_that_is_the_end_and_every_rank_says_so():
     with pytest.warns(UserWarning, match=r"ended after 6 of 10,000 samples \(0.1% of the budget\)") as said:
         ended = raise_any(wait_all([lambda r=r: train_to_the_end(r, models, attached, early=True) for r in range(2)]))
     assert len(said) == 2
-    assert {a.pace.end for a in ended} == {End.LEFT}
+    assert {a.run_state.end for a in ended} == {EndReason.LEFT}
     assert models[0].x.item() == models[1].x.item() == 4.0
 
 
@@ -303,7 +303,7 @@ def test_the_end_agreed_while_a_rank_is_inside_a_long_step_discards_that_step(tw
         averaging.wait_end()
         averaging.wait_end()  # twice is harmless
     assert ranks.x() == [2.0, 2.0]
-    assert all(a.tally.waited_s < LIMIT_S / 2 for a in ranks.averagings)
+    assert all(a.counters.waited_s < LIMIT_S / 2 for a in ranks.averagings)
 
 
 def test_stop_from_a_signal_that_arrives_while_the_communicator_is_being_woken_is_harmless(two):
@@ -323,7 +323,7 @@ def test_stop_from_a_signal_that_arrives_while_the_communicator_is_being_woken_i
     ranks.step(0)
     ranks.step(1)
     raise_any(wait_all([a.wait_end for a in ranks.averagings]))
-    assert averaging.pace.end is End.STOP
+    assert averaging.run_state.end is EndReason.STOP
 
 
 def test_stop_ends_all_in_the_same_round_without_a_last_average():
@@ -334,13 +334,13 @@ def test_stop_ends_all_in_the_same_round_without_a_last_average():
         with averaging:
             while not averaging.finished:
                 step(models[r], optimizer)
-                if r == 1 and averaging.tally.local_steps == 5:
+                if r == 1 and averaging.counters.local_steps == 5:
                     averaging.stop()
-            return averaging.pace.end, averaging.pace.round, averaging.checkpoint_due
+            return averaging.run_state.end, averaging.run_state.round, averaging.checkpoint_due
 
     first, second = raise_any(wait_all([lambda: rank(0), lambda: rank(1)]))
     assert first == second
-    assert first[0] is End.STOP and first[2] == 1
+    assert first[0] is EndReason.STOP and first[2] == 1
 
 
 def test_waiting_for_the_end_counts_as_waiting_only_until_it_is_agreed(two):
@@ -350,7 +350,7 @@ def test_waiting_for_the_end_counts_as_waiting_only_until_it_is_agreed(two):
     ranks.network.deliver_at_once = True
     raise_any(wait_all([averaging.wait_end for averaging in ranks.averagings] + [ranks.network.deliver]))
     for averaging in ranks.averagings:
-        assert 0 < averaging.tally.waited_s <= averaging.end_agreed_s - begin_s
+        assert 0 < averaging.counters.waited_s <= averaging.end_agreed_s - begin_s
 
 
 @pytest.fixture
@@ -382,16 +382,16 @@ def test_on_any_schedule_of_real_threads_no_step_is_lost_or_counted_twice(fragme
     def rank(r):
         averaging, optimizer = attached[r]
         with averaging:
-            while averaging.tally.local_steps < steps or not averaging.tally.staleness.merges:
+            while averaging.counters.local_steps < steps or not averaging.counters.staleness.merges:
                 step(models[r], optimizer, -float(r + 1))
         return averaging
 
     ended = raise_any(wait_all([lambda r=r: rank(r) for r in range(n)]))
-    assert all(a.pace.end is End.LEFT for a in ended)
+    assert all(a.run_state.end is EndReason.LEFT for a in ended)
     assert all(torch.equal(m.x, models[0].x) for m in models)
-    expected = sum((r + 1) * a.tally.local_steps for r, a in enumerate(ended)) / 3
+    expected = sum((r + 1) * a.counters.local_steps for r, a in enumerate(ended)) / 3
     # each of at most `rounds` means and corrections rounds values below twice the end to half an ulp, on three ranks
-    tolerance = 3 * 3 * ended[0].pace.round * 2 * max(512, expected) * 2**-53
+    tolerance = 3 * 3 * ended[0].run_state.round * 2 * max(512, expected) * 2**-53
     assert (models[0].x - expected).abs().max() <= tolerance
 
 
@@ -409,14 +409,14 @@ def test_what_a_wire_format_rounds_off_is_in_the_last_exact_average(wire, fragme
     def rank(r):
         averaging, optimizer = attached[r]
         with averaging:
-            while averaging.tally.local_steps < steps or not averaging.tally.staleness.merges:
+            while averaging.counters.local_steps < steps or not averaging.counters.staleness.merges:
                 models[r].x.grad = -pushes[r]
                 optimizer.step()
         return averaging
 
     ended = raise_any(wait_all([lambda r=r: rank(r) for r in range(n)]))
     assert all(torch.equal(m.x, models[0].x) for m in models)
-    expected = sum(push * a.tally.local_steps for push, a in zip(pushes, ended, strict=True)) / n
+    expected = sum(push * a.counters.local_steps for push, a in zip(pushes, ended, strict=True)) / n
     torch.testing.assert_close(models[0].x.detach(), expected, rtol=0, atol=1e-8)
 
 
@@ -475,7 +475,7 @@ def test_momentum_of_coarse_averages_keeps_one_copy_of_the_mean_for_both():
     assert averaging.replica.wait_state(1.0)["latest_mean"].tolist() == [9.0] * 300
 
 
-@pytest.mark.parametrize(("rows", "of_mean"), [(1, 0.0), (LEAST_FRAGMENTS, 0.8)])
+@pytest.mark.parametrize(("rows", "of_mean"), [(1, 0.0), (MIN_FRAGMENTS, 0.8)])
 def test_the_mean_of_a_model_with_too_few_rows_for_several_fragments_has_no_momentum(rows, of_mean):
     """With a single fragment it would diverge."""
     network, models = ScriptedNetwork(2, deliver_at_once=True), [torch.nn.Linear(8, rows, bias=False) for _ in "ab"]
@@ -493,13 +493,13 @@ def test_the_mean_of_a_model_with_too_few_rows_for_several_fragments_has_no_mome
 
 def test_a_rank_that_sat_out_when_it_was_stored_sits_out_when_it_goes_on():
     before, _ = attach(Point([0.0, 0.0]), ScriptedNetwork(1, deliver_at_once=True).group(0))
-    before.replica.load_state(before.replica.wait_state(1.0) | {"is_sitting_out": True})
+    before.replica.load_state(before.replica.wait_state(1.0) | {"is_recovering": True})
     state = before.state_dict()
     assert not is_healthy({"averaging": state})
     after, _ = attach(Point([0.0, 0.0]), ScriptedNetwork(1, deliver_at_once=True).group(0))
-    assert not after.replica.is_sitting_out
+    assert not after.replica.is_recovering
     after.load_state_dict(state)
-    assert after.replica.is_sitting_out
+    assert after.replica.is_recovering
     for averaging in (before, after):
         averaging.close("test over")
 
@@ -513,7 +513,7 @@ def test_closing_twice_and_before_the_start_is_harmless():
     averaging.close()
     averaging.close("again")
     train_step(model, optimizer, 0)  # the hooks are gone
-    assert averaging.tally.local_steps == 0
+    assert averaging.counters.local_steps == 0
     with pytest.raises(ConfigurationError, match="closed"), averaging:
         pass
 
@@ -576,7 +576,7 @@ def test_the_first_step_starts_and_finish_ends():
     assert averaging.mean_weights()["0.weight"].equal(model[0].weight)  # after the last exact average
     averaging.finish()
     averaging.finish()
-    assert averaging._course.now is Phase.CLOSED
+    assert averaging._lifecycle.now is Phase.CLOSED
 
 
 def test_finish_leaves_at_once_while_an_error_is_on_its_way_and_the_others_have_its_words():
@@ -635,9 +635,9 @@ def test_attach_sees_to_the_least_number_of_fragments_that_momentum_of_the_mean_
     options = {"fragments": "auto", "algorithm_settings": {"outer_momentum": 0.8}}
     averaging, optimizer = attach(model, ScriptedNetwork(1, deliver_at_once=True).group(0), **options)
     with averaging:
-        while averaging.pace.round < 12:
+        while averaging.run_state.round < 12:
             train_step(model, optimizer, 0)
-        assert averaging.pace.fragments >= LEAST_FRAGMENTS
+        assert averaging.run_state.fragments >= MIN_FRAGMENTS
         averaging.close()
 
 
@@ -670,7 +670,7 @@ def test_mean_weights_during_the_run_are_the_mean_and_after_it_the_replica(keep,
             step(models[r], optimizer)
             seen[r] = averaging.mean_weights()["x"].tolist()
             both_have_seen.wait(LIMIT_S)
-            averaging.tally.has_left = True
+            averaging.counters.has_left = True
             while not averaging.finished:
                 step(models[r], optimizer)
         after = averaging.mean_weights()["x"]
@@ -747,8 +747,8 @@ def test_evaluations_get_whole_means_at_equal_parts_of_the_budget():
     with averaging:
         while not averaging.finished:
             step(model, optimizer)
-            rounds = averaging.pace.round  # the second round from here has this step's sample in its header
-            wait_until(lambda rounds=rounds: averaging.finished or averaging.pace.round >= rounds + 2)
+            rounds = averaging.run_state.round  # the second round from here has this step's sample in its header
+            wait_until(lambda rounds=rounds: averaging.finished or averaging.run_state.round >= rounds + 2)
     assert [10 * (k.samples // 10) for k in delivered] == [10, 20, 30]  # the end of the last part is the run's
     assert all(kept.vector.tolist() == [1.0] * 5 for kept in delivered)
     assert [k.samples for k in delivered] == sorted({k.samples for k in delivered})
@@ -765,8 +765,8 @@ def test_a_resumed_run_does_not_repeat_the_evaluation_before_its_checkpoint():
     with averaging:
         while not averaging.finished:
             step(model, optimizer)
-            rounds = averaging.pace.round
-            wait_until(lambda rounds=rounds: averaging.finished or averaging.pace.round >= rounds + 2)
+            rounds = averaging.run_state.round
+            wait_until(lambda rounds=rounds: averaging.finished or averaging.run_state.round >= rounds + 2)
     assert [kept.evaluation for kept in delivered] == [3]
 
 
@@ -787,15 +787,15 @@ def test_a_resumed_run_goes_on_with_the_same_residual_and_counts(two):
     _, models, attached = attach_points(values, lr=0.0, checkpoints=10, samples=10**4, steps_per_round=1e-9)
     raise_any(wait_all([lambda r=r: attached[r][0].load_state_dict(states[r]) for r in range(2)]))
     for (averaging, _), state in zip(attached, states, strict=True):
-        assert averaging.tally.local_steps == averaging.tally.samples == 1
-        assert (averaging.pace.round, averaging.pace.samples) == (1, 2)
+        assert averaging.counters.local_steps == averaging.counters.samples == 1
+        assert (averaging.run_state.round, averaging.run_state.samples) == (1, 2)
         again = averaging.state_dict()
         assert torch.equal(again.pop("residual"), state["residual"])
         assert again == {k: v for k, v in state.items() if k != "residual"} | {"agreed_samples": 2}
 
     ended = raise_any(wait_all([lambda r=r: train_to_the_end(r, models, attached, early=True) for r in range(2)]))
     assert [m.x.item() for m in models] == [2.0, 2.0]
-    assert ended[0].tally.local_steps == 4
+    assert ended[0].counters.local_steps == 4
 
 
 def test_state_of_another_run_is_refused_with_what_differs():
@@ -833,8 +833,8 @@ def test_recorders_hear_of_every_round_and_step():
         while not averaging.finished:
             train_step(model, optimizer, 0)
     kinds = [kind for kind, _ in records]
-    assert kinds.count("compute") == averaging.tally.local_steps
-    assert kinds.count("round") == averaging.pace.round + 1  # and the last exact average
+    assert kinds.count("compute") == averaging.counters.local_steps
+    assert kinds.count("round") == averaging.run_state.round + 1  # and the last exact average
     assert all(ordered for _, ordered in records)
 
 
@@ -844,7 +844,7 @@ def test_independent_ranks_never_exchange_a_vector():
     ended = raise_any(wait_all([lambda r=r: train_to_the_end(r, models, attached) for r in range(2)]))
     assert network.collectives == collectives
     assert [m.x.item() for m in models] == [0.0, 4.0]
-    assert [a.tally.local_steps for a in ended] == [5, 5]
+    assert [a.counters.local_steps for a in ended] == [5, 5]
     assert vector(models[0]).item() == 0.0
 
 
@@ -860,8 +860,8 @@ def test_waking_up_and_making_the_snapshot_are_part_of_a_round_so_that_rounds_ke
 
     averaging.replica.snapshot = slow_snapshot
     headers = []
-    agree = averaging.pace.agree
-    averaging.pace.agree = lambda outcome: (headers.append(outcome.header.clone()), agree(outcome))
+    agree = averaging.run_state.agree
+    averaging.run_state.agree = lambda outcome: (headers.append(outcome.header.clone()), agree(outcome))
     averaging.start()
     for _ in range(3):
         step(model, optimizer)
@@ -877,8 +877,8 @@ def test_a_rank_whose_loop_ends_long_before_the_others_says_so(two):
     ranks.network.deliver_at_once = True
     first, second = ranks.averagings
 
-    def goes_on():
-        while not second.tally.local_steps or first._end.has_warned is False:
+    def is_running():
+        while not second.counters.local_steps or first._end.has_warned is False:
             ranks.step(1)
         second.stop()
         second.wait_end()
@@ -886,4 +886,4 @@ def test_a_rank_whose_loop_ends_long_before_the_others_says_so(two):
     with pytest.warns(
         UserWarning, match=r"rank 0 of 2: .*its loop has ended at \d+\.\d% of the budget, while others go"
     ):
-        raise_any(wait_all([first.wait_end, goes_on, ranks.network.deliver]))
+        raise_any(wait_all([first.wait_end, is_running, ranks.network.deliver]))

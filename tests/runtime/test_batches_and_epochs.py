@@ -8,8 +8,8 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Te
 
 import lasgd
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, wait_all
-from lasgd.core.counters import Tally
-from lasgd.core.run_state import End, Pace
+from lasgd.core.counters import RankCounters
+from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.data_iterator import WARN_AFTER_BATCHES, Loop
 from lasgd.transport.scripted import ScriptedNetwork
@@ -20,18 +20,18 @@ class Run:
     """One rank's loop, and all that it hears of the others: the progress that the test sets."""
 
     def __init__(self, budget: int = 100):
-        self.pace, self.tally = Pace(2, budget), Tally(1)
+        self.run_state, self.counters = RunState(2, budget), RankCounters(1)
         self.begun: list = []
         self.ends_waited = 0
-        self.loop = Loop(self.pace, self.tally, self.begun.append, self._wait_end)
+        self.loop = Loop(self.run_state, self.counters, self.begun.append, self._wait_end)
 
     def _wait_end(self) -> None:
         self.ends_waited += 1
 
     def advance(self, samples: int) -> None:
-        self.pace.samples += samples
-        if self.pace.samples >= self.pace.budget:
-            self.pace.end = End.SAMPLES
+        self.run_state.samples += samples
+        if self.run_state.samples >= self.run_state.budget:
+            self.run_state.end = EndReason.SAMPLES
 
 
 def test_batches_begin_the_data_anew_until_the_end_and_then_wait_for_the_last_average():
@@ -78,7 +78,7 @@ def test_after_an_early_end_all_ranks_have_had_the_same_epochs_however_far_each_
         for _ in run.loop.batches([0]):
             run.advance(10)
             if epoch == epoch_of_the_stop:
-                run.pace.samples, run.pace.end = 35, End.STOP
+                run.run_state.samples, run.run_state.end = 35, EndReason.STOP
     assert had == [0, 1, 2, 3]
 
 
@@ -189,8 +189,8 @@ def test_a_loop_that_never_steps_or_no_longer_does_is_told_so(steps):
     run = Run()
     with pytest.warns(UserWarning, match="1,000 batches without a step of the optimizer"):
         for _ in run.loop.batches([0]):
-            run.tally.local_steps += run.tally.local_steps < steps
-            run.pace.end = End.STOP if len(run.begun) > steps + WARN_AFTER_BATCHES else None
+            run.counters.local_steps += run.counters.local_steps < steps
+            run.run_state.end = EndReason.STOP if len(run.begun) > steps + WARN_AFTER_BATCHES else None
 
 
 # Whole runs
@@ -220,7 +220,7 @@ def test_an_ordinary_loop_over_batches_needs_nothing_else_to_end_with_identical_
     raise_any(
         wait_all([lambda r=r: train(models[r], optimizers[r], averagings[r].batches(loaders[r])) for r in range(3)])
     )
-    assert all(averaging.pace.end is End.SAMPLES for averaging in averagings)
+    assert all(averaging.run_state.end is EndReason.SAMPLES for averaging in averagings)
     assert len({vector(model).numpy().tobytes() for model in models}) == 1
     for averaging in averagings:
         averaging.finish()

@@ -7,12 +7,12 @@ import threading
 import pytest
 
 from lasgd.errors import PeerError
-from lasgd.runtime.membership.min_ranks import EnoughRanks
+from lasgd.runtime.membership.min_ranks import MinRanksGuard
 
 
 def test_it_says_once_that_ranks_are_missing_and_once_that_they_are_there():
     said = []
-    ranks = EnoughRanks(least=3, waits=False, say=said.append)
+    ranks = MinRanksGuard(least=3, waits=False, say=said.append)
     for members in ((0, 1, 2), (0, 1), (0,), (0, 4), (0, 4, 5)):
         ranks.enter(members)
     assert said == [
@@ -23,7 +23,7 @@ def test_it_says_once_that_ranks_are_missing_and_once_that_they_are_there():
 
 
 def test_it_waits_until_there_are_enough():
-    ranks = EnoughRanks(least=2, waits=True, say=lambda _: None)
+    ranks = MinRanksGuard(least=2, waits=True, say=lambda _: None)
     ranks.enter((0,))
     joining = threading.Timer(0.05, ranks.enter, [(0, 1)])
     joining.start()
@@ -32,7 +32,7 @@ def test_it_waits_until_there_are_enough():
 
 
 def test_what_goes_wrong_meanwhile_ends_the_wait():
-    ranks = EnoughRanks(least=2, waits=True, say=lambda _: None)
+    ranks = MinRanksGuard(least=2, waits=True, say=lambda _: None)
     ranks.enter((0,))
 
     def is_over() -> bool:

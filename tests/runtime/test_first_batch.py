@@ -31,7 +31,7 @@ def said_when_beginning_with(seeds: list[int], by_hand: bool, named: bool = Fals
                 output = models[r](input=x) if named else models[r](x)
                 nn.functional.mse_loss(output, y).backward()
                 optimizers[r].step()
-                if averaging.pace.round > 3 and averaging.tally.local_steps > 3:
+                if averaging.run_state.round > 3 and averaging.counters.local_steps > 3:
                     averaging.stop()
         averaging.finish()
 
@@ -60,9 +60,9 @@ def test_an_evaluation_before_the_first_step_is_not_taken_for_the_first_batch():
     with torch.no_grad():
         model(batch(0)[0])
     model.eval()(batch(0)[0])
-    assert not averaging.tally.first_batch
+    assert not averaging.counters.first_batch
     model.train()(batch(0)[0])
-    assert averaging.tally.first_batch
+    assert averaging.counters.first_batch
     assert not model._forward_pre_hooks
     averaging.close()
 
@@ -72,7 +72,7 @@ def test_a_model_can_be_copied_and_saved_before_its_first_step():
     averaging = alone(model, torch.optim.SGD(model.parameters(), lr=0.1))
     for other in (copy.deepcopy(model), pickle.loads(pickle.dumps(model))):
         other(batch(0)[0])
-    assert not averaging.tally.first_batch
+    assert not averaging.counters.first_batch
     averaging.close()
     assert not model._forward_pre_hooks
 

@@ -10,7 +10,7 @@ from torch import nn
 
 import lasgd
 from helpers import alone, batch, raise_any, small_model, train_step, wait_all
-from lasgd.core.run_state import End
+from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError
 from lasgd.transport.scripted import ScriptedNetwork
 from scripted_driver import vector
@@ -46,7 +46,7 @@ def loop(model, optimizer, steps):
     ids=["adamw", "fused adamw", "fused sgd", "foreach sgd", "adagrad", "rmsprop"],
 )
 def test_any_first_order_optimizer_counts_one_boundary_a_step(make):
-    assert both(loop, make).tally.local_steps == 6
+    assert both(loop, make).counters.local_steps == 6
 
 
 def test_a_closure_runs_inside_the_step():
@@ -62,7 +62,7 @@ def test_a_closure_runs_inside_the_step():
 
             assert optimizer.step(closure).item() > 0
 
-    assert both(train, lambda p: torch.optim.SGD(p, lr=0.1)).tally.local_steps == 6
+    assert both(train, lambda p: torch.optim.SGD(p, lr=0.1)).counters.local_steps == 6
 
 
 def test_lbfgs_is_refused():
@@ -87,7 +87,7 @@ def test_a_step_that_a_gradscaler_skips_counts_no_samples(fused):
             scaler.update()
             optimizer.zero_grad()
             assert torch.equal(vector(model), before) == (step == 2)
-        assert averaging.tally.samples == 4 * 8
+        assert averaging.counters.samples == 4 * 8
         averaging.stop()
 
 
@@ -105,7 +105,7 @@ def test_a_turn_of_two_fused_optimizers_that_are_both_skipped_is_one_skipped_tur
                 scaler.step(optimizer)
                 optimizer.zero_grad()
             scaler.update()
-        assert (averaging.tally.local_steps, averaging.tally.samples) == (4, 3)
+        assert (averaging.counters.local_steps, averaging.counters.samples) == (4, 3)
         averaging.stop()
 
 
@@ -132,7 +132,7 @@ def test_a_step_that_raises_and_is_retried_is_one_local_step():
                 optimizer.step()
             optimizer.zero_grad()
 
-    assert both(train, lambda p: Moody(p, lr=0.1)).tally.local_steps == 6
+    assert both(train, lambda p: Moody(p, lr=0.1)).counters.local_steps == 6
 
 
 def test_two_optimizers_share_a_boundary_so_that_a_graph_may_live_between_their_steps():
@@ -157,7 +157,7 @@ def test_two_optimizers_share_a_boundary_so_that_a_graph_may_live_between_their_
                 optimizers[1].step()
                 for optimizer in optimizers:
                     optimizer.zero_grad()
-        assert averaging.tally.local_steps == step
+        assert averaging.counters.local_steps == step
         return vector(model)
 
     first, second = raise_any(wait_all([lambda: rank(0), lambda: rank(1)]))
@@ -172,7 +172,7 @@ def test_an_optimizer_that_never_steps_is_reported():
             for _ in range(100):
                 active.step()
         averaging.stop()
-    assert averaging.tally.local_steps == 0
+    assert averaging.counters.local_steps == 0
 
 
 def test_gradient_accumulation_counts_optimizer_steps_not_micro_batches():
@@ -184,7 +184,7 @@ def test_gradient_accumulation_counts_optimizer_steps_not_micro_batches():
             optimizer.step()
             optimizer.zero_grad()
 
-    assert both(train, lambda p: torch.optim.SGD(p, lr=0.1)).tally.local_steps == 6
+    assert both(train, lambda p: torch.optim.SGD(p, lr=0.1)).counters.local_steps == 6
 
 
 def test_clipping_a_scheduler_and_bf16_autocast_work_as_ever():
@@ -236,7 +236,7 @@ def test_a_compiled_model_sees_merges_and_is_not_compiled_anew():
         step(1, models[1])  # its communicator answers from now on
         step(0, compiled)
         count = len(compiles)
-        while averaging.pace.round < 4 or averaging.tally.staleness.merges < 2:
+        while averaging.run_state.round < 4 or averaging.counters.staleness.merges < 2:
             step(0, compiled)
         assert len(compiles) == count
         assert not torch.equal(compiled(x), first)
@@ -256,7 +256,7 @@ def test_a_compiled_optimizer_step_still_marks_the_boundary():
             nn.functional.mse_loss(model(x), y).backward()
             step()
             optimizer.zero_grad()
-        assert averaging.tally.local_steps == 3
+        assert averaging.counters.local_steps == 3
         averaging.stop()
 
 
@@ -281,14 +281,14 @@ def test_loader_workers_forked_after_the_thread_has_started_neither_hang_nor_ste
             nn.functional.mse_loss(model(x[0]), y[0]).backward()
             optimizer.step()
             optimizer.zero_grad()
-        assert averaging.tally.local_steps == 9
+        assert averaging.counters.local_steps == 9
         averaging.stop()
 
 
 def _step_in_child(averaging, model, optimizer, answers):
     train_step(model, optimizer, 1)
     averaging.close()
-    answers.put((averaging.tally.local_steps, averaging._course.now.value))
+    answers.put((averaging.counters.local_steps, averaging._lifecycle.now.value))
 
 
 def test_a_forked_child_that_steps_counts_nothing_and_closes_nothing():
@@ -306,7 +306,7 @@ def test_a_forked_child_that_steps_counts_nothing_and_closes_nothing():
             assert answers.get(timeout=20) == (1, "running")
             child.join(20)
             train_step(model, optimizer, 2)
-            assert averaging.tally.local_steps == 2
+            assert averaging.counters.local_steps == 2
             averaging.stop()
     finally:
         torch.set_num_threads(threads)
@@ -322,9 +322,9 @@ def test_the_step_boundary_can_be_marked_by_hand():
                 for p in model.parameters():
                     p.mul_(0.9)
             averaging.step_boundary()
-    assert averaging.tally.local_steps >= 5
+    assert averaging.counters.local_steps >= 5
     averaging.step_boundary()  # closed: nothing
-    assert averaging.pace.samples >= 5
+    assert averaging.run_state.samples >= 5
 
 
 def test_parameters_outside_the_model_are_refused():
@@ -373,7 +373,7 @@ def test_a_rank_that_has_recovered_from_nan_starts_its_optimizer_afresh_and_goes
             for _ in range(3):
                 train_step(model, optimizer, step)
             averaging.stop()
-        return averaging.pace.sicknesses, torch.isfinite(vector(model)).all().item()
+        return averaging.run_state.health_incidents, torch.isfinite(vector(model)).all().item()
 
     (sick, healthy), (_, recovered) = raise_any(wait_all([lambda: rank(0), lambda: rank(1)]))
     assert {s.rank for s in sick} == {1}
@@ -400,7 +400,7 @@ def test_a_mask_among_the_buffers_stays_as_it_is(lowest):
         return averaging
 
     for averaging in raise_any(wait_all([lambda number=number: rank(number) for number in range(2)])):
-        assert averaging.pace.end is End.SAMPLES
+        assert averaging.run_state.end is EndReason.SAMPLES
     assert all(torch.equal(model.mask, mask) for model in models)
     assert torch.equal(vector(models[0]), vector(models[1]))
     assert models[0].mean == models[1].mean

@@ -7,11 +7,11 @@ import torch
 from torch import nn
 
 from helpers import alone, small_model, train_step
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.lifecycle.phase import Course
+from lasgd.runtime.lifecycle.phase import Lifecycle
 from lasgd.runtime.monitoring.model_changes import LateParameters
 
 
@@ -20,7 +20,11 @@ def attached():
     """(model, optimizer, and what looks for late parameters)"""
     model = small_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    return model, optimizer, LateParameters(model, [optimizer], Replica(model, Tally(1, 0)), Course(0, Pace(1, 1)))
+    return (
+        model,
+        optimizer,
+        LateParameters(model, [optimizer], Replica(model, RankCounters(1, 0)), Lifecycle(0, RunState(1, 1))),
+    )
 
 
 def test_a_new_layer_ends_the_run_with_its_name():

@@ -47,10 +47,10 @@ def train(rank) -> None:
 
 def test_an_entry_has_the_means_of_what_was_logged_since_the_one_before(rank):
     *_, averaging = rank
-    averaging.logbook.add_output(kept := Kept())
+    averaging.metrics_logger.add_sink(kept := Kept())
     for loss in (torch.tensor(3.0, requires_grad=True), 1, np.float32(2.0)):
         averaging.log(loss=loss, lr=0.5)
-    averaging.logbook._write()
+    averaging.metrics_logger._write()
     averaging.log(loss=torch.tensor([8.0]))
     train(rank)
     averaging.close()
@@ -60,7 +60,7 @@ def test_an_entry_has_the_means_of_what_was_logged_since_the_one_before(rank):
 
 def test_each_evaluation_counts_by_itself_and_one_after_the_end_is_written_at_once(rank):
     *_, averaging = rank
-    averaging.logbook.add_output(kept := Kept())
+    averaging.metrics_logger.add_sink(kept := Kept())
     averaging.log(top1=0.25)
     averaging.log(top1=torch.tensor(0.5), val_loss=1.5)
     train(rank)
@@ -68,7 +68,7 @@ def test_each_evaluation_counts_by_itself_and_one_after_the_end_is_written_at_on
     averaging.log(top1=0.75)
     found = [each for entry in kept.entries for each in entry.evaluations]
     assert [(each.top1, each.val_loss) for each in found] == [(0.25, None), (0.5, 1.5), (0.75, None)]
-    assert found[0].samples == 0 and found[-1].samples == averaging.pace.samples
+    assert found[0].samples == 0 and found[-1].samples == averaging.run_state.samples
 
 
 @pytest.mark.parametrize(
@@ -82,11 +82,11 @@ def test_what_is_no_number_is_refused_at_once(rank, value, said):
 
 def test_an_output_that_fails_is_noted_once_and_neither_training_nor_the_others_notice(rank):
     *_, averaging = rank
-    averaging.logbook.note = (notes := []).append
-    averaging.logbook.add_output(Kept(OSError("No space left on device")))
-    averaging.logbook.add_output(kept := Kept())
-    averaging.logbook._write()
-    averaging.logbook._write()
+    averaging.metrics_logger.note = (notes := []).append
+    averaging.metrics_logger.add_sink(Kept(OSError("No space left on device")))
+    averaging.metrics_logger.add_sink(kept := Kept())
+    averaging.metrics_logger._write()
+    averaging.metrics_logger._write()
     train(rank)
     averaging.close()
     assert notes == ["No space left on device; the training goes on"]
@@ -97,23 +97,23 @@ def test_an_output_that_hangs_does_not_hold_the_training_up(rank, monkeypatch):
     monkeypatch.setattr(module, "EVERY_S", 0.0)
     monkeypatch.setattr(module, "LAST_ENTRY_S", 0.01)
     *_, averaging = rank
-    is_there, goes_on = threading.Event(), threading.Event()
+    is_there, is_running = threading.Event(), threading.Event()
 
     class Hung(Kept):
         def add(self, entry):
             is_there.set()
-            assert goes_on.wait(LIMIT_S)
+            assert is_running.wait(LIMIT_S)
 
-    averaging.logbook.add_output(Hung())
+    averaging.metrics_logger.add_sink(Hung())
     averaging.start()
     assert is_there.wait(LIMIT_S)
     train(rank)
     averaging.close()
-    assert averaging.finished and averaging.logbook._thread.is_alive()
-    goes_on.set()
-    averaging.logbook._thread.join(LIMIT_S)
+    assert averaging.finished and averaging.metrics_logger._thread.is_alive()
+    is_running.set()
+    averaging.metrics_logger._thread.join(LIMIT_S)
 
 
 def test_without_outputs_and_logged_numbers_there_is_no_thread(rank):
     train(rank)
-    assert rank[-1].logbook._thread is None
+    assert rank[-1].metrics_logger._thread is None

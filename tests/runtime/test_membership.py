@@ -11,12 +11,12 @@ import torch
 from torch import nn
 
 from lasgd.algorithms.ending import last_exact_average
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.core.header import Column
 from lasgd.core.health import Health
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Mean
-from lasgd.core.run_state import End, Pace
+from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import PeerError
 from lasgd.runtime.membership.reconfiguration import Membership
 
@@ -63,7 +63,7 @@ class Hub:
             assert self.changed.wait_for(lambda: self.epoch > epoch, WAIT_S)
 
 
-class Group:
+class Transport:
     """One member's side, as far as Membership uses it."""
 
     def __init__(self, hub: Hub, rank: int, is_newcomer: bool):
@@ -107,10 +107,13 @@ class Member:
         nn.init.constant_(model.weight, float(rank))
         if values is not None:
             model.weight = nn.Parameter(values)
-        self.replica, self.pace = Replica(model, Tally(1, rank), fragments), Pace(len(hub.members), samples=10)
-        self.pace.end = End.SAMPLES
-        self.group = Group(hub, rank, is_newcomer)
-        self.membership = Membership(self.group, self.replica, self.pace, not_averaged, [], 120.0)  # pyright: ignore
+        self.replica, self.run_state = (
+            Replica(model, RankCounters(1, rank), fragments),
+            RunState(len(hub.members), samples=10),
+        )
+        self.run_state.end = EndReason.SAMPLES
+        self.group = Transport(hub, rank, is_newcomer)
+        self.membership = Membership(self.group, self.replica, self.run_state, not_averaged, [], 120.0)  # pyright: ignore
         self.rounds = 0
 
     def carry_out(self, request: AllReduceMean) -> Mean:
@@ -136,13 +139,13 @@ class Member:
 
     def run(self) -> list[float]:
         """Takes the last average; returns the replica's values after it."""
-        text, answer = last_exact_average(self.replica, self.pace), None
+        text, answer = last_exact_average(self.replica, self.run_state), None
         try:
             while True:
                 answer = self.membership.wait_mean(text.send(answer), self.carry_out)
         except StopIteration:
             self.membership.wait_all_done(self.carry_out)
-        self.replica.show_average()
+        self.replica.apply_final_average()
         return self.replica.parameters().tolist()
 
 
@@ -218,7 +221,7 @@ def test_nobody_takes_the_model_of_one_that_is_only_joining():
     hub = Hub((0, 1))
     members = [Member(hub, rank, fragments=1) for rank in hub.members]
     for member in members:
-        member.replica.take_part_anew((1, 0), Health.JOINING)
+        member.replica.rejoin((1, 0), Health.JOINING)
         member.group.needs_epoch = True
 
     def change(member: Member) -> None:

@@ -12,13 +12,13 @@ import torch
 import lasgd
 from helpers import LIMIT_S, raise_any, run_attached, small_model, train_step, until_finished, values, wait_all
 from lasgd.algorithms import osgp, registry
-from lasgd.core.requests import Box, Receive, Stop
-from lasgd.core.run_state import End, Pace
+from lasgd.core.requests import Channel, Receive, Stop
+from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import ConfigurationError, PeerError, ProtocolError
-from lasgd.runtime.engine.p2p_endpoint import Postbox
+from lasgd.runtime.engine.p2p_endpoint import P2PEndpoint
 from lasgd.transport.scripted import ScriptedNetwork
 
-WRITING = [name for name in registry.names() if registry.find(name).writes_messages]
+WRITING = [name for name in registry.names() if registry.find(name).uses_p2p]
 NEVER_WAITING = ["ad_psgd", "osgp"]
 
 
@@ -32,8 +32,8 @@ def test_all_replicas_are_identical_at_the_agreed_end_and_no_thread_is_left(algo
     ended = raise_any(run_attached(world_size, algorithm, until_finished, samples=15 * world_size))
     for model, averaging in ended:
         assert torch.equal(values(model), values(ended[0][0]))
-        assert averaging.pace.end is End.SAMPLES
-        assert averaging.tally.local_steps >= 1
+        assert averaging.run_state.end is EndReason.SAMPLES
+        assert averaging.counters.local_steps >= 1
     assert not threads_named("lasgd-exchanger")
 
 
@@ -47,19 +47,19 @@ def test_a_rank_that_leaves_early_ends_with_the_others(algorithm):
 
     (first, one), (second, other) = raise_any(run_attached(2, algorithm, loop))
     assert torch.equal(values(first), values(second))
-    assert (one.pace.end, other.tally.local_steps) == (End.SAMPLES, 1)
+    assert (one.run_state.end, other.counters.local_steps) == (EndReason.SAMPLES, 1)
 
 
 @pytest.mark.parametrize("algorithm", WRITING)
 def test_an_early_end_leaves_every_rank_its_replica_and_no_thread(algorithm):
     def loop(r, model, averaging, optimizer):
         while not averaging.finished:
-            train_step(model, optimizer, seed=100 * r + averaging.tally.local_steps)
-            if averaging.tally.local_steps == 3:
+            train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
+            if averaging.counters.local_steps == 3:
                 averaging.stop()
 
     ended = raise_any(run_attached(2, algorithm, loop, samples=10**6))
-    assert [averaging.pace.end for _, averaging in ended] == [End.STOP] * 2
+    assert [averaging.run_state.end for _, averaging in ended] == [EndReason.STOP] * 2
     assert not threads_named("lasgd-exchanger")
 
 
@@ -67,10 +67,10 @@ def test_an_early_end_leaves_every_rank_its_replica_and_no_thread(algorithm):
 def test_a_rank_that_holds_nan_takes_what_the_others_have(algorithm):
     def loop(r, model, averaging, optimizer):
         while not averaging.finished:
-            if r == 1 and averaging.tally.local_steps == 2:
+            if r == 1 and averaging.counters.local_steps == 2:
                 with torch.no_grad():
                     next(model.parameters()).fill_(float("nan"))
-            train_step(model, optimizer, seed=100 * r + averaging.tally.local_steps)
+            train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
             time.sleep(0.001)
 
     ended = raise_any(run_attached(3, algorithm, loop, samples=120))
@@ -85,7 +85,7 @@ def test_a_failed_agreement_ends_every_rank_also_those_that_wait_for_a_message(a
 
     def loop(r, model, averaging, optimizer):
         while True:
-            if averaging.pace.round >= 3:
+            if averaging.run_state.round >= 3:
                 network.deliver_at_once = False
                 is_cut.set()
             train_step(model, optimizer, seed=r)
@@ -102,7 +102,7 @@ def test_a_failed_agreement_ends_every_rank_also_those_that_wait_for_a_message(a
 
 
 def test_what_the_exchanger_stumbles_over_is_raised_at_the_next_step_boundary(monkeypatch):
-    def broken(replica, pace, settings):
+    def broken(replica, run_state, settings):
         yield "nonsense"
 
     monkeypatch.setitem(
@@ -117,13 +117,13 @@ def test_what_the_exchanger_stumbles_over_is_raised_at_the_next_step_boundary(mo
 def test_nobody_waits_where_exchanges_go_on_in_the_background(algorithm):
     def loop(r, model, averaging, optimizer):
         while not averaging.finished:
-            train_step(model, optimizer, seed=100 * r + averaging.tally.local_steps)
-            waited[r] = averaging.tally.waited_s
+            train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
+            waited[r] = averaging.counters.waited_s
 
     waited = {}
     ended = raise_any(run_attached(2, algorithm, loop, samples=400))
     assert waited == {0: 0.0, 1: 0.0}
-    assert all(averaging.tally.exchanges for _, averaging in ended)
+    assert all(averaging.counters.exchanges for _, averaging in ended)
 
 
 @pytest.mark.parametrize("algorithm", ["d_psgd", "sgp", "parameter_server", "easgd"])
@@ -132,14 +132,14 @@ def test_waiting_for_a_message_is_counted(algorithm):
         while not averaging.finished:
             if r == 1:
                 time.sleep(0.02)  # the thing that takes time
-            train_step(model, optimizer, seed=100 * r + averaging.tally.local_steps)
+            train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
 
     (_, quick), (_, slow) = raise_any(run_attached(2, algorithm, loop, samples=20))
-    assert quick.tally.exchanges and slow.tally.exchanges
+    assert quick.counters.exchanges and slow.counters.exchanges
     if algorithm in ("d_psgd", "sgp"):  # in lock-step with a slow neighbour
-        assert quick.tally.waited_s > 4 * 0.02
+        assert quick.counters.waited_s > 4 * 0.02
         # a neighbour is one step ahead at most, and the end is seen a step sooner or later
-        assert abs(quick.tally.local_steps - slow.tally.local_steps) <= 2
+        assert abs(quick.counters.local_steps - slow.counters.local_steps) <= 2
 
 
 def test_every_rank_hands_its_own_replica_over_after_each_part_of_the_budget():
@@ -148,7 +148,7 @@ def test_every_rank_hands_its_own_replica_over_after_each_part_of_the_budget():
     def loop(r, model, averaging, optimizer):
         averaging.on_replica(lambda own: seen[r].append((own.evaluation, own.vector, values(model).clone())))
         while not averaging.finished:
-            train_step(model, optimizer, seed=100 * r + averaging.tally.local_steps)
+            train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
             time.sleep(0.002)
 
     raise_any(run_attached(2, "ad_psgd", loop, samples=100, evaluations=4))
@@ -200,10 +200,12 @@ def test_ranks_that_disagree_on_an_algorithms_setting_are_told():
         assert "ranks disagree on algorithm_settings" in str(error)
 
 
-def opened(network: ScriptedNetwork, is_over=lambda: False, timeout_s=LIMIT_S) -> tuple[Postbox, Pace]:
-    pace = Pace(2, samples=10)
-    mail = network.group(0).wait_mail(LIMIT_S)
-    return Postbox(mail, Box.COMPUTE, 1, pace, is_over, timeout_s, lambda: "rank 0 of 2: round 1"), pace
+def opened(network: ScriptedNetwork, is_over=lambda: False, timeout_s=LIMIT_S) -> tuple[P2PEndpoint, RunState]:
+    run_state = RunState(2, samples=10)
+    p2p = network.group(0).wait_p2p(LIMIT_S)
+    return P2PEndpoint(
+        p2p, Channel.COMPUTE, 1, run_state, is_over, timeout_s, lambda: "rank 0 of 2: round 1"
+    ), run_state
 
 
 def test_a_silent_peer_is_named_after_the_time_out():
@@ -214,9 +216,9 @@ def test_a_silent_peer_is_named_after_the_time_out():
 
 def test_after_the_end_only_what_is_there_is_received():
     network = ScriptedNetwork(2)
-    postbox, pace = opened(network)
-    pace.end = End.SAMPLES
-    network.group(1).wait_mail(LIMIT_S).send(0, Box.COMPUTE, torch.ones(1), 1.0, 4)
+    postbox, run_state = opened(network)
+    run_state.end = EndReason.SAMPLES
+    network.group(1).wait_p2p(LIMIT_S).send(0, Channel.COMPUTE, torch.ones(1), 1.0, 4)
     assert postbox.wait_receive(Receive(1, until_end=True)).note == 4
     assert isinstance(postbox.wait_receive(Receive(1, until_end=True)), Stop)
 
@@ -224,7 +226,7 @@ def test_after_the_end_only_what_is_there_is_received():
 def test_values_that_do_not_fit_the_model_are_averaged_with_nothing():
     network = ScriptedNetwork(2)
     postbox, _ = opened(network)
-    network.group(1).wait_mail(LIMIT_S).send(0, Box.COMPUTE, torch.ones(3), 1.0, 4)
+    network.group(1).wait_p2p(LIMIT_S).send(0, Channel.COMPUTE, torch.ones(3), 1.0, 4)
     with pytest.raises(PeerError, match=r"rank 0 of 2: round 1: rank 1 has sent 3 values, and the model has 1"):
         postbox.wait_receive(Receive(1))
 

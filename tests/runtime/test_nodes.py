@@ -16,7 +16,7 @@ from lasgd.core.health import Neighbours
 from lasgd.core.layout import Layout
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.membership.intra_node_sync import Pauses
-from lasgd.runtime.membership.node import Share, _check, _divided, _tensors_of, _with_something
+from lasgd.runtime.membership.node import ModelShard, _check, _divided, _tensors_of, _with_something
 from training_runs import free_port
 from warm_python import server
 
@@ -77,11 +77,11 @@ def train(rank: int, port: int, folder: str, kind: str) -> None:
         "mean": digest(
             [getattr(t, "_local_tensor", t) for t in averaging.mean_weights().values() if t.is_floating_point()]
         ),
-        "samples": averaging.pace.samples,
+        "samples": averaging.run_state.samples,
         "members": averaging.group.members,
         "sent": averaging.bytes_sent,
-        "rounds": averaging.pace.round,
-        "sick": [sickness.rank for sickness in averaging.pace.sicknesses],
+        "rounds": averaging.run_state.round,
+        "sick": [sickness.rank for sickness in averaging.run_state.health_incidents],
     }
     model.eval()
     with torch.no_grad():
@@ -148,8 +148,8 @@ def test_ranks_talk_the_more_seldom_the_longer_it_takes_beside_a_step_of_50_ms(m
 
 
 def test_a_rank_that_is_sick_shows_nothing_before_its_whole_node_can():
-    assert [who.let_show(is_well=False) for who in Neighbours] == [True, False, False, True]
-    assert [who.let_show(is_well=True) for who in Neighbours] == [True, True, False, True]
+    assert [who.let_show(is_healthy=False) for who in Neighbours] == [True, False, False, True]
+    assert [who.let_show(is_healthy=True) for who in Neighbours] == [True, True, False, True]
 
 
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
@@ -176,8 +176,8 @@ def test_what_is_frozen_is_nobodys_work():
 def test_a_rank_with_nothing_to_train_averages_a_single_zero():
     like = nn.Parameter(torch.ones(3, dtype=torch.bfloat16))
     frozen = {"frozen": nn.Parameter(torch.ones(3), requires_grad=False)}
-    layout = Layout(Share(_with_something(frozen, like)))
-    assert (layout.size, layout.places[0].tensor().tolist(), len(layout.frozen)) == (1, [0.0], 1)
+    layout = Layout(ModelShard(_with_something(frozen, like)))
+    assert (layout.size, layout.slots[0].tensor().tolist(), len(layout.frozen)) == (1, [0.0], 1)
     assert _with_something({"weight": like}, like) == {"weight": like}
 
 

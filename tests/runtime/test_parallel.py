@@ -15,13 +15,13 @@ from torch import nn
 
 import lasgd
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, train_step, wait_all
-from lasgd.core.counters import Tally
-from lasgd.core.run_state import End
+from lasgd.core.counters import RankCounters
+from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, DivergenceError, PeerError, ProtocolError
 from lasgd.lab.emulation.link_cost import EmulatedLink
-from lasgd.lab.emulation.padded_group import PaddedGroup
+from lasgd.lab.emulation.padded_group import PaddedTransport
 from lasgd.runtime.engine.ddp import MeanGradients
-from lasgd.transport.c10d import C10dGroup
+from lasgd.transport.c10d import GlooTransport
 
 
 def values(model) -> torch.Tensor:
@@ -37,7 +37,7 @@ def step(call, optimizer, seed: int) -> None:
 
 def until_finished(r, averaging, model, optimizer):
     while not averaging.finished:
-        step(averaging.model, optimizer, seed=100 * r + averaging.tally.local_steps)
+        step(averaging.model, optimizer, seed=100 * r + averaging.counters.local_steps)
 
 
 def run_ranks(loop=until_finished, make=small_model, n=2, slow=None, **options):
@@ -47,10 +47,10 @@ def run_ranks(loop=until_finished, make=small_model, n=2, slow=None, **options):
     options = {"samples": 24, "batch_size": 1, "timeout_s": 5.0, "algorithm": "sync_sgd", "ddp": True, **options}
 
     def rank(r):
-        group = C10dGroup(dist.PrefixStore("run", store), r, n, LIMIT_S)
+        group = GlooTransport(dist.PrefixStore("run", store), r, n, LIMIT_S)
         if slow is not None:
             vector_bytes = 4 * sum(p.numel() for p in models[r].parameters())
-            group = PaddedGroup(group, EmulatedLink(world_size=n, vector_bytes=vector_bytes, **slow))
+            group = PaddedTransport(group, EmulatedLink(world_size=n, vector_bytes=vector_bytes, **slow))
         optimizer = torch.optim.SGD(models[r].parameters(), lr=0.05, momentum=0.9)
         with lasgd.attach(models[r], optimizer, group=group, **options) as averaging:
             loop(r, averaging, models[r], optimizer)
@@ -62,8 +62,8 @@ def run_ranks(loop=until_finished, make=small_model, n=2, slow=None, **options):
 def test_all_ranks_end_in_the_same_step_with_equal_replicas():
     (first, one), (second, other) = raise_any(run_ranks(n=2))
     assert torch.equal(values(first), values(second))
-    assert one.pace.end is other.pace.end is End.SAMPLES
-    assert one.tally.local_steps == other.tally.local_steps == one.pace.round == 13
+    assert one.run_state.end is other.run_state.end is EndReason.SAMPLES
+    assert one.counters.local_steps == other.counters.local_steps == one.run_state.round == 13
 
 
 def test_ranks_see_the_same_progress_in_each_step_as_with_the_text_alone():
@@ -73,8 +73,10 @@ def test_ranks_see_the_same_progress_in_each_step_as_with_the_text_alone():
         while not averaging.finished:
             step(averaging.model, optimizer, seed=r)
             if r == 0:
-                pace = averaging.pace
-                seen[ddp].append((pace.samples, pace.round, pace.checkpoint, pace.evaluation, pace.end))
+                run_state = averaging.run_state
+                seen[ddp].append(
+                    (run_state.samples, run_state.round, run_state.checkpoint, run_state.evaluation, run_state.end)
+                )
 
     for ddp in (True, False):
         raise_any(run_ranks(loop, ddp=ddp, checkpoints=4, evaluations=3))
@@ -85,7 +87,7 @@ def test_one_rank_alone_is_plain_sgd_bit_for_bit():
     [(model, averaging)] = raise_any(run_ranks(n=1, samples=5))
     reference = small_model()
     optimizer = torch.optim.SGD(reference.parameters(), lr=0.05, momentum=0.9)
-    for seed in range(averaging.tally.local_steps):
+    for seed in range(averaging.counters.local_steps):
         step(reference, optimizer, seed)
     assert torch.equal(values(model), values(reference))
 
@@ -100,8 +102,8 @@ def test_a_round_that_takes_long_is_waited_for_in_the_backward_pass_and_counted(
     recorded: list = []
     ended = raise_any(run_ranks(loop, slow={"round_s": 0.03}, samples=8))
     for _, averaging in ended:
-        assert averaging.tally.local_steps == 5
-        assert 5 * 0.03 <= averaging.waited_within_passes_s <= averaging.tally.waited_s
+        assert averaging.counters.local_steps == 5
+        assert 5 * 0.03 <= averaging.waited_within_passes_s <= averaging.counters.waited_s
     for kinds in recorded:
         assert [kind for kind, _ in kinds].count("compute") == 5
         assert sum(seconds for kind, seconds in kinds if kind == "wait") >= 5 * 0.03
@@ -121,7 +123,7 @@ def test_the_rank_is_told_when_a_bucket_is_full_before_its_all_reduce_begins():
     told = [0, 0]
     (_, quick), (_, slow) = raise_any(run_ranks(loop, samples=8))
     assert told == [5, 5]
-    assert quick.tally.waited_s > 5 * 0.06 > slow.tally.waited_s  # of 100 ms
+    assert quick.counters.waited_s > 5 * 0.06 > slow.counters.waited_s  # of 100 ms
 
 
 def test_micro_batches_accumulate_outside_of_the_network_and_are_averaged_once():
@@ -129,21 +131,21 @@ def test_micro_batches_accumulate_outside_of_the_network_and_are_averaged_once()
         while not averaging.finished:
             for part in range(2):
                 with averaging.model.no_sync() if part == 0 else contextlib.nullcontext():
-                    x, y = batch(100 * r + 2 * averaging.tally.local_steps + part)
+                    x, y = batch(100 * r + 2 * averaging.counters.local_steps + part)
                     (nn.functional.mse_loss(averaging.model(x), y) / 2).backward()
             optimizer.step()
             optimizer.zero_grad()
 
     (first, one), (second, _) = raise_any(run_ranks(loop, samples=8))
     assert torch.equal(values(first), values(second))
-    assert one.tally.local_steps == one.pace.round == 5
+    assert one.counters.local_steps == one.run_state.round == 5
 
 
 def with_gradients(*gradients: torch.Tensor) -> MeanGradients:
     model = nn.ParameterList([torch.zeros_like(gradient) for gradient in gradients])
     for parameter, gradient in zip(model, gradients, strict=True):
         parameter.grad = gradient
-    return MeanGradients(model, Tally(1))
+    return MeanGradients(model, RankCounters(1))
 
 
 @pytest.mark.parametrize("sick", [math.nan, math.inf, -math.inf])
@@ -251,7 +253,7 @@ def test_a_parameter_that_takes_no_part_in_the_loss_is_refused_at_the_first_step
 def test_nan_on_one_rank_ends_the_run_on_all():
     def loop(r, averaging, model, optimizer):
         while not averaging.finished:
-            if r == 1 and averaging.tally.local_steps == 3:
+            if r == 1 and averaging.counters.local_steps == 3:
                 with torch.no_grad():
                     model[0].weight.fill_(torch.nan)
             step(averaging.model, optimizer, seed=r)
@@ -263,7 +265,7 @@ def test_nan_on_one_rank_ends_the_run_on_all():
 def test_a_rank_that_fails_is_named_and_why_at_the_others_next_step_boundary():
     def loop(r, averaging, model, optimizer):
         while not averaging.finished:
-            if r == 1 and averaging.tally.local_steps == 3:
+            if r == 1 and averaging.counters.local_steps == 3:
                 raise ValueError("too many bananas")
             step(averaging.model, optimizer, seed=r)
 
@@ -293,13 +295,13 @@ def test_a_rank_that_leaves_early_is_told_what_to_do_and_the_others_why():
 def test_a_wish_to_stop_ends_all_ranks_in_the_same_step():
     def loop(r, averaging, model, optimizer):
         while not averaging.finished:
-            if r == 1 and averaging.tally.local_steps == 3:
+            if r == 1 and averaging.counters.local_steps == 3:
                 averaging.stop()
             step(averaging.model, optimizer, seed=r)
 
     (first, one), (second, other) = raise_any(run_ranks(loop, samples=10**6))
-    assert one.pace.end is other.pace.end is End.STOP
-    assert one.tally.local_steps == other.tally.local_steps
+    assert one.run_state.end is other.run_state.end is EndReason.STOP
+    assert one.counters.local_steps == other.counters.local_steps
     assert torch.equal(values(first), values(second))
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from lasgd.runtime.engine.timeouts import KNOWN_ROUNDS, LEAST_S, Patience
+from lasgd.runtime.engine.timeouts import KNOWN_ROUNDS, MIN_S, AdaptiveTimeout
 
 
-def patience(*rounds_s: float) -> Patience:
-    found = Patience(longest_s=60.0)
+def patience(*rounds_s: float) -> AdaptiveTimeout:
+    found = AdaptiveTimeout(longest_s=60.0)
     for round_s in rounds_s:
         found.take("kind", round_s)
     return found
@@ -16,7 +16,7 @@ def patience(*rounds_s: float) -> Patience:
 
 def test_a_new_kind_of_round_may_take_as_long_as_any():
     known = patience(*[0.1] * KNOWN_ROUNDS)
-    assert known.limit_s("kind") == LEAST_S
+    assert known.limit_s("kind") == MIN_S
     assert known.limit_s("another") == 60.0
     assert patience(0.1).limit_s("kind") == 60.0
 

@@ -6,10 +6,10 @@ import itertools
 
 import pytest
 
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 from lasgd.errors import PeerError, ProtocolError
 from lasgd.runtime.lifecycle import phase
-from lasgd.runtime.lifecycle.phase import MOVES, Course, Phase
+from lasgd.runtime.lifecycle.phase import MOVES, Lifecycle, Phase
 
 EVENTS = ("start", "agree_end", "average", "fail", "close")
 
@@ -17,22 +17,22 @@ EVENTS = ("start", "agree_end", "average", "fail", "close")
 def test_every_sequence_of_up_to_six_events_follows_the_table_and_an_illegal_move_changes_nothing():
     for length in range(7):
         for events in itertools.product(EVENTS, repeat=length):
-            course, expected = Course(0, Pace(1, samples=1)), Phase.READY
+            lifecycle, expected = Lifecycle(0, RunState(1, samples=1)), Phase.READY
             for event in events:
                 if (expected, event) in MOVES:
                     expected = MOVES[expected, event]
-                    assert course.move(event) is expected
+                    assert lifecycle.move(event) is expected
                 else:
                     with pytest.raises(ProtocolError):
-                        course.move(event)
-                assert course.now is expected
+                        lifecycle.move(event)
+                assert lifecycle.now is expected
 
 
 def test_an_illegal_move_names_rank_round_event_and_phase():
-    pace = Pace(8, samples=1)
-    pace.round = 16
+    run_state = RunState(8, samples=1)
+    run_state.round = 16
     with pytest.raises(ProtocolError, match=r"rank 3 of 8: round 17: 'average' cannot happen when ready"):
-        Course(3, pace).move("average")
+        Lifecycle(3, run_state).move("average")
 
 
 def test_closing_is_possible_in_every_phase_and_final():
@@ -52,24 +52,24 @@ def test_every_phase_is_reachable_and_drawn():
 
 
 def test_the_first_failure_counts_and_keeps_its_cause():
-    course, woken = running(), []
-    course.on_failure = lambda: woken.append(course.now)
-    course.fail(ZeroDivisionError("first"), "the exchanger")
-    course.fail_by_peer(PeerError("second"))
-    assert (woken, course.now) == ([Phase.FAILED], Phase.FAILED)
+    lifecycle, woken = running(), []
+    lifecycle.on_failure = lambda: woken.append(lifecycle.now)
+    lifecycle.fail(ZeroDivisionError("first"), "the exchanger")
+    lifecycle.fail_by_peer(PeerError("second"))
+    assert (woken, lifecycle.now) == ([Phase.FAILED], Phase.FAILED)
     with pytest.raises(ProtocolError, match="round 1: the exchanger stopped: ZeroDivisionError: first") as met:
-        course.raise_failure()
+        lifecycle.raise_failure()
     assert isinstance(met.value.__cause__, ZeroDivisionError)
 
 
 def test_what_a_group_says_of_a_peer_is_said_with_rank_and_round():
-    course = running()
-    course.fail_by_peer(PeerError("silent: 1"))
+    lifecycle = running()
+    lifecycle.fail_by_peer(PeerError("silent: 1"))
     with pytest.raises(PeerError, match=r"^rank 0 of 2: round 1: silent: 1$"):
-        course.raise_failure()
+        lifecycle.raise_failure()
 
 
-def running() -> Course:
-    course = Course(0, Pace(2, samples=1))
-    course.move("start")
-    return course
+def running() -> Lifecycle:
+    lifecycle = Lifecycle(0, RunState(2, samples=1))
+    lifecycle.move("start")
+    return lifecycle

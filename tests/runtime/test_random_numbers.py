@@ -11,7 +11,7 @@ import torch
 
 from helpers import alone, small_model, train_step
 from lasgd.runtime import seeding as random_numbers
-from lasgd.runtime.seeding import draw_alike, draw_apart
+from lasgd.runtime.seeding import restore_common_seed, seed_per_rank
 
 
 class Run:
@@ -33,7 +33,7 @@ def drawn_after(rank: int | None, seed: int = 0) -> tuple:
     random.seed(seed)
     np.random.seed(seed)
     if rank is not None:
-        draw_apart(rank, Run())
+        seed_per_rank(rank, Run())
     return drawn()
 
 
@@ -60,12 +60,12 @@ def test_after_a_run_all_ranks_draw_the_same_numbers_but_not_those_of_the_run():
         numbers = [drawn_after(None)]
         for _ in range(2):
             run = Run()
-            draw_apart(rank, run)
+            seed_per_rank(rank, run)
             for _ in range(rank):  # ranks take different numbers of steps
                 drawn()
-            draw_alike(run)
+            restore_common_seed(run)
             numbers.append(drawn())
-            draw_alike(run)  # it is closed when other numbers have been drawn already
+            restore_common_seed(run)  # it is closed when other numbers have been drawn already
             numbers.append(drawn())
         return numbers
 
@@ -78,11 +78,11 @@ def test_ranks_draw_apart_until_the_last_run_of_the_process_has_ended():
     def within_and_after_the_second_of(rank: int) -> tuple[tuple, tuple]:
         first, second = Run(), Run()
         drawn_after(None)
-        draw_apart(rank, first)
-        draw_apart(rank, second)
-        draw_alike(first)
+        seed_per_rank(rank, first)
+        seed_per_rank(rank, second)
+        restore_common_seed(first)
         within = drawn()
-        draw_alike(second)
+        restore_common_seed(second)
         return within, drawn()
 
     (within_0, after_0), (within_1, after_1) = map(within_and_after_the_second_of, range(2))

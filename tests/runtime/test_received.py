@@ -10,9 +10,9 @@ import pytest
 import torch
 
 from helpers import raise_any, run_attached, until_finished
-from lasgd.core.header import HEADER_COLUMNS, Column, News
-from lasgd.runtime.monitoring.checksum import PRIME, Received, checksum, checksum_if_cheap
-from lasgd.transport.scripted import ScriptedGroup, ScriptedNetwork
+from lasgd.core.header import HEADER_COLUMNS, Column, StatsColumn
+from lasgd.runtime.monitoring.checksum import PRIME, ChecksumVerifier, checksum, checksum_if_cheap
+from lasgd.transport.scripted import ScriptedNetwork, ScriptedTransport
 
 
 @pytest.mark.parametrize("size", [1, 2, 7, 1000])
@@ -42,10 +42,10 @@ def test_a_checksum_fits_into_a_header_whatever_the_bytes_are():
     ],
 )
 def test_the_rank_that_differs_is_named(told, said):
-    notes, received = [], Received()
+    notes, received = [], ChecksumVerifier()
     received.tell(1, notes.append)
     table = np.zeros((3, HEADER_COLUMNS))
-    table[:, News.RECEIVED] = told
+    table[:, StatsColumn.RECEIVED] = told
     received.take((1, 3, 7), table)
     assert [note.partition(":")[0] for note in notes] == ([said] if said else [])
 
@@ -57,7 +57,7 @@ class Network(ScriptedNetwork):
         super().__init__(3, deliver_at_once=True)
         self.faulty = rank
 
-    def group(self, rank: int) -> ScriptedGroup:
+    def group(self, rank: int) -> ScriptedTransport:
         group = super().group(rank)
         rounds = itertools.count()
 
@@ -78,7 +78,7 @@ def test_a_changed_bit_is_noticed_in_a_run_and_nothing_else_is(wire, faulty):
     notes = {0: [], 1: [], 2: []}
 
     def loop(rank, model, averaging, optimizer):
-        averaging.logbook.note = notes[rank].append
+        averaging.metrics_logger.note = notes[rank].append
         until_finished(rank, model, averaging, optimizer)
 
     raise_any(run_attached(3, "lasgd", loop, Network(faulty), wire=wire, samples=300))

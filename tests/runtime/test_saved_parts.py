@@ -14,16 +14,16 @@ from helpers import LIMIT_S, batch, raise_any, small_model, train_step, values, 
 from lasgd.errors import ConfigurationError
 from lasgd.transport.scripted import ScriptedNetwork
 
-Parts = dict[str, Any]
+Components = dict[str, Any]
 
 
-def attached(ranks: int, build=small_model, **options) -> list[Parts]:
+def attached(ranks: int, build=small_model, **options) -> list[Components]:
     """On each rank: what a loop of one's own would save and load."""
     network = ScriptedNetwork(ranks, deliver_at_once=True)
     options = {"samples": 600, "batch_size": 1, "timeout_s": LIMIT_S, **options}
     models = [build() for _ in range(ranks)]
 
-    def rank(r: int) -> Parts:
+    def rank(r: int) -> Components:
         optimizer = torch.optim.SGD(models[r].parameters(), lr=0.05, momentum=0.9)
         averaging = lasgd.attach(models[r], optimizer, group=network.group(r), **options)
         return {"model": models[r], "optimizer": optimizer, "averaging": averaging}
@@ -31,17 +31,17 @@ def attached(ranks: int, build=small_model, **options) -> list[Parts]:
     return raise_any(wait_all([lambda r=r: rank(r) for r in range(ranks)]))
 
 
-def saved(parts: list[Parts]) -> list[Parts]:
+def saved(parts: list[Components]) -> list[Components]:
     return [copy.deepcopy({name: part.state_dict() for name, part in one.items()}) for one in parts]
 
 
-def load(parts: Parts, states: list[Parts]) -> None:
+def load(parts: Components, states: list[Components]) -> None:
     """As docs/own-loop.md says."""
     for name, state in parts["averaging"].part_of(states).items():
         parts[name].load_state_dict(state)
 
 
-def trained(ranks: int, **options) -> list[Parts]:
+def trained(ranks: int, **options) -> list[Components]:
     """The parts of ranks that have trained for a while, saved after the first of three epochs."""
     everyone, states = attached(ranks, **options), {}
 
@@ -49,7 +49,7 @@ def trained(ranks: int, **options) -> list[Parts]:
         model, optimizer, averaging = everyone[r].values()
         for epoch in averaging.epochs(3):
             for _ in averaging.batches([batch(r)]):
-                train_step(model, optimizer, seed=100 * r + averaging.tally.local_steps)
+                train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
             if epoch == 0:
                 states[r] = saved([everyone[r]])[0]
         averaging.finish()
@@ -58,24 +58,24 @@ def trained(ranks: int, **options) -> list[Parts]:
     return [states[r] for r in range(ranks)]
 
 
-def learnt(state: Parts) -> torch.Tensor:
+def learnt(state: Components) -> torch.Tensor:
     """z = x + r (D,): what the rank showed when it was saved, and what had arrived and was not shown yet."""
     return vector(state) + state["averaging"]["residual"]
 
 
-def vector(state: Parts) -> torch.Tensor:
+def vector(state: Components) -> torch.Tensor:
     return torch.cat([w.reshape(-1) for w in state["model"].values()])
 
 
 @pytest.fixture(scope="module")
-def of_three() -> list[Parts]:
+def of_three() -> list[Components]:
     states = trained(3)
     for r, state in enumerate(states):
         state["averaging"]["residual"] += 0.1 * (r + 1)  # what had arrived and was not shown yet
     return states
 
 
-def closed(everyone: list[Parts]) -> None:
+def closed(everyone: list[Components]) -> None:
     for parts in everyone:
         parts["averaging"].close()
 
@@ -88,12 +88,12 @@ def test_everybody_begins_with_the_mean_of_all_that_was_learnt_and_all_samples_s
     for parts in everyone:
         assert torch.allclose(values(parts["model"]), mean, atol=1e-6)
         assert torch.equal(values(parts["model"]), values(everyone[0]["model"]))
-        pace = parts["averaging"].pace
-        assert pace.samples == sum(state["averaging"]["samples"] for state in of_three)
-        assert pace.round == max(state["averaging"]["round"] for state in of_three)
+        run_state = parts["averaging"].run_state
+        assert run_state.samples == sum(state["averaging"]["samples"] for state in of_three)
+        assert run_state.round == max(state["averaging"]["round"] for state in of_three)
         assert next(parts["averaging"].epochs(3)) == 1
         assert parts["optimizer"].state_dict()["state"], "momentum goes on"
-    assert sum(parts["averaging"].tally.samples for parts in everyone) == everyone[0]["averaging"].pace.samples
+    assert sum(parts["averaging"].counters.samples for parts in everyone) == everyone[0]["averaging"].run_state.samples
     closed(everyone)
 
 
@@ -108,13 +108,13 @@ def test_the_run_goes_on_to_its_end_with_identical_replicas(of_three, ranks):
         for epoch in averaging.epochs(3):
             epochs.append(epoch)
             for _ in averaging.batches([batch(r)]):
-                train_step(model, optimizer, seed=100 * r + averaging.tally.local_steps)
+                train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
         averaging.finish()
         return epochs
 
     assert raise_any(wait_all([lambda r=r: train(r) for r in range(ranks)])) == [[1, 2]] * ranks
     assert all(torch.equal(values(one["model"]), values(everyone[0]["model"])) for one in everyone)
-    assert everyone[0]["averaging"].pace.samples >= 600
+    assert everyone[0]["averaging"].run_state.samples >= 600
 
 
 def test_as_many_ranks_as_before_get_their_own_parts_as_they_were(of_three):
@@ -128,15 +128,15 @@ def test_as_many_ranks_as_before_get_their_own_parts_as_they_were(of_three):
 def test_a_sick_rank_does_not_spoil_the_mean_and_what_it_had_counted_stays(of_three):
     states = copy.deepcopy(of_three)
     states[0]["model"]["0.weight"][0, 0] = torch.nan
-    states[1]["averaging"]["is_sitting_out"] = True
+    states[1]["averaging"]["is_recovering"] = True
     everyone = attached(2)
     for parts in everyone:
         own = parts["averaging"].part_of(states)
         assert torch.allclose(vector(own), learnt(states[2]), atol=1e-6)
         assert own["optimizer"] is states[2]["optimizer"]
-        assert not own["averaging"]["is_sitting_out"]
+        assert not own["averaging"]["is_recovering"]
     for state in states:
-        state["averaging"]["is_sitting_out"] = True
+        state["averaging"]["is_recovering"] = True
     with pytest.raises(ConfigurationError, match=r"every rank held NaN or Inf .* Take an older checkpoint"):
         everyone[0]["averaging"].part_of(states)
     closed(everyone)
@@ -150,7 +150,7 @@ def test_weights_out_of_all_proportion_are_not_believed_whatever_the_number_of_r
         weight.mul_(10_000)
     as_many, fewer = attached(3), attached(2)
     raise_any(wait_all([lambda one=one: load(one, states) for one in as_many]))
-    assert [one["averaging"].replica.is_sitting_out for one in as_many] == [False, True, False]
+    assert [one["averaging"].replica.is_recovering for one in as_many] == [False, True, False]
     healthy = (learnt(states[0]) + learnt(states[2])) / 2
     for one in fewer:
         assert torch.allclose(vector(one["averaging"].part_of(states)), healthy, atol=1e-3)

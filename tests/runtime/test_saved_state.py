@@ -81,8 +81,8 @@ def test_the_ranks_agree_on_what_they_go_on_from():
         a.state_dict() | moment(100 + 5 * r, epochs_done=r, is_within_epoch=not r) for r, a in enumerate(averagings)
     ]
     raise_any(wait_all([lambda r=r: averagings[r].load_state_dict(states[r]) for r in range(2)]))
-    assert [a.pace.round for a in averagings] == [105, 105]
-    assert [a.pace.samples for a in averagings] == [1025, 1025]
+    assert [a.run_state.round for a in averagings] == [105, 105]
+    assert [a.run_state.samples for a in averagings] == [1025, 1025]
     assert [next(a.epochs(3)) for a in averagings] == [1, 1]
     for averaging in averagings:
         averaging.close()
@@ -110,9 +110,9 @@ def test_members_that_are_left_save_a_whole_checkpoint_with_the_samples_of_those
     averagings = attached(3)
     counts = {0: 30, 1: 50, 2: 70}
     for rank, averaging in enumerate(averagings):
-        averaging.tally.samples = counts[rank]
-        averaging.pace.set_clock(averaging.pace.clock() | {"counted": list(counts.items())})
-        averaging.pace.enter([1, 2], has_newcomers=False)
+        averaging.counters.samples = counts[rank]
+        averaging.run_state.set_clock(averaging.run_state.clock() | {"counted": list(counts.items())})
+        averaging.run_state.enter([1, 2], has_newcomers=False)
     states = [averaging.state_dict() for averaging in averagings[1:]]
     assert [(state["rank"], state["world_size"], state["samples"]) for state in states] == [(0, 2, 80), (1, 2, 70)]
     for averaging in averagings:

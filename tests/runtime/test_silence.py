@@ -7,15 +7,15 @@ from types import SimpleNamespace
 
 import torch
 
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 from lasgd.runtime.engine import idle_timer as silence
-from lasgd.runtime.engine.mean_collector import MeanKeeper
+from lasgd.runtime.engine.mean_collector import MeanCollector
 
 
 def test_a_mean_may_take_longer_than_the_time_out_if_parts_of_it_come_in_time(monkeypatch):
     now_s = [0.0]
     monkeypatch.setattr(silence, "time", SimpleNamespace(monotonic=lambda: now_s[0]))
-    keeper, pace, begins = MeanKeeper(8, torch.float32), Pace(1, samples=10), iter(range(8))
+    keeper, run_state, begins = MeanCollector(8, torch.float32), RunState(1, samples=10), iter(range(8))
 
     class Rounds(threading.Event):
         """Whoever waits for the mean sees a round end, 40 s after the one before."""
@@ -23,7 +23,7 @@ def test_a_mean_may_take_longer_than_the_time_out_if_parts_of_it_come_in_time(mo
         def wait(self, timeout: float | None = None) -> bool:
             begin = next(begins)
             now_s[0] += 40
-            keeper.take(begin, torch.full((1,), float(begin)), pace)
+            keeper.take(begin, torch.full((1,), float(begin)), run_state)
             return self.is_set()
 
     keeper._is_complete = Rounds()
@@ -33,4 +33,4 @@ def test_a_mean_may_take_longer_than_the_time_out_if_parts_of_it_come_in_time(mo
 
 
 def test_it_is_given_up_if_nothing_comes():
-    assert MeanKeeper(8, torch.float32).wait_vector(0.2, lambda: False) is None
+    assert MeanCollector(8, torch.float32).wait_vector(0.2, lambda: False) is None

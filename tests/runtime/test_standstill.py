@@ -10,17 +10,17 @@ import pytest
 from helpers import LIMIT_S, raise_any, run_attached, train_step
 from lasgd.core.header import HEADER_COLUMNS, Column
 from lasgd.runtime.monitoring import stall_detector as standstill
-from lasgd.runtime.monitoring.stall_detector import LEAST_S, Standstills
+from lasgd.runtime.monitoring.stall_detector import MIN_S, StallDetector
 
 RANKS = range(3)
 
 
-class Told:
+class GatheredReports:
     """Three ranks in virtual time, of which each round tells `rank` how many steps they have taken."""
 
     def __init__(self, rank: int = 0, step_s: float = 0.1) -> None:
         self.notes: list[str] = []
-        self.found = Standstills()
+        self.found = StallDetector()
         self.found.tell(rank, self.notes.append)
         self.table = np.zeros((3, HEADER_COLUMNS))
         self.table[:, Column.STEP_S] = step_s
@@ -35,9 +35,9 @@ class Told:
 
 
 def test_a_rank_without_steps_is_named_with_the_time_and_again_when_it_goes_on():
-    told = Told()
+    told = GatheredReports()
     told.rounds(10)
-    told.rounds(LEAST_S, moving=(0, 1))
+    told.rounds(MIN_S, moving=(0, 1))
     assert (told.notes, told.found.standing) == ([], {})
     told.rounds(20, moving=(0, 1))
     assert told.found.standing == {2: 50.0}
@@ -49,12 +49,12 @@ def test_a_rank_without_steps_is_named_with_the_time_and_again_when_it_goes_on()
 
 
 def test_slow_steps_and_pauses_as_long_as_earlier_ones_are_nothing_to_tell():
-    told = Told(step_s=10.0)
+    told = GatheredReports(step_s=10.0)
     told.rounds(10)
     told.rounds(190, moving=(0, 1))  # a step of usually 10 s
     told.rounds(1)
     assert told.notes == []
-    told = Told()
+    told = GatheredReports()
     told.rounds(10)
     told.rounds(60, moving=(1, 2))  # rank 0 evaluates
     told.rounds(10)
@@ -65,7 +65,7 @@ def test_slow_steps_and_pauses_as_long_as_earlier_ones_are_nothing_to_tell():
 
 
 def test_a_rank_that_has_left_does_not_stand_still():
-    told = Told()
+    told = GatheredReports()
     told.rounds(10)
     told.table[2, Column.LEFT] = 1
     told.rounds(1000, moving=(0, 1))
@@ -74,7 +74,7 @@ def test_a_rank_that_has_left_does_not_stand_still():
 
 @pytest.mark.parametrize("rank, notes", [(0, 1), (1, 0), (2, 1)])
 def test_the_first_rank_tells_and_the_one_concerned_says_where_it_stands(rank, notes):
-    told = Told(rank)
+    told = GatheredReports(rank)
     told.rounds(10)
     told.rounds(40, moving=(0, 1))
     assert len(told.notes) == notes
@@ -82,7 +82,7 @@ def test_the_first_rank_tells_and_the_one_concerned_says_where_it_stands(rank, n
 
 
 def test_a_rank_that_is_stuck_is_named_while_the_others_go_on(monkeypatch):
-    monkeypatch.setattr(standstill, "LEAST_S", 0.2)
+    monkeypatch.setattr(standstill, "MIN_S", 0.2)
     monkeypatch.setattr(standstill, "TIMES", 0.0)
     notes: dict[int, list[str]] = {0: [], 1: []}
     seen = []
@@ -91,10 +91,10 @@ def test_a_rank_that_is_stuck_is_named_while_the_others_go_on(monkeypatch):
         return [note for note in notes[rank] if note.startswith("rank 1 has taken no local step for ")]
 
     def loop(rank, model, averaging, optimizer):
-        averaging.logbook.note = notes[rank].append
+        averaging.metrics_logger.note = notes[rank].append
         while not averaging.finished:
             train_step(model, optimizer, rank)
-            if rank == 1 and averaging.tally.local_steps == 20:
+            if rank == 1 and averaging.counters.local_steps == 20:
                 deadline_s = time.monotonic() + LIMIT_S / 2
                 while not (told(0) and told(1)) and time.monotonic() < deadline_s:
                     time.sleep(0.01)

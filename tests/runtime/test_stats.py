@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from helpers import alone, raise_any, run_attached, small_model, train_step
-from lasgd.core.header import HEADER_COLUMNS, Column, News
+from lasgd.core.header import HEADER_COLUMNS, Column, StatsColumn
 from lasgd.runtime.monitoring import stats as module
-from lasgd.runtime.monitoring.stats import Hearsay
+from lasgd.runtime.monitoring.stats import PeerStats
 
 
 def header(*rows: dict) -> torch.Tensor:
@@ -35,8 +35,8 @@ def test_there_are_stats_before_the_first_round_and_after_the_end():
             train_step(model, optimizer, 0)
     after = averaging.stats()
     assert after.progress == 1.0 and after.left_s == 0.0 and after.own.state == "left"
-    assert after.own.local_steps == averaging.tally.local_steps
-    assert after.budget == 4 and after.rounds == averaging.pace.round > 0
+    assert after.own.local_steps == averaging.counters.local_steps
+    assert after.budget == 4 and after.rounds == averaging.run_state.round > 0
 
 
 def test_every_rank_knows_all_ranks_from_the_rounds():
@@ -45,14 +45,16 @@ def test_every_rank_knows_all_ranks_from_the_rounds():
             train_step(model, optimizer, rank)
 
     found = raise_any(run_attached(3, "lasgd", loop, samples=60))
-    tallies = [averaging.tally for _, averaging in found]
+    tallies = [averaging.counters for _, averaging in found]
     for rank, (_, averaging) in enumerate(found):
         stats = averaging.stats()
         assert (stats.rank, stats.own) == (rank, stats.ranks[rank])
         assert [row.rank for row in stats.ranks] == [0, 1, 2]
         assert stats.own.samples == tallies[rank].samples
         # The others' counts are those of the latest round.
-        assert all(0 < row.local_steps <= tally.local_steps for row, tally in zip(stats.ranks, tallies, strict=True))
+        assert all(
+            0 < row.local_steps <= counters.local_steps for row, counters in zip(stats.ranks, tallies, strict=True)
+        )
 
 
 def test_flat_stats_are_numbers_that_any_logger_takes():
@@ -69,27 +71,27 @@ def test_flat_stats_are_numbers_that_any_logger_takes():
 def test_speeds_are_those_of_the_latest_seconds(monkeypatch):
     now_s = 0.0
     monkeypatch.setattr(module.time, "monotonic", lambda: now_s)
-    hearsay = Hearsay(range(2))
+    peer_stats = PeerStats(range(2))
     for now_s in range(1, 101):  # rank 1 takes ten steps a second, and after a minute a single one
         steps = 10 * now_s if now_s <= 60 else 600 + now_s - 60
         ranks = [{Column.LOCAL_STEPS: count, Column.ELAPSED_S: now_s} for count in (5 * now_s, steps)]
-        hearsay.take(header(*ranks))
-    assert 10 <= hearsay.latest[0, Column.ELAPSED_S] - hearsay.earlier[0, Column.ELAPSED_S] <= 20
+        peer_stats.take(header(*ranks))
+    assert 10 <= peer_stats.latest[0, Column.ELAPSED_S] - peer_stats.earlier[0, Column.ELAPSED_S] <= 20
     speeds = [
         module._speed(earlier, latest, Column.LOCAL_STEPS)
-        for earlier, latest in zip(hearsay.earlier, hearsay.latest, strict=True)
+        for earlier, latest in zip(peer_stats.earlier, peer_stats.latest, strict=True)
     ]
     assert speeds == [5.0, 1.0]
 
 
 def test_when_members_change_speeds_are_those_since_then():
-    hearsay = Hearsay((0, 1))
-    hearsay.take(header(*2 * [{Column.LOCAL_STEPS: 500, Column.ELAPSED_S: 100.0}]))
-    hearsay.enter((1,))
-    hearsay.enter((0, 1, 2))
+    peer_stats = PeerStats((0, 1))
+    peer_stats.take(header(*2 * [{Column.LOCAL_STEPS: 500, Column.ELAPSED_S: 100.0}]))
+    peer_stats.enter((1,))
+    peer_stats.enter((0, 1, 2))
     steps = [{Column.LOCAL_STEPS: count, Column.ELAPSED_S: 102.0} for count in (520, 520, 20)]
-    hearsay.take(header(*steps))
-    _, earlier, latest = hearsay.told
+    peer_stats.take(header(*steps))
+    _, earlier, latest = peer_stats.told
     assert [module._speed(*rows, Column.LOCAL_STEPS) for rows in zip(earlier, latest, strict=True)] == [10.0] * 3
 
 
@@ -101,11 +103,11 @@ def test_a_rank_that_stands_still_has_speed_zero_and_one_that_has_not_begun_has_
 
 @pytest.mark.parametrize(
     ("said", "state"),
-    [({}, "training"), ({Column.LEFT: 1}, "left"), ({Column.SICK: 2, Column.LEFT: 1}, "sitting out")],
+    [({}, "training"), ({Column.LEFT: 1}, "left"), ({Column.UNHEALTHY: 2, Column.LEFT: 1}, "sitting out")],
 )
 def test_the_state_of_a_rank_has_a_name(said, state):
     row = header(said)[0].tolist()
-    row[News.LOSS] = math.nan
+    row[StatsColumn.LOSS] = math.nan
     assert module._rank(0, row, row).state == state
     assert module._rank(0, row, row).loss is None
 
@@ -113,7 +115,7 @@ def test_the_state_of_a_rank_has_a_name(said, state):
 def test_a_logged_loss_reaches_the_other_ranks():
     def loop(rank, model, averaging, optimizer):
         averaging.log(loss=float(rank + 1))
-        averaging.logbook._write()  # what its thread does every second
+        averaging.metrics_logger._write()  # what its thread does every second
         while not averaging.finished:
             train_step(model, optimizer, rank)
 

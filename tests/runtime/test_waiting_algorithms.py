@@ -9,7 +9,7 @@ import torch
 
 import lasgd
 from helpers import LIMIT_S, batch, raise_any, run_attached, small_model, train_step, until_finished, values
-from lasgd.core.run_state import End
+from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.transport.scripted import ScriptedNetwork
 
@@ -28,14 +28,14 @@ def test_all_ranks_end_in_the_same_step_with_equal_replicas_and_have_waited(algo
     first = values(ended[0][0])
     for model, averaging in ended:
         assert torch.equal(values(model), first)
-        assert averaging.pace.end is End.SAMPLES
-        assert averaging.tally.local_steps == ended[0][1].tally.local_steps
-        assert averaging.tally.waited_s > 0
+        assert averaging.run_state.end is EndReason.SAMPLES
+        assert averaging.counters.local_steps == ended[0][1].counters.local_steps
+        assert averaging.counters.waited_s > 0
 
 
 def test_synchronous_sgd_is_sgd_on_the_mean_gradient():
     ended = raise_any(run_attached(2, "sync_sgd", until_finished, samples=10))
-    steps = ended[0][1].tally.local_steps
+    steps = ended[0][1].counters.local_steps
     reference = small_model(seed=0)
     optimizer = torch.optim.SGD(reference.parameters(), lr=0.05, momentum=0.9)
     for step in range(steps):
@@ -62,8 +62,8 @@ def test_local_sgd_averages_the_replicas_after_every_h_steps_and_not_between():
 
     def loop(r, model, averaging, optimizer):
         while not averaging.finished:
-            train_step(model, optimizer, seed=100 * r + averaging.tally.local_steps)
-            seen[r, averaging.tally.local_steps] = values(model).clone()
+            train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
+            seen[r, averaging.counters.local_steps] = values(model).clone()
 
     raise_any(run_attached(2, "local_sgd", loop, steps_per_round=3, samples=12))
     assert sorted(step for r, step in seen if r == 0) == [1, 2, 3, 4, 5, 6]
@@ -79,7 +79,7 @@ def test_a_rank_that_leaves_local_sgd_early_answers_for_its_replica_until_the_en
 
     (first, one), (second, other) = raise_any(run_attached(2, "local_sgd", loop, steps_per_round=2))
     assert torch.equal(values(first), values(second))
-    assert (one.pace.end, other.tally.local_steps) == (End.SAMPLES, 1)
+    assert (one.run_state.end, other.counters.local_steps) == (EndReason.SAMPLES, 1)
 
 
 def test_a_rank_that_leaves_synchronous_sgd_early_is_told_what_to_do_and_the_others_why():
@@ -117,7 +117,7 @@ def test_a_failed_round_is_raised_where_the_training_thread_waits_for_it(algorit
 
     def loop(r, model, averaging, optimizer):
         while True:
-            if averaging.pace.round == 3:
+            if averaging.run_state.round == 3:
                 network.deliver_at_once = False
                 is_cut.set()
             train_step(model, optimizer, seed=r)
@@ -142,34 +142,34 @@ def test_the_last_exact_average_comes_after_the_end_and_is_not_waited_for(algori
         wait_answer, reduce = communicator.wait_answer, averaging.group.wait_all_reduce
 
         def standing_still():
-            if averaging.pace.end is not None:
-                waited_s[r] = averaging.tally.waited_s
+            if averaging.run_state.end is not None:
+                waited_s[r] = averaging.counters.waited_s
                 stands_still.set()
             return wait_answer()
 
         def late(*arguments):
-            assert averaging.pace.end is None or stands_still.wait(LIMIT_S)
+            assert averaging.run_state.end is None or stands_still.wait(LIMIT_S)
             return reduce(*arguments)
 
         communicator.wait_answer, averaging.group.wait_all_reduce = standing_still, late
         until_finished(r, model, averaging, optimizer)
 
     ended = raise_any(run_attached(2, algorithm, loop, steps_per_round=2))
-    assert [averaging.tally.waited_s for _, averaging in ended] == [waited_s[0], waited_s[1]]
+    assert [averaging.counters.waited_s for _, averaging in ended] == [waited_s[0], waited_s[1]]
 
 
 def test_one_rank_that_holds_nan_takes_the_others_average_in_local_sgd():
     def loop(r, model, averaging, optimizer):
         while not averaging.finished:
-            if r == 1 and averaging.tally.local_steps == 2:
+            if r == 1 and averaging.counters.local_steps == 2:
                 with torch.no_grad():
                     next(model.parameters()).fill_(float("nan"))
-            train_step(model, optimizer, seed=100 * r + averaging.tally.local_steps)
+            train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
 
     ended = raise_any(run_attached(3, "local_sgd", loop, steps_per_round=2, samples=36))
     assert all(values(model).isfinite().all() for model, _ in ended)
     assert all(torch.equal(values(model), values(ended[0][0])) for model, _ in ended)
-    assert [sickness.rank for sickness in ended[0][1].pace.sicknesses] == [1]
+    assert [sickness.rank for sickness in ended[0][1].run_state.health_incidents] == [1]
 
 
 @pytest.mark.parametrize("algorithm", WAITING)
@@ -180,7 +180,7 @@ def test_evaluations_see_the_replicas_mean(algorithm):
         if r == 0:
             averaging.on_evaluation(lambda kept: seen.append((kept.samples, kept.vector.clone())))
         while not averaging.finished:
-            train_step(model, optimizer, seed=100 * r + averaging.tally.local_steps)
+            train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
             if r == 0 and seen and len(seen[-1]) == 2:
                 seen[-1] = (*seen[-1], values(model).clone())
 

@@ -14,7 +14,7 @@ from group_contract import GroupContract
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.transport import c10d, gloo
-from lasgd.transport.c10d import C10dGroup
+from lasgd.transport.c10d import GlooTransport
 from lasgd.transport.gloo import GlooConnections
 from lasgd.transport.scripted import ScriptedNetwork
 
@@ -29,14 +29,14 @@ class TestC10d(GroupContract):
     def make(self, world_size):
         store = dist.HashStore()
         return [
-            lambda rank=rank: C10dGroup(dist.PrefixStore("run", store), rank, world_size, 20.0)
+            lambda rank=rank: GlooTransport(dist.PrefixStore("run", store), rank, world_size, 20.0)
             for rank in range(world_size)
         ]
 
 
 def test_a_rank_that_never_joins_is_named():
     store = dist.HashStore()
-    joins = [lambda rank=rank: C10dGroup(dist.PrefixStore("run", store), rank, 3, 0.3) for rank in (0, 2)]
+    joins = [lambda rank=rank: GlooTransport(dist.PrefixStore("run", store), rank, 3, 0.3) for rank in (0, 2)]
     for error in wait_all(joins):
         assert isinstance(error, PeerError)
         assert re.search(r"nothing from rank 1 after \d+\.\d+ s", str(error)), error
@@ -54,7 +54,7 @@ def test_a_rank_that_is_lost_while_gloo_connects_is_named_and_ends_in_time_itsel
     monkeypatch.setattr(dist, "ProcessGroupGloo", Gloo)
     monkeypatch.setattr(gloo, "ANSWER_S", 2.5)
     store = dist.HashStore()
-    joins = [lambda rank=rank: C10dGroup(dist.PrefixStore("run", store), rank, 2, 1.0) for rank in range(2)]
+    joins = [lambda rank=rank: GlooTransport(dist.PrefixStore("run", store), rank, 2, 1.0) for rank in range(2)]
     errors = wait_all(joins)
     stuck.set()
     assert all(isinstance(error, PeerError) for error in errors)
@@ -67,8 +67,8 @@ def test_a_rank_that_is_lost_while_gloo_connects_is_named_and_ends_in_time_itsel
 def test_a_place_that_is_taken_is_refused_and_those_who_are_there_never_hear_of_it():
     store = dist.HashStore()
 
-    def join(rank: int) -> C10dGroup:
-        return C10dGroup(dist.PrefixStore("run", store), rank, 2, 20.0)
+    def join(rank: int) -> GlooTransport:
+        return GlooTransport(dist.PrefixStore("run", store), rank, 2, 20.0)
 
     groups = raise_any(wait_all([lambda: join(0), lambda: join(1)]))
     with pytest.raises(ConfigurationError, match=r"rank 1 of 2: RANK=1 is taken by process \d+ on .* RANK of its own"):
@@ -77,7 +77,7 @@ def test_a_place_that_is_taken_is_refused_and_those_who_are_there_never_hear_of_
     headers = [torch.zeros(1, dtype=torch.float64) for _ in groups]
     raise_any(wait_all([lambda r=r: groups[r].wait_all_reduce(headers[r], sums[r], 20.0) for r in range(2)]))
     assert [s.item() for s in sums] == [2.0, 2.0]
-    assert not any(group.notices.is_there_trouble() for group in groups)
+    assert not any(group.failure_reports.is_there_trouble() for group in groups)
     wait_all([group.leave for group in groups])
 
 
@@ -87,7 +87,9 @@ def test_world_sizes_that_differ_are_named_on_the_rank_that_finds_out_and_told_t
     store.set("run/world_size", f"{first} 0")  # rank 0 is the first to come
     sizes = (first, other)
     begin_s = time.monotonic()
-    errors = wait_all([lambda r=r: C10dGroup(dist.PrefixStore("run", store), r, sizes[r], LIMIT_S) for r in range(2)])
+    errors = wait_all(
+        [lambda r=r: GlooTransport(dist.PrefixStore("run", store), r, sizes[r], LIMIT_S) for r in range(2)]
+    )
     assert time.monotonic() - begin_s < LIMIT_S / 2  # at once, not after the time-out
     words = f"ranks disagree on WORLD_SIZE: rank 0 has {first}, rank 1 has {other}"
     assert isinstance(errors[1], ConfigurationError) and words in str(errors[1])

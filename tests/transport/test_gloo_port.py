@@ -15,7 +15,7 @@ from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.errors import PeerError
 from lasgd.network import sockets as port
 from lasgd.transport import c10d, gloo_port
-from lasgd.transport.c10d import C10dGroup
+from lasgd.transport.c10d import GlooTransport
 from lasgd.transport.gloo import GlooConnections
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux closes a port that is in use")
@@ -23,12 +23,14 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux clos
 
 def groups(world_size: int = 2) -> list:
     store = dist.HashStore()
-    joins = [lambda r=r: C10dGroup(dist.PrefixStore("run", store), r, world_size, LIMIT_S) for r in range(world_size)]
+    joins = [
+        lambda r=r: GlooTransport(dist.PrefixStore("run", store), r, world_size, LIMIT_S) for r in range(world_size)
+    ]
     return wait_all(joins)
 
 
-def sums(members: list[C10dGroup]) -> list[float]:
-    def total(member: C10dGroup) -> float:
+def sums(members: list[GlooTransport]) -> list[float]:
+    def total(member: GlooTransport) -> float:
         vector = torch.ones(5)
         member.wait_all_reduce(torch.zeros(1), vector, LIMIT_S)
         return vector[0].item()

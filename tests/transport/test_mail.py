@@ -10,15 +10,15 @@ import zmq
 
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.errors import PeerError
-from lasgd.network.authentication import introduce
+from lasgd.network.authentication import configure_client
 from lasgd.network.secret import Secret
 from lasgd.transport import zmq_p2p as zmq_mail
 from lasgd.transport.scripted import ScriptedNetwork
-from lasgd.transport.zmq_p2p import _HEAD, ZmqMail
+from lasgd.transport.zmq_p2p import _HEAD, ZmqP2PTransport
 from mail_contract import SHORT_S, MailContract
 
 
-def zmq_mails(world_size: int) -> list[ZmqMail]:
+def zmq_mails(world_size: int) -> list[ZmqP2PTransport]:
     told: dict[int, bytes] = {}
     all_told = threading.Barrier(world_size)
 
@@ -30,7 +30,7 @@ def zmq_mails(world_size: int) -> list[ZmqMail]:
     return raise_any(
         wait_all(
             [
-                lambda rank=rank: ZmqMail(rank, world_size, "127.0.0.1", lambda own: exchange(rank, own))
+                lambda rank=rank: ZmqP2PTransport(rank, world_size, "127.0.0.1", lambda own: exchange(rank, own))
                 for rank in range(world_size)
             ]
         )
@@ -40,7 +40,7 @@ def zmq_mails(world_size: int) -> list[ZmqMail]:
 class TestScripted(MailContract):
     def make(self, world_size):
         network = ScriptedNetwork(world_size, deliver_at_once=True)
-        return [network.group(rank).wait_mail(LIMIT_S) for rank in range(world_size)]
+        return [network.group(rank).wait_p2p(LIMIT_S) for rank in range(world_size)]
 
 
 class TestZmq(MailContract):
@@ -53,7 +53,7 @@ def test_a_stranger_who_does_not_know_the_secret_is_not_heard():
     there = second._directory[1]
     letter = [_HEAD.pack(0, 1, 1.0, 0, 0.0, 16), torch.ones(4).numpy().tobytes()]
     with zmq.Context() as context, context.socket(zmq.PUSH) as plain, context.socket(zmq.PUSH) as guessing:
-        introduce(guessing, Secret("a guess that is long enough"))
+        configure_client(guessing, Secret("a guess that is long enough"))
         for stranger in (plain, guessing):
             stranger.setsockopt(zmq.LINGER, 0)
             stranger.connect(f"tcp://127.0.0.1:{there.ports[0]}")
@@ -62,8 +62,8 @@ def test_a_stranger_who_does_not_know_the_secret_is_not_heard():
         first.send(1, 0, None, 1.0, 1)
         heard = second.wait_receive(0, None, LIMIT_S)
         assert heard is not None and heard.note == 1
-    for mail in (first, second):
-        mail.leave()
+    for p2p in (first, second):
+        p2p.leave()
 
 
 @pytest.mark.parametrize(
@@ -88,20 +88,20 @@ def test_what_is_no_letter_is_dropped_also_if_it_comes_from_a_rank(frames):
     first.send(1, 0, None, 1.0, 2)
     heard = [second.wait_receive(0, None, LIMIT_S) for _ in range(2)]
     assert [letter.note for letter in heard if letter] == [1, 2]
-    for mail in (first, second):
-        mail.leave()
+    for p2p in (first, second):
+        p2p.leave()
 
 
 def test_letters_that_nobody_reads_are_an_error_before_they_fill_the_memory(monkeypatch):
-    monkeypatch.setattr(zmq_mail, "MOST_LETTERS", 2)
+    monkeypatch.setattr(zmq_mail, "MAX_LETTERS", 2)
     first, second = zmq_mails(2)
     with pytest.raises(PeerError, match="rank 0: rank 1 has not read the last 2 messages"):
         for number in range(2000):
             first.send(1, 0, torch.zeros(100_000), 1.0, number)
-    for mail in (first, second):
-        mail.leave()
+    for p2p in (first, second):
+        p2p.leave()
 
 
 def test_an_address_of_nobody_is_named():
     with pytest.raises(PeerError, match=r"rank 3: cannot listen on 203\.0\.113\.7 .*GLOO_SOCKET_IFNAME"):
-        ZmqMail(3, 4, "203.0.113.7", lambda own: [own])
+        ZmqP2PTransport(3, 4, "203.0.113.7", lambda own: [own])

@@ -8,7 +8,7 @@ import torch.distributed as dist
 
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.transport import gloo
-from lasgd.transport.c10d import C10dGroup
+from lasgd.transport.c10d import GlooTransport
 from lasgd.transport.gloo import connections_that_pay
 
 
@@ -29,7 +29,9 @@ def test_there_are_as_many_connections_as_the_rank_with_the_fewest_cores_makes_u
 def test_the_parts_of_a_vector_add_up_to_the_same_bits_on_all_ranks(monkeypatch):
     monkeypatch.setattr(gloo, "PART_BYTES", 1000)
     store, ranks = dist.HashStore(), 3
-    joins = [lambda r=r: C10dGroup(dist.PrefixStore("run", store), r, ranks, LIMIT_S, to_each=3) for r in range(ranks)]
+    joins = [
+        lambda r=r: GlooTransport(dist.PrefixStore("run", store), r, ranks, LIMIT_S, to_each=3) for r in range(ranks)
+    ]
     groups = raise_any(wait_all(joins))
     vectors = [torch.randn(1001, generator=torch.Generator().manual_seed(rank)) for rank in range(ranks)]
     expected = sum(vector.double() for vector in vectors)

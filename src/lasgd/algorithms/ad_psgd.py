@@ -29,8 +29,8 @@ from lasgd.algorithms import topology
 from lasgd.algorithms.ending import last_exact_average
 from lasgd.algorithms.mixing import WeightedMean
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Box, ExchangeEnded, Gradient, NextExchange, Receive, Requests, Send, Stop, Update
-from lasgd.core.run_state import Pace
+from lasgd.core.requests import Channel, ExchangeEnded, Gradient, NextExchange, Receive, Requests, Send, Stop, Update
+from lasgd.core.run_state import RunState
 
 
 @dataclass(frozen=True)
@@ -51,36 +51,36 @@ class Word(IntEnum):
     BYE = 3  # an active rank will not ask again
 
 
-def compute(replica: Replica, pace: Pace, settings: Settings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
     """The training thread's part."""
-    while pace.end is None:
+    while run_state.end is None:
         yield Gradient()
         yield Update()
         replica.merge()
     yield ExchangeEnded()
-    yield from last_exact_average(replica, pace)
+    yield from last_exact_average(replica, run_state)
 
 
-def exchange(replica: Replica, pace: Pace, settings: Settings) -> Requests:
+def exchange(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
     """The exchanger's part."""
-    rank = replica.tally.rank
-    partners = topology.partners(settings.topology, rank, pace.world_size)
+    rank = replica.counters.rank
+    partners = topology.partners(settings.topology, rank, run_state.world_size)
     if rank % 2:
         yield from _be_passive(replica, set(partners))
     elif partners:
-        yield from _be_active(replica, pace, partners)
+        yield from _be_active(replica, run_state, partners)
 
 
-def _be_active(replica: Replica, pace: Pace, partners: tuple[int, ...]) -> Requests:
-    draw = random.Random(replica.tally.rank)
-    while not isinstance((yield NextExchange(pace.pause_s)), Stop):
+def _be_active(replica: Replica, run_state: RunState, partners: tuple[int, ...]) -> Requests:
+    draw = random.Random(replica.counters.rank)
+    while not isinstance((yield NextExchange(run_state.pause_s)), Stop):
         peer = draw.choice(partners)
-        yield Send(peer, Box.EXCHANGE, note=Word.ASK)
+        yield Send(peer, Channel.EXCHANGE, note=Word.ASK)
         if isinstance((yield Receive(peer)), Stop):
             return
         yield from _average_with(peer, replica)
     for peer in partners:
-        yield Send(peer, Box.EXCHANGE, note=Word.BYE)
+        yield Send(peer, Channel.EXCHANGE, note=Word.BYE)
 
 
 def _be_passive(replica: Replica, asking: set[int]) -> Requests:
@@ -91,18 +91,18 @@ def _be_passive(replica: Replica, asking: set[int]) -> Requests:
         if asked.note == Word.BYE:
             asking.discard(asked.source)
             continue
-        yield Send(asked.source, Box.EXCHANGE, note=Word.YES)
+        yield Send(asked.source, Channel.EXCHANGE, note=Word.YES)
         yield from _average_with(asked.source, replica)
 
 
 def _average_with(peer: int, replica: Replica) -> Requests:
     (whole,) = replica.fragments
     sent = replica.snapshot(whole)
-    yield Send(peer, Box.EXCHANGE, sent.values, sent.weight)
+    yield Send(peer, Channel.EXCHANGE, sent.values, sent.weight)
     message = yield Receive(peer)
     if isinstance(message, Stop):
         return
     both = WeightedMean(sent, 0.5)
     both.add(message, 0.5)
     replica.correct(whole, sent, both.mean())
-    replica.tally.exchanges += 1
+    replica.counters.exchanges += 1

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, NextRound, Requests, Stop
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 
 
-def communicate(replica: Replica, pace: Pace) -> Requests:
+def communicate(replica: Replica, run_state: RunState) -> Requests:
     """The communicator's part. `compute` takes the last exact average after it."""
-    while pace.end is None:
-        if isinstance((yield NextRound(pace.due_s)), Stop):
+    while run_state.end is None:
+        if isinstance((yield NextRound(run_state.due_s)), Stop):
             return
-        pace.agree((yield AllReduceMean(replica.presence())))
+        run_state.agree((yield AllReduceMean(replica.presence())))

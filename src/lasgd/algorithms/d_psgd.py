@@ -7,7 +7,7 @@ Parallel Stochastic Gradient Descent" (2017), arXiv 1705.09056, algorithm 1.
     mix          x_i <- sum_j W_ij x_j          waits for the neighbours' x_j of the same step
     update       x_i <- optimizer(x_i, g_i)
 
-W is symmetric and doubly stochastic (topology.py). If H = `pace.local_steps_between_rounds` is above 1, only every H-th
+W is symmetric and doubly stochastic (topology.py). If H = `run_state.local_steps_between_rounds` is above 1, only every H-th
 local step mixes, and the replicas travel during all H: x_i <- x_i + (sum_j W_ij s_j - s_i), where s are the replicas of
 H steps ago. Differences with the paper: the optimizer may be any; the run ends by agreement, with an exact average.
 """
@@ -21,8 +21,8 @@ from lasgd.algorithms import topology
 from lasgd.algorithms.ending import last_exact_average
 from lasgd.algorithms.mixing import WeightedMean
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Answer, Box, Contribution, Gradient, Receive, Request, Requests, Send, Stop, Update
-from lasgd.core.run_state import Pace
+from lasgd.core.requests import Answer, Channel, Contribution, Gradient, Receive, Request, Requests, Send, Stop, Update
+from lasgd.core.run_state import RunState
 
 
 @dataclass(frozen=True)
@@ -35,22 +35,22 @@ class Settings:
         topology.check(self.topology)
 
 
-def compute(replica: Replica, pace: Pace, settings: Settings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
     """The training thread's part."""
-    yield from _mixing_steps(replica, pace, settings)
-    yield from last_exact_average(replica, pace)
+    yield from _mixing_steps(replica, run_state, settings)
+    yield from last_exact_average(replica, run_state)
 
 
-def _mixing_steps(replica: Replica, pace: Pace, settings: Settings) -> Requests:
+def _mixing_steps(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
     """Takes local steps and mixes until the end is agreed. Mixing that is under way then is dropped."""
-    rank = replica.tally.rank
-    weights = topology.mixing_weights(settings.topology, rank, pace.world_size)
+    rank = replica.counters.rank
+    weights = topology.mixing_weights(settings.topology, rank, run_state.world_size)
     neighbours = [j for j in weights if j != rank]
     (whole,) = replica.fragments
     yield Gradient()  # from here on nobody but this algorithm changes the replica
     sent = yield from _sent(replica, neighbours)
     while True:
-        for _ in range(pace.local_steps_between_rounds - 1):
+        for _ in range(run_state.local_steps_between_rounds - 1):
             yield Update()
             yield Gradient()
         mixed = WeightedMean(sent, weights[rank])
@@ -63,10 +63,10 @@ def _mixing_steps(replica: Replica, pace: Pace, settings: Settings) -> Requests:
             yield Update()
         replica.correct(whole, sent, mixed.mean())
         replica.merge()
-        replica.tally.exchanges += 1
+        replica.counters.exchanges += 1
         if sent.weight:
             yield Update()
-        if pace.end is not None:
+        if run_state.end is not None:
             return
         sent = yield from _sent(replica, neighbours)
         yield Gradient()
@@ -76,5 +76,5 @@ def _sent(replica: Replica, neighbours: Sequence[int]) -> Generator[Request, Ans
     (whole,) = replica.fragments
     sent = replica.snapshot(whole)
     for peer in neighbours:
-        yield Send(peer, Box.COMPUTE, sent.values, sent.weight)
+        yield Send(peer, Channel.COMPUTE, sent.values, sent.weight)
     return sent

@@ -9,7 +9,7 @@ Source: A. Douillard et al., "DiLoCo: Distributed Low-Communication Training of 
                  theta <- theta - alpha (d + mu v)           the same on every rank
                  x_i <- theta
 
-alpha is `outer_lr`, mu `outer_momentum`, H `pace.local_steps_between_rounds` (500 in the paper). With alpha 1 and mu 0
+alpha is `outer_lr`, mu `outer_momentum`, H `run_state.local_steps_between_rounds` (500 in the paper). With alpha 1 and mu 0
 it is local SGD. Differences with the paper: the inner optimizer is the user's, not necessarily AdamW; buffers take the
 outer step too. A resumed run begins with the mean of its replicas and without v.
 """
@@ -20,7 +20,7 @@ from dataclasses import dataclass
 
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Gradient, Mean, Requests, Update
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
 
 
@@ -38,28 +38,28 @@ class Settings:
             raise ConfigurationError(f"outer_momentum should be from 0 to below 1, got {self.outer_momentum!r}")
 
 
-def compute(replica: Replica, pace: Pace, settings: Settings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
     """The training thread's part."""
     (whole,) = replica.fragments
     yield Gradient()  # from here on nobody but this algorithm changes the replica
-    if pace.round:
+    if run_state.round:
         replica.adopt(whole, (yield AllReduceMean(replica.snapshot(whole))))
-        replica.show_average()
+        replica.apply_final_average()
     theta = replica.snapshot(whole).values.clone()
     velocity = theta.clone().zero_()
     yield Update()
-    steps = pace.local_steps_between_rounds - 1
-    while pace.end is None:
+    steps = run_state.local_steps_between_rounds - 1
+    while run_state.end is None:
         for _ in range(steps):
             yield Gradient()
             yield Update()
         outcome = yield AllReduceMean(replica.snapshot(whole))
-        pace.agree(outcome)
+        run_state.agree(outcome)
         if isinstance(outcome, Mean) and outcome.values is not None:
             moved = theta.clone().sub_(outcome.values)
             velocity.mul_(settings.outer_momentum).add_(moved)
             moved.add_(velocity, alpha=settings.outer_momentum)
             theta.sub_(moved, alpha=settings.outer_lr)
             replica.adopt(whole, Mean(theta))
-            replica.show_average()
-        steps = pace.local_steps_between_rounds
+            replica.apply_final_average()
+        steps = run_state.local_steps_between_rounds

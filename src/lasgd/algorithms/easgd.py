@@ -8,7 +8,7 @@ algorithm 1 (asynchronous).
                  x_i <- x_i - alpha (x_i - c)
     server       c   <- c + alpha (x_i - c)            in the order of arrival; answers with the c before
 
-alpha is `pull`, by default 0.9 / n as in the paper. H is `pace.local_steps_between_rounds`, 10 or more in the paper.
+alpha is `pull`, by default 0.9 / n as in the paper. H is `run_state.local_steps_between_rounds`, 10 or more in the paper.
 The server is a thread of rank 0. Difference with the paper: the run ends with the exact average of the replicas, where
 the paper takes the centre.
 """
@@ -20,8 +20,8 @@ from dataclasses import dataclass
 from lasgd.algorithms.ending import last_exact_average
 from lasgd.algorithms.parameter_server import SERVER
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Box, ExchangeEnded, Gradient, Mean, Receive, Requests, Send, Stop, Update
-from lasgd.core.run_state import Pace
+from lasgd.core.requests import Channel, ExchangeEnded, Gradient, Mean, Receive, Requests, Send, Stop, Update
+from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
 
 
@@ -40,38 +40,38 @@ class Settings:
         return 0.9 / world_size if self.pull is None else self.pull
 
 
-def compute(replica: Replica, pace: Pace, settings: Settings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
     """The training thread's part: the worker."""
     (whole,) = replica.fragments
-    alpha = settings.alpha(pace.world_size)
+    alpha = settings.alpha(run_state.world_size)
     yield Gradient()  # from here on nobody but this algorithm changes the replica
-    if replica.tally.rank == SERVER:
-        yield Send(SERVER, Box.EXCHANGE, replica.snapshot(whole).values)  # where the centre begins
+    if replica.counters.rank == SERVER:
+        yield Send(SERVER, Channel.EXCHANGE, replica.snapshot(whole).values)  # where the centre begins
     yield Update()
-    steps = pace.local_steps_between_rounds - 1
-    while pace.end is None:
+    steps = run_state.local_steps_between_rounds - 1
+    while run_state.end is None:
         for _ in range(steps):
             yield Gradient()
             yield Update()
         sent = replica.snapshot(whole)
-        yield Send(SERVER, Box.EXCHANGE, sent.values, sent.weight)
+        yield Send(SERVER, Channel.EXCHANGE, sent.values, sent.weight)
         message = yield Receive(SERVER, until_end=True)
         if isinstance(message, Stop):
             break
         pulled = sent.values.clone().lerp_(message.values, alpha if sent.weight else 1.0)
         replica.correct(whole, sent, Mean(pulled))
         replica.merge()
-        replica.tally.exchanges += 1
-        steps = pace.local_steps_between_rounds
+        replica.counters.exchanges += 1
+        steps = run_state.local_steps_between_rounds
     yield ExchangeEnded()
-    yield from last_exact_average(replica, pace)
+    yield from last_exact_average(replica, run_state)
 
 
-def exchange(replica: Replica, pace: Pace, settings: Settings) -> Requests:
+def exchange(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
     """The exchanger's part: the server, on one rank."""
-    if replica.tally.rank != SERVER:
+    if replica.counters.rank != SERVER:
         return
-    alpha = settings.alpha(pace.world_size)
+    alpha = settings.alpha(run_state.world_size)
     beginning = yield Receive(SERVER, until_end=True)
     if isinstance(beginning, Stop):
         return
@@ -80,6 +80,6 @@ def exchange(replica: Replica, pace: Pace, settings: Settings) -> Requests:
         message = yield Receive(until_end=True)
         if isinstance(message, Stop):
             return
-        yield Send(message.source, Box.COMPUTE, centre)
+        yield Send(message.source, Channel.COMPUTE, centre)
         if message.weight:
             centre.lerp_(message.values, alpha)

@@ -10,15 +10,15 @@ from __future__ import annotations
 
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Failure, Requests
-from lasgd.core.run_state import End, Pace
+from lasgd.core.run_state import EndReason, RunState
 
 
-def last_exact_average(replica: Replica, pace: Pace) -> Requests:
-    """Leaves the average in the replica, for `replica.show_average()`. A Failure leaves the replica as it is.
+def last_exact_average(replica: Replica, run_state: RunState) -> Requests:
+    """Leaves the average in the replica, for `replica.apply_final_average()`. A Failure leaves the replica as it is.
 
     A rank that turns out to hold NaN or Inf takes the others' mean. If all of them do, the run has diverged after all.
     """
-    if pace.end not in (End.SAMPLES, End.LEFT):
+    if run_state.end not in (EndReason.SAMPLES, EndReason.LEFT):
         return
     replica.freeze()
     for fragment in replica.fragments:
@@ -27,6 +27,6 @@ def last_exact_average(replica: Replica, pace: Pace) -> Requests:
         if isinstance(outcome, Failure):
             return
         if outcome.values is None:
-            pace.diverge()
+            run_state.diverge()
             return
         replica.adopt(fragment, outcome)

@@ -10,19 +10,19 @@ from __future__ import annotations
 
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Gradient, NextRound, Requests, Stop, Update
-from lasgd.core.run_state import IDLE_S, Pace
+from lasgd.core.run_state import IDLE_S, RunState
 
 
-def compute(replica: Replica, pace: Pace) -> Requests:
+def compute(replica: Replica, run_state: RunState) -> Requests:
     """The training thread's part."""
     while True:
         yield Gradient()
         yield Update()
-        pace.count_alone(replica.tally)
+        run_state.count_alone(replica.counters)
 
 
-def communicate(replica: Replica, pace: Pace) -> Requests:
+def communicate(replica: Replica, run_state: RunState) -> Requests:
     """The communicator's part: sends nothing, and ends with the rank."""
-    while pace.end is None:
+    while run_state.end is None:
         if isinstance((yield NextRound(IDLE_S)), Stop):
             return

@@ -36,7 +36,7 @@ from lasgd.algorithms.ending import last_exact_average
 from lasgd.core.momentum import Strength, boost_of
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Gradient, NextRound, Requests, Stop, Update
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
 
 
@@ -53,9 +53,9 @@ class Settings:
         if self.boost != "auto" and not (isinstance(self.boost, int | float) and 0 <= self.boost <= 10):
             raise ConfigurationError(f"boost should be 'auto' or a number from 0 to 10, got {self.boost!r}")
 
-    def strength(self, pace: Pace) -> float:
+    def strength(self, run_state: RunState) -> float:
         """Returns kappa for the latest round. It is 0 while a newcomer sits out, who could not work the boost out."""
-        return 0.0 if pace.has_newcomers else boost_of(self.boost, pace.world_size, self.outer_momentum)
+        return 0.0 if run_state.has_newcomers else boost_of(self.boost, run_state.world_size, self.outer_momentum)
 
     @property
     def keeps_mean(self) -> bool:
@@ -63,7 +63,7 @@ class Settings:
         return self.outer_momentum > 0 or self.boost not in (0, "auto")
 
 
-def compute(replica: Replica, pace: Pace) -> Requests:
+def compute(replica: Replica, run_state: RunState) -> Requests:
     """The training thread's part."""
     while True:
         yield Gradient()
@@ -71,14 +71,14 @@ def compute(replica: Replica, pace: Pace) -> Requests:
         replica.merge()
 
 
-def communicate(replica: Replica, pace: Pace, settings: Settings) -> Requests:
+def communicate(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
     """The communicator's part."""
-    while pace.end is None:
-        if isinstance((yield NextRound(pace.due_s)), Stop):
+    while run_state.end is None:
+        if isinstance((yield NextRound(run_state.due_s)), Stop):
             return
-        fragment = replica.next_fragment(pace.fragments)
+        fragment = replica.next_fragment(run_state.fragments)
         sent = replica.snapshot(fragment)
         outcome = yield AllReduceMean(sent)
-        pace.agree(outcome)
-        replica.correct(fragment, sent, outcome, momentum=settings.outer_momentum, boost=settings.strength(pace))
-    yield from last_exact_average(replica, pace)
+        run_state.agree(outcome)
+        replica.correct(fragment, sent, outcome, momentum=settings.outer_momentum, boost=settings.strength(run_state))
+    yield from last_exact_average(replica, run_state)

@@ -22,31 +22,33 @@ from itertools import count
 from lasgd.algorithms.ending import last_exact_average
 from lasgd.algorithms.sgp import Settings, push_sum
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Box, ExchangeEnded, Gradient, NextExchange, Requests, Stop, Update
-from lasgd.core.run_state import Pace
+from lasgd.core.requests import Channel, ExchangeEnded, Gradient, NextExchange, Requests, Stop, Update
+from lasgd.core.run_state import RunState
 
 
-def compute(replica: Replica, pace: Pace, settings: Settings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
     """The training thread's part."""
-    while pace.end is None:
+    while run_state.end is None:
         yield Gradient()
         yield Update()
         replica.merge()
     yield ExchangeEnded()
-    yield from last_exact_average(replica, pace)
+    yield from last_exact_average(replica, run_state)
 
 
-def exchange(replica: Replica, pace: Pace, settings: Settings) -> Requests:
+def exchange(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
     """The exchanger's part. The round that is under way at the end is dropped."""
     (whole,) = replica.fragments
     w = 1.0
     for round in count():
-        if isinstance((yield NextExchange(pace.pause_s)), Stop):
+        if isinstance((yield NextExchange(run_state.pause_s)), Stop):
             return
         sent = replica.snapshot(whole)
-        pushed = yield from push_sum(replica, pace, settings.topology, round=round, box=Box.EXCHANGE, sent=sent, w=w)
+        pushed = yield from push_sum(
+            replica, run_state, settings.topology, round=round, box=Channel.EXCHANGE, sent=sent, w=w
+        )
         if pushed is None:
             return
         w = pushed.weight
         replica.correct(whole, sent, pushed.mean())
-        replica.tally.exchanges += 1
+        replica.counters.exchanges += 1

@@ -9,7 +9,7 @@ Distributed SGD" (2020), arXiv 2002.09539, equations 3 to 5 and 10 to 11.
     anchor       v   <- beta v + (m - z) ;  z <- z + v
     pull         x_i <- x_i - alpha (x_i - z)                 then the next average begins
 
-alpha is `pull`, beta `anchor_momentum`, H `pace.local_steps_between_rounds`. Differences with the paper: the run ends
+alpha is `pull`, beta `anchor_momentum`, H `run_state.local_steps_between_rounds`. Differences with the paper: the run ends
 with an exact average of the replicas; a resumed run begins without anchor and v.
 """
 
@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from lasgd.algorithms.ending import last_exact_average
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Begin, Gradient, Join, Mean, Requests, Update
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
 
 
@@ -38,21 +38,21 @@ class Settings:
             raise ConfigurationError(f"anchor_momentum should be from 0 to below 1, got {self.anchor_momentum!r}")
 
 
-def compute(replica: Replica, pace: Pace, settings: Settings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
     """The training thread's part."""
     (whole,) = replica.fragments
     anchor = velocity = None
-    for _ in range(pace.local_steps_between_rounds):
+    for _ in range(run_state.local_steps_between_rounds):
         yield Gradient()
         yield Update()
     while True:
         yield Begin(AllReduceMean(replica.snapshot(whole)))
-        for _ in range(pace.local_steps_between_rounds):
+        for _ in range(run_state.local_steps_between_rounds):
             yield Gradient()
             yield Update()
         outcome = yield Join()
-        pace.agree(outcome)
-        if pace.end is not None:
+        run_state.agree(outcome)
+        if run_state.end is not None:
             break
         if not isinstance(outcome, Mean) or outcome.values is None:
             continue
@@ -64,4 +64,4 @@ def compute(replica: Replica, pace: Pace, settings: Settings) -> Requests:
         own = replica.snapshot(whole)
         replica.correct(whole, own, Mean(own.values.clone().lerp_(anchor, settings.pull if own.weight else 1.0)))
         replica.merge()
-    yield from last_exact_average(replica, pace)
+    yield from last_exact_average(replica, run_state)

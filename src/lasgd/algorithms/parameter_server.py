@@ -9,7 +9,7 @@ A. Choromanska, Y. LeCun (2015), arXiv 1412.6651, algorithm 3; staleness-aware: 
     server       X <- X + u_i / tau_i                in the order of arrival
     worker i     pull X ;  x_i <- X                  waits for it
 
-H is `pace.local_steps_between_rounds`, which the paper calls n_push = n_fetch. tau_i is the staleness of i's update:
+H is `run_state.local_steps_between_rounds`, which the paper calls n_push = n_fetch. tau_i is the staleness of i's update:
 how many updates of others X has taken in since i's pull, at least 1. Without `staleness_aware` every update counts in
 full. The server is a thread of rank 0, so rank 0's worker never waits for a link. X takes in n updates where
 synchronous SGD takes in their mean, so 1/n of the learning rate moves X as far per sample.
@@ -24,8 +24,8 @@ from dataclasses import dataclass
 
 from lasgd.algorithms.ending import last_exact_average
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Box, ExchangeEnded, Gradient, Mean, Receive, Requests, Send, Stop, Update
-from lasgd.core.run_state import Pace
+from lasgd.core.requests import Channel, ExchangeEnded, Gradient, Mean, Receive, Requests, Send, Stop, Update
+from lasgd.core.run_state import RunState
 
 SERVER = 0
 """The rank whose exchanger is the server."""
@@ -38,37 +38,37 @@ class Settings:
     staleness_aware: bool = False  # divides an update by its staleness
 
 
-def compute(replica: Replica, pace: Pace, settings: Settings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
     """The training thread's part: the worker."""
     (whole,) = replica.fragments
     yield Gradient()  # from here on nobody but this algorithm changes the replica
     pulled, version = replica.snapshot(whole).values.clone(), 0
-    if replica.tally.rank == SERVER:
-        yield Send(SERVER, Box.EXCHANGE, pulled)  # where X begins
+    if replica.counters.rank == SERVER:
+        yield Send(SERVER, Channel.EXCHANGE, pulled)  # where X begins
     yield Update()
-    steps = pace.local_steps_between_rounds - 1
-    while pace.end is None:
+    steps = run_state.local_steps_between_rounds - 1
+    while run_state.end is None:
         for _ in range(steps):
             yield Gradient()
             yield Update()
         sent = replica.snapshot(whole)
-        yield Send(SERVER, Box.EXCHANGE, sent.values.sub_(pulled), sent.weight, note=version)
+        yield Send(SERVER, Channel.EXCHANGE, sent.values.sub_(pulled), sent.weight, note=version)
         message = yield Receive(SERVER, until_end=True)
         if isinstance(message, Stop):
             break
-        replica.tally.staleness.add(message.note - version - 1)
-        replica.tally.exchanges += 1
+        replica.counters.staleness.add(message.note - version - 1)
+        replica.counters.exchanges += 1
         pulled, version = message.values, message.note
         replica.adopt(whole, Mean(pulled))
-        replica.show_average()
-        steps = pace.local_steps_between_rounds
+        replica.apply_final_average()
+        steps = run_state.local_steps_between_rounds
     yield ExchangeEnded()
-    yield from last_exact_average(replica, pace)
+    yield from last_exact_average(replica, run_state)
 
 
-def exchange(replica: Replica, pace: Pace, settings: Settings) -> Requests:
+def exchange(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
     """The exchanger's part: the server, on one rank."""
-    if replica.tally.rank != SERVER:
+    if replica.counters.rank != SERVER:
         return
     beginning = yield Receive(SERVER, until_end=True)
     if isinstance(beginning, Stop):
@@ -82,4 +82,4 @@ def exchange(replica: Replica, pace: Pace, settings: Settings) -> Requests:
             staleness = max(1, version - push.note) if settings.staleness_aware else 1
             parameters.add_(push.values, alpha=push.weight / staleness)
         version += 1
-        yield Send(push.source, Box.COMPUTE, parameters, note=version)
+        yield Send(push.source, Channel.COMPUTE, parameters, note=version)

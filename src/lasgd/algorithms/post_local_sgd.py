@@ -8,7 +8,7 @@ Source: T. Lin, S. U. Stich, K. K. Patel, M. Jaggi, "Don't Use Large Mini-Batche
     then         x_i <- optimizer(x_i, g_i)       H times
                  x_i <- (1/n) sum_j x_j           (see local_sgd.py)
 
-t' is `synchronous_share`, H `pace.local_steps_between_rounds`. The paper switches half way, where the learning rate
+t' is `synchronous_share`, H `run_state.local_steps_between_rounds`. The paper switches half way, where the learning rate
 falls for the first time. Difference with the paper: momentum is the same on all ranks when the first part ends, and
 each rank's own from then on. Difference with torch's PostLocalSGDOptimizer over DistributedDataParallel: in the first
 part the gradients travel after the backward pass, not during it.
@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from lasgd.algorithms import local_sgd
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Gradient, Requests, Update
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
 
 
@@ -36,13 +36,13 @@ class Settings:
             raise ConfigurationError(f"synchronous_share should be from 0 to 1, got {self.synchronous_share!r}")
 
 
-def compute(replica: Replica, pace: Pace, settings: Settings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
     """The training thread's part."""
-    while pace.end is None and pace.progress < settings.synchronous_share:
+    while run_state.end is None and run_state.progress < settings.synchronous_share:
         yield Gradient()
         sent = replica.gradient()
         outcome = yield AllReduceMean(sent)
-        pace.agree(outcome)
+        run_state.agree(outcome)
         replica.set_gradient(outcome)
         yield Update()
-    yield from local_sgd.compute(replica, pace)
+    yield from local_sgd.compute(replica, run_state)

@@ -25,14 +25,14 @@ from lasgd.algorithms import (
     sgp,
     sync_sgd,
 )
-from lasgd.core.momentum import LEAST_FRAGMENTS, MOST_OF_RANKS, Strength
+from lasgd.core.momentum import MAX_OF_RANKS, MIN_FRAGMENTS, Strength
 from lasgd.core.requests import Requests
 from lasgd.errors import ConfigurationError, unknown
 
 Text = Callable[..., Requests]
 """Called with (replica, pace); settings of the algorithm's own are bound already."""
 
-MOST_TIMES = 40.0
+MAX_TIMES = 40.0
 """The limit for how much farther momentum may carry a gradient. Momentum 0.9 carries it 10 times as far; with another
 0.8 for the mean it would be 50 times, which nobody means."""
 
@@ -60,11 +60,11 @@ class Algorithm:
     """A rank may take fewer local steps than the others, and still end with them."""
     goes_on_without_steps: bool = True
     """Others wait for `compute` of a rank that takes no more local steps, so it must go on."""
-    lets_members_change: bool = False
+    supports_elastic: bool = False
     """Ranks may come and go between two rounds."""
     averages_gradients: bool = False
     """Every local step waits for the mean gradient, which a driver may also form during the backward pass."""
-    writes_messages: bool = False
+    uses_p2p: bool = False
     """Ranks write to each other. All-reduces carry only the header, and the exact average at the end."""
 
     def fragments(self, asked: int | Literal["auto"]) -> int | Literal["auto"]:
@@ -74,7 +74,7 @@ class Algorithm:
     def first_fragments(self, asked: int | Literal["auto"]) -> int:
         """Returns the number of fragments that a run begins with."""
         taken = self.fragments(asked)
-        return self.least_fragments if taken == "auto" else taken
+        return self.min_fragments if taken == "auto" else taken
 
     def wire(self, asked: str) -> str:
         """Returns `asked`, the wire format that the user wants, or fp32 for `auto` if there is no choice.
@@ -97,13 +97,13 @@ class Algorithm:
         The little that optimizers keep when one momentum is divided (core/momentum.py) is always allowed.
         """
         outer = self.momentum_of_mean
-        if not MOST_OF_RANKS < momentum < 1 or outer == 0:
+        if not MAX_OF_RANKS < momentum < 1 or outer == 0:
             return
         times = 1 / ((1 - momentum) * (1 - outer))
-        if times > MOST_TIMES:
+        if times > MAX_TIMES:
             raise ConfigurationError(
                 f"momentum {momentum:g} of the optimizer and outer momentum {outer:g} of the mean multiply: a gradient "
-                f"would move the mean {times:.0f} times as far as without (limit {MOST_TIMES:g}). Use an optimizer "
+                f"would move the mean {times:.0f} times as far as without (limit {MAX_TIMES:g}). Use an optimizer "
                 "without momentum at the same learning rate, or lower one of the two"
             )
 
@@ -123,14 +123,14 @@ class Algorithm:
         return getattr(self.settings, "boost", 0.0)
 
     @property
-    def least_fragments(self) -> int:
+    def min_fragments(self) -> int:
         """The number of fragments that `fragments="auto"` begins with and never goes below."""
-        return LEAST_FRAGMENTS if self.keeps_mean else 1
+        return MIN_FRAGMENTS if self.keeps_mean else 1
 
     @property
     def is_synchronous(self) -> bool:
         """Nothing reaches a replica in the background, so the speed of ranks and links does not affect learning."""
-        return self.exchange is None and (self.communicate is None or self.writes_messages)
+        return self.exchange is None and (self.communicate is None or self.uses_p2p)
 
 
 def _gossip(module: Any) -> Algorithm:
@@ -143,7 +143,7 @@ def _gossip(module: Any) -> Algorithm:
         exchange,
         module.Settings(),
         goes_on_without_steps=exchange is None,
-        writes_messages=True,
+        uses_p2p=True,
     )
 
 
@@ -158,7 +158,7 @@ _ALGORITHMS = {
             takes_fragments=True,
             takes_wire=True,
             shares_momentum=True,
-            lets_members_change=True,
+            supports_elastic=True,
             goes_on_without_steps=False,
         ),
         Algorithm("local_sgd", local_sgd.compute),

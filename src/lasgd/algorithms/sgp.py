@@ -9,7 +9,7 @@ arXiv 1811.10792, algorithm 1.
                  w_i <- sum_j p_ij w_j ;  z_i = x_i / w_i
 
 What travels is z_j with the weight p_ij w_j, so z_i is a weighted mean. The model holds z_i. topology.py defines P;
-there `exponential` gives each rank one target per round. H is `pace.local_steps_between_rounds`, 1 in the paper.
+there `exponential` gives each rank one target per round. H is `run_state.local_steps_between_rounds`, 1 in the paper.
 Differences with the paper: the optimizer updates z, not x (if all ranks take part in every round, all w_i stay 1, and
 both are the same); the run ends by agreement, with an exact average of the z_i.
 """
@@ -24,8 +24,8 @@ from lasgd.algorithms import topology
 from lasgd.algorithms.ending import last_exact_average
 from lasgd.algorithms.mixing import WeightedMean
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Answer, Box, Gradient, Receive, Request, Requests, Send, Stop, Update
-from lasgd.core.run_state import Pace
+from lasgd.core.requests import Answer, Channel, Gradient, Receive, Request, Requests, Send, Stop, Update
+from lasgd.core.run_state import RunState
 
 
 @dataclass(frozen=True)
@@ -38,32 +38,34 @@ class Settings:
         topology.check(self.topology)
 
 
-def compute(replica: Replica, pace: Pace, settings: Settings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
     """The training thread's part."""
     (whole,) = replica.fragments
     w = 1.0
     for round in count():
-        for _ in range(pace.local_steps_between_rounds):
+        for _ in range(run_state.local_steps_between_rounds):
             yield Gradient()
             yield Update()
-        if pace.end is not None:
+        if run_state.end is not None:
             break
         sent = replica.snapshot(whole)
-        pushed = yield from push_sum(replica, pace, settings.topology, round=round, box=Box.COMPUTE, sent=sent, w=w)
+        pushed = yield from push_sum(
+            replica, run_state, settings.topology, round=round, box=Channel.COMPUTE, sent=sent, w=w
+        )
         if pushed is None:  # the round that is under way at the end is dropped
             break
         w = pushed.weight
         replica.correct(whole, sent, pushed.mean())
         replica.merge()
-        replica.tally.exchanges += 1
-    yield from last_exact_average(replica, pace)
+        replica.counters.exchanges += 1
+    yield from last_exact_average(replica, run_state)
 
 
 def push_sum(
-    replica: Replica, pace: Pace, name: str, round: int, box: Box, sent, w: float
+    replica: Replica, run_state: RunState, name: str, round: int, box: Channel, sent, w: float
 ) -> Generator[Request, Answer, WeightedMean | None]:
     """One round of push-sum: returns the weighted mean of what stays and what arrives, or None after a Stop."""
-    rank, n = replica.tally.rank, pace.world_size
+    rank, n = replica.counters.rank, run_state.world_size
     targets = topology.targets(name, rank, n, round)
     share = w / (1 + len(targets))
     for peer in targets:

@@ -19,15 +19,15 @@ from __future__ import annotations
 
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Gradient, Requests, Update
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 
 
-def compute(replica: Replica, pace: Pace) -> Requests:
+def compute(replica: Replica, run_state: RunState) -> Requests:
     """The training thread's part."""
-    while pace.end is None:
+    while run_state.end is None:
         yield Gradient()
         sent = replica.gradient()
         outcome = yield AllReduceMean(sent)
-        pace.agree(outcome)
+        run_state.agree(outcome)
         replica.set_gradient(outcome)
         yield Update()

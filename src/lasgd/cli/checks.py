@@ -22,7 +22,7 @@ def check(settings: Settings) -> None:
         budget(settings, None)
     algorithm = algorithm_of(settings)
     merge.check(settings.merge)
-    if settings.elastic and not algorithm.lets_members_change:
+    if settings.elastic and not algorithm.supports_elastic:
         raise ConfigurationError(f"--elastic: {algorithm.name} needs the same ranks to its end. Use --algorithm lasgd")
     if settings.elastic and settings.condition.round_s is not None:
         raise ConfigurationError("--elastic: rounds of a fixed length, round=, are emulated only where all ranks stay.")

@@ -46,36 +46,36 @@ def doctor(
         raise ConfigurationError("--listen is for the host that the others visit; leave either it or HOST:PORT out")
     there = None if host is None else _checked(host)
     secret = None if there is None else _secret(there)
-    is_well = show(findings(out))
+    is_healthy = show(findings(out))
     if there is not None and secret is not None:
         from lasgd.diagnostics.network_checks import visit
 
         say(f"\nbetween this host and {there}")
-        is_well &= show(visit(there, secret))
+        is_healthy &= show(visit(there, secret))
     if listen:
-        is_well &= _listen(port)
-    return 0 if is_well else 1
+        is_healthy &= _listen(port)
+    return 0 if is_healthy else 1
 
 
 def show(found: Iterable[Finding]) -> bool:
     """Prints each finding as soon as it is there. Returns whether nothing is wrong."""
-    console, is_well = Terminal(highlight=False), True
+    console, is_healthy = Terminal(highlight=False), True
     for finding in found:
-        is_well &= not finding.is_wrong
+        is_healthy &= not finding.is_wrong
         word, style = (
             ("wrong", "bold red") if finding.is_wrong else ("note", "yellow") if finding.remedy else ("ok", "green")
         )
         console.print(Text.assemble((f"{word:<6}", style), f"{finding.about}: {finding.found}"), soft_wrap=True)
         if finding.remedy:
             console.print(Text(f"      -> {finding.remedy}"), soft_wrap=True)
-    return is_well
+    return is_healthy
 
 
 def _listen(port: int) -> bool:
     """Meets visitors until Ctrl-C, or until nobody has come for long. Returns whether nothing was wrong with them."""
     from lasgd.diagnostics.network_checks import Listener, ports
 
-    given, is_well = Secret.given(), True
+    given, is_healthy = Secret.given(), True
     secret = given or Secret.fresh()
     with raising_interrupts(), Listener(secret, port) as listener:
         variables = "" if given else secret.before_a_command()
@@ -86,11 +86,11 @@ def _listen(port: int) -> bool:
             while (visitor := listener.wait_visitor(LISTEN_S)) is not None:
                 name, found = visitor
                 say(f"\n{name}, {time.strftime('%H:%M:%S')}")
-                is_well &= show(found)
+                is_healthy &= show(found)
             say(f"nobody has come for {LISTEN_S / 60:.0f} minutes")
         except KeyboardInterrupt:
             say("")
-    return is_well
+    return is_healthy
 
 
 def _checked(host: str) -> str:

@@ -14,7 +14,7 @@ from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
 from lasgd.processes.interrupt import raising_interrupts
 from lasgd.processes.lasting_output import say
-from lasgd.rendezvous.membership_service import Roster
+from lasgd.rendezvous.membership_service import MembershipService
 
 HELP = (
     "Run the meeting point of an elastic run on several hosts.\n\n"
@@ -26,7 +26,7 @@ _HOST = "The address at which the others reach this host. Default: the one that 
 _PORT = "The port at which it listens."
 _RANKS = "How many ranks the run waits for at its start, thirty seconds at most."
 
-LOOK_S = 0.2
+POLL_INTERVAL_S = 0.2
 
 
 def lighthouse(
@@ -37,7 +37,7 @@ def lighthouse(
 ) -> int:
     """Serves one run; returns the exit code. Raises ConfigurationError if it cannot listen there."""
     given = Secret.given()
-    secret, roster = given or Secret.fresh(), Roster(ranks)
+    secret, roster = given or Secret.fresh(), MembershipService(ranks)
     host = host or own_address("", chosen_interface())
     with raising_interrupts(), StoreServer(host, port, secret, [roster]) as server:
         variables = "" if given else secret.before_a_command()
@@ -52,11 +52,11 @@ def lighthouse(
     return 0
 
 
-def _wait_ended(roster: Roster) -> None:
+def _wait_ended(roster: MembershipService) -> None:
     """Says who is in whenever that changes, until the run has ended and all have left."""
     shown: Sequence[int] = ()
     while not (roster.has_ended and not roster.present):
         if roster.present != shown:
             shown = roster.present
             say(f"{time.strftime('%H:%M:%S')}  {counted(len(shown), 'rank')}: {', '.join(map(str, shown)) or 'none'}")
-        time.sleep(LOOK_S)
+        time.sleep(POLL_INTERVAL_S)

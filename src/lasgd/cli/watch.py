@@ -15,7 +15,7 @@ from lasgd.processes.lasting_output import say
 from lasgd.recipe.display.live import Display, print_summary
 from lasgd.recipe.display.run_watcher import LOOK_EVERY_S, show
 from lasgd.run_folder.records import as_json
-from lasgd.run_folder.status import Seen, look, newest_run
+from lasgd.run_folder.status import RunStatus, look, newest_run
 
 HELP = (
     "Show a running training: its progress, its loss and a line for each rank.\n\n"
@@ -48,7 +48,7 @@ def watch(
     return 0 if seen.status == "finished" else 1
 
 
-def _wait_end(folder: Path) -> Seen:
+def _wait_end(folder: Path) -> RunStatus:
     """Shows the run until there is nothing more to come."""
     seen = look(folder)
     if seen.status != "running":
@@ -61,7 +61,7 @@ def _wait_end(folder: Path) -> Seen:
     return seen
 
 
-def _as_text(folder: Path, seen: Seen) -> str:
+def _as_text(folder: Path, seen: RunStatus) -> str:
     latest: dict[str, Any] = dict(seen.lines[-1]) if seen.lines else {}
     ranks: Mapping[str, list[Any]] = latest.get("ranks") or {"rank": []}
     rows = [{name: values[at] for name, values in ranks.items()} for at in range(len(ranks["rank"]))]

@@ -34,7 +34,7 @@ from lasgd.core.layout import Fragment, Section
 ROWS = 32
 """Rows that are whitened together. Each element costs 4 ROWS operations."""
 
-LEAST_COLUMNS, MOST_COLUMNS = 16, 2048
+MIN_COLUMNS, MAX_COLUMNS = 16, 2048
 """Matrices with shorter rows get no boost, and longer rows are cut into several tiles."""
 
 DAMPING = 0.01
@@ -71,9 +71,9 @@ def stacks_of(fragment: Fragment, most_elements: int, most_tiles: int) -> Iterat
     """Yields stacks that cover the fragment's weight matrices. A convolution has a row for each output channel."""
     for rows in fragment.rows:
         row_size = (rows.end - rows.begin) // rows.n_rows
-        if rows.place.section is Section.BUFFER or row_size < LEAST_COLUMNS:
+        if rows.place.section is Section.BUFFER or row_size < MIN_COLUMNS:
             continue
-        columns = math.ceil(row_size / math.ceil(row_size / MOST_COLUMNS))
+        columns = math.ceil(row_size / math.ceil(row_size / MAX_COLUMNS))
         row = 0
         while (left := rows.n_rows - row) > 1:
             height = min(ROWS, left)

@@ -8,7 +8,7 @@ If coarse numbers were added up on the way, they would be rounded at every hop. 
 vector into n pieces and sends piece k to rank k. Rank k adds up the pieces in full precision and sends their mean to
 all. That rounds twice, whatever n is, and moves as many numbers over every link as a ring all-reduce does.
 
-What is rounded off is not lost (`CodedMean`). Only what a rank has really sent counts as its contribution, so the rest
+What is rounded off is not lost (`QuantizedAllReduce`). Only what a rank has really sent counts as its contribution, so the rest
 stays in its residual and is part of its next contribution. Source of the idea: error feedback, Seide et al. (2014),
 "1-Bit Stochastic Gradient Descent".
 """
@@ -20,14 +20,14 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from lasgd.core.wire_choice import COARSE
+from lasgd.core.wire_choice import LOW_PRECISION
 from lasgd.errors import unknown
 
 BLOCK = 256
 """Number of elements that share a scale."""
 
 
-class Wire(Protocol):
+class Codec(Protocol):
     """A wire format other than fp32."""
 
     name: str
@@ -45,7 +45,7 @@ class Wire(Protocol):
         ...
 
 
-class _BFloat16(Wire):
+class _BFloat16(Codec):
     """Two bytes per element: the upper half of a float32."""
 
     name = "bf16"
@@ -61,7 +61,7 @@ class _BFloat16(Wire):
         out.copy_(codes.view(torch.bfloat16)[: out.numel()])
 
 
-class _Int8(Wire):
+class _Int8(Codec):
     """One byte per element, in units of its block's scale."""
 
     name = "int8"
@@ -104,7 +104,7 @@ def _blocks(values: Tensor) -> list[Tensor]:
     return [part for part in parts if part.numel()]
 
 
-def piece_bytes(wire: Wire, elements: int, members: int) -> int:
+def piece_bytes(wire: Codec, elements: int, members: int) -> int:
     """Returns the bytes of one piece's code when `members` ranks average `elements` elements."""
     return wire.n_bytes(_piece(elements, members))
 
@@ -119,17 +119,17 @@ NAMES = ("auto", "fp32", *_WIRES)
 """The names that `--wire` takes."""
 
 
-def wire(name: str) -> Wire | None:
+def wire(name: str) -> Codec | None:
     """Returns a wire format by name: None for fp32, and for `auto` the one that it may change to.
 
     Raises ConfigurationError with the nearest known name.
     """
     if name not in NAMES:
         raise unknown("wire format", name, NAMES)
-    return None if name == "fp32" else _WIRES[COARSE if name == "auto" else name]()
+    return None if name == "fp32" else _WIRES[LOW_PRECISION if name == "auto" else name]()
 
 
-class CodedMean:
+class QuantizedAllReduce:
     """One rank's share in averaging a vector of D elements in a wire format. A driver moves the bytes in between.
 
         outgoing   returns codes to send, (n, bytes) uint8, row k for rank k
@@ -151,7 +151,7 @@ class CodedMean:
     Memory: the D elements of c, and two codes and one piece for the most elements that are averaged at once.
     """
 
-    def __init__(self, wire: Wire, position: int, members: int, latest: Tensor):
+    def __init__(self, wire: Codec, position: int, members: int, latest: Tensor):
         """`position` is this rank's index among the members. Takes over `latest` (D,), equal on all ranks.
 
         All codes are made where `latest` lies.

@@ -40,7 +40,7 @@ class Staleness:
 
 
 @dataclass(slots=True)
-class Tally:
+class RankCounters:
     """One rank's counters. They are plain numbers, so another thread reads either the old or the new value."""
 
     batch_size: int

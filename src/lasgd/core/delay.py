@@ -28,7 +28,7 @@ class Delay:
     link's new speed counts once half of these rounds have had it.
     """
 
-    LEAST_ROUNDS = 3
+    MIN_ROUNDS = 3
     CLEAR_CHANGE = 1.5
     """The factor by which F must have changed to tell latency from noise."""
     OTHER_NETWORK = 2.5
@@ -52,12 +52,12 @@ class Delay:
         complete, and because long rows may allow fewer fragments.
         """
         if parts != self._parts:
-            if len(self._recent) >= self.LEAST_ROUNDS:
+            if len(self._recent) >= self.MIN_ROUNDS:
                 self._before = (self._parts, statistics.median(self._recent))
             self._parts = parts
             self._recent = deque(maxlen=max(9, 2 * parts))
         self._recent.append(round_steps)
-        if len(self._recent) < max(self.LEAST_ROUNDS, parts):
+        if len(self._recent) < max(self.MIN_ROUNDS, parts):
             return asked
         wanted = self._wanted(parts, statistics.median(self._recent))
         # A band around the present number, so that noise does not recut the vector again and again.

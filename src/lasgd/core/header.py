@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import IntEnum, IntFlag
 
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.core.health import Health
 
 
@@ -17,14 +17,14 @@ class Column(IntEnum):
     ROUND_S = 3  # seconds of the latest round, from when it was due (else from joining) to its end; 0: not known yet
     PARTS = 4  # number of fragments in that latest round
     WEIGHT = 5  # weight of this rank's contribution to this round
-    SICK = 6  # a Health: why this rank sits out a cycle of fragments; 0: it does not
+    UNHEALTHY = 6  # a Health: why this rank sits out a cycle of fragments; 0: it does not
     LEFT = 7  # 1: this rank takes no more local steps
     ASKS = 8  # an Ask: what this rank wants from all
     SAVED = 9  # number of the newest checkpoint that this rank has on disk, free of NaN and Inf
     ELAPSED_S = 10  # seconds from the start of the run to this rank's latest step boundary
 
 
-class Ask(IntFlag):
+class RankRequest(IntFlag):
     """What a rank wants from all, added up."""
 
     END = 1  # an early end
@@ -32,7 +32,7 @@ class Ask(IntFlag):
     HASTE = 4  # rounds that follow each other at once, because it will go soon
 
 
-class News(IntEnum):
+class StatsColumn(IntEnum):
     """What one rank tells people of itself, behind its `Column`s. No rank concludes anything from it.
 
     Simulated ranks do not send it.
@@ -45,28 +45,30 @@ class News(IntEnum):
     RECEIVED = len(Column) + 4  # a number that stands for the average that it got in the round before; 0: none
 
 
-HEADER_COLUMNS = len(Column) + len(News)
+HEADER_COLUMNS = len(Column) + len(StatsColumn)
 """Numbers in each row of the header that real ranks send."""
 
 
-def header_row(tally: Tally, weight: float, health: Health, round_s: float, parts: int) -> tuple[float, ...]:
+def header_row(counters: RankCounters, weight: float, health: Health, round_s: float, parts: int) -> tuple[float, ...]:
     """Returns one rank's row, in the order of `Column`."""
     return (
-        tally.samples,
-        tally.local_steps,
-        tally.step_s,
+        counters.samples,
+        counters.local_steps,
+        counters.step_s,
         round_s,
         parts,
         weight,
         health,
-        tally.has_left,
-        Ask.END * tally.wants_stop + Ask.CHANGE * tally.wants_change + Ask.HASTE * tally.is_leaving,
-        tally.saved_checkpoint,
-        tally.elapsed_s,
+        counters.has_left,
+        RankRequest.END * counters.wants_stop
+        + RankRequest.CHANGE * counters.wants_change
+        + RankRequest.HASTE * counters.is_leaving,
+        counters.saved_checkpoint,
+        counters.elapsed_s,
     )
 
 
-def full_row(tally: Tally, weight: float, health: Health, round_s: float, parts: int) -> tuple[float, ...]:
-    """Returns one rank's row with its `News`, as real ranks send it."""
-    news = (tally.staleness.recent_steps, tally.waited_s, tally.loss, tally.first_batch, tally.received)
-    return header_row(tally, weight, health, round_s, parts) + news
+def full_row(counters: RankCounters, weight: float, health: Health, round_s: float, parts: int) -> tuple[float, ...]:
+    """Returns one rank's row with its `StatsColumn`, as real ranks send it."""
+    news = (counters.staleness.recent_steps, counters.waited_s, counters.loss, counters.first_batch, counters.received)
+    return header_row(counters, weight, health, round_s, parts) + news

@@ -20,9 +20,9 @@ if TYPE_CHECKING:  # displays import this module, and must not load torch for it
 class Health(IntEnum):
     """The state of a rank's replica, as its header says it."""
 
-    WELL = 0
+    HEALTHY = 0
     NOT_FINITE = 1  # the replica holds NaN or Inf
-    RAN_AWAY = 2  # its drift has grown out of all proportion
+    DIVERGED = 2  # its drift has grown out of all proportion
     JOINING = 3  # it has not trained in this run, or not for long
     RETURNING = 4  # it has missed rounds, and keeps what it has learnt meanwhile
 
@@ -35,9 +35,9 @@ class Health(IntEnum):
     def said(self) -> str:
         """The end of a sentence that begins with the rank."""
         return {
-            Health.WELL: "was well",
+            Health.HEALTHY: "was well",
             Health.NOT_FINITE: "held NaN or Inf",
-            Health.RAN_AWAY: "ran away from the mean",
+            Health.DIVERGED: "ran away from the mean",
             Health.JOINING: "joined",
             Health.RETURNING: "came back",
         }[self]
@@ -47,13 +47,13 @@ class Neighbours(Enum):
     """What a rank's health depends on, where the ranks of a node train the same model in the same step."""
 
     NONE = "there are none"
-    WELL = "nothing is wrong with any of them"
-    SICK = "one of them takes the others' mean, so all have to, and show it when the last one has it"
+    HEALTHY = "nothing is wrong with any of them"
+    UNHEALTHY = "one of them takes the others' mean, so all have to, and show it when the last one has it"
     READY = "all of them have the others' mean, and show it at the next step boundary"
 
-    def let_show(self, is_well: bool) -> bool:
+    def let_show(self, is_healthy: bool) -> bool:
         """Whether a rank may show what it has received. One that has become sick since they told waits for them."""
-        return self in (Neighbours.NONE, Neighbours.READY) or (self is Neighbours.WELL and is_well)
+        return self in (Neighbours.NONE, Neighbours.READY) or (self is Neighbours.HEALTHY and is_healthy)
 
 
 GROWTH = 4.0

@@ -30,12 +30,12 @@ class Section(IntEnum):
     """The three parts of the vector, in their order."""
 
     EXACT = 0  # parameters of the vector's precision
-    COARSE = 1  # parameters of a lower precision: the residual keeps what rounding them loses
+    LOW_PRECISION = 1  # parameters of a lower precision: the residual keeps what rounding them loses
     BUFFER = 2  # floating-point buffers: the mean replaces them
 
 
 @dataclass(frozen=True, eq=False)
-class Place:
+class TensorSlot:
     """One tensor of the model and its place in the vector."""
 
     name: str
@@ -63,7 +63,7 @@ class Place:
 class Rows:
     """The rows of one tensor that lie in a fragment."""
 
-    place: Place
+    place: TensorSlot
     first_row: int
     n_rows: int
     is_whole: bool
@@ -115,11 +115,11 @@ class Layout:
         exact = [p for p in parameters if p[3].dtype == self.dtype]
         coarse = [p for p in parameters if p[3].dtype != self.dtype]
         places, offset = [], 0
-        for section, members in ((Section.EXACT, exact), (Section.COARSE, coarse), (Section.BUFFER, buffers)):
+        for section, members in ((Section.EXACT, exact), (Section.LOW_PRECISION, coarse), (Section.BUFFER, buffers)):
             for name, owner, key, tensor in members:
-                places.append(Place(name, owner, key, section=section, begin=offset, end=offset + tensor.numel()))
+                places.append(TensorSlot(name, owner, key, section=section, begin=offset, end=offset + tensor.numel()))
                 offset += tensor.numel()
-        self.places: tuple[Place, ...] = tuple(places)
+        self.slots: tuple[TensorSlot, ...] = tuple(places)
         self.size = offset
         """Elements of the vector."""
 
@@ -139,13 +139,13 @@ class Layout:
         ]
 
     def _nearest_row(self, at: int) -> int:
-        place = next((place for place in self.places if at < place.end), self.places[-1])
+        place = next((place for place in self.slots if at < place.end), self.slots[-1])
         row = _row_size(place.tensor())
         return place.begin + round((at - place.begin) / row) * row
 
     def rows_within(self, begin: int, end: int) -> Iterator[Rows]:
         """Yields the rows of all tensors between two offsets, which lie between rows."""
-        for place in self.places:
+        for place in self.slots:
             first, last = max(begin, place.begin), min(end, place.end)
             if first >= last:
                 continue
@@ -165,7 +165,7 @@ class Layout:
         The caller owns its tensors, which are copies. Only frozen parameters, which may be large, are the model's own
         unless `copies_frozen`: read them at once, and change nothing in them.
         """
-        averaged = {memory_key(place.tensor()): place for place in self.places}
+        averaged = {memory_key(place.tensor()): place for place in self.slots}
         lent = set() if copies_frozen else {memory_key(parameter) for parameter in self.frozen} - averaged.keys()
         copies: dict[Hashable, Tensor] = {}  # tied tensors stay tied
         state = {}
@@ -181,16 +181,16 @@ class Layout:
             state[name] = copies[key]
         return state
 
-    def names(self, model: nn.Module) -> dict[str, Place]:
+    def names(self, model: nn.Module) -> dict[str, TensorSlot]:
         """Returns each averaged tensor's place by its name in the model's state dict; tied tensors have several."""
-        averaged = {memory_key(place.tensor()): place for place in self.places}
+        averaged = {memory_key(place.tensor()): place for place in self.slots}
         tensors = model.state_dict(keep_vars=True).items()
         keys = {name: memory_key(tensor) for name, tensor in tensors if isinstance(tensor, Tensor)}
         return {name: averaged[key] for name, key in keys.items() if key in averaged}
 
     def describe(self) -> list[tuple[str, list[int], str]]:
         """Returns name, shape and dtype of every averaged tensor, in the vector's order, which all ranks must share."""
-        return [described(place.name, place.tensor()) for place in self.places]
+        return [described(place.name, place.tensor()) for place in self.slots]
 
     def digest(self) -> str:
         """Returns the SHA-256 of `describe()`."""
@@ -199,7 +199,7 @@ class Layout:
     def content_digest(self) -> str:
         """Returns the SHA-256 of the averaged values, each tensor in its own dtype and logical order."""
         sha = hashlib.sha256()
-        for place in self.places:
+        for place in self.slots:
             values = place.tensor().detach().contiguous().cpu()
             sha.update(values.view(-1).view(torch.uint8).numpy().tobytes())
         return sha.hexdigest()

@@ -34,16 +34,16 @@ from typing import Any, Literal
 
 from lasgd.errors import ConfigurationError
 
-MOST_OF_RANKS = 0.5
+MAX_OF_RANKS = 0.5
 """The most momentum that the optimizers keep. With more the ranks drift apart; with less the mean remembers longer."""
 
-MOST_OF_MEAN_WITH_ADAM = 0.65
+MAX_OF_MEAN_WITH_ADAM = 0.65
 """The most momentum of the mean beside an optimizer like Adam."""
 
 LENGTHENING = 3 / 8
 """Steps of n ranks with an optimizer like Adam are n to this power times as long as the user asks."""
 
-LEAST_FRAGMENTS = 4
+MIN_FRAGMENTS = 4
 """The minimum number of fragments when the mean has momentum. With fewer, a cycle takes one to three local steps. Then
 momentum comes back before any gradient has answered it, and runs diverge even at small learning rates (docs/theory.md).
 """
@@ -64,14 +64,14 @@ Hyperparameters = Mapping[str, Any]
 def momentum_of_mean(groups: Iterable[Hyperparameters], ranks: int, fragments: int | Literal["auto"]) -> float:
     """Returns the momentum beta of the mean that suits these optimizers and so many ranks and fragments.
 
-    It is 0 if an optimizer has no momentum to give away, if there are fewer than LEAST_FRAGMENTS, or a single rank.
+    It is 0 if an optimizer has no momentum to give away, if there are fewer than MIN_FRAGMENTS, or a single rank.
 
     >>> momentum_of_mean([{"momentum": 0.9, "dampening": 0}], ranks=4, fragments="auto")
     0.8
     >>> momentum_of_mean([{"betas": (0.9, 0.999)}], ranks=4, fragments="auto")
     0.65
     """
-    if ranks == 1 or (fragments != "auto" and fragments < LEAST_FRAGMENTS):
+    if ranks == 1 or (fragments != "auto" and fragments < MIN_FRAGMENTS):
         return 0.0
     return min(map(_to_give_away, groups), default=0.0)
 
@@ -91,7 +91,7 @@ def settings_of_mean(
     {'outer_momentum': 0.8, 'boost': 'auto'}
     """
     given, of_mean = given or {}, momentum_of_mean(groups, ranks, fragments)
-    suits = of_mean >= MOST_OF_RANKS and all(map(_of_sgd, groups)) and "outer_momentum" not in given
+    suits = of_mean >= MAX_OF_RANKS and all(map(_of_sgd, groups)) and "outer_momentum" not in given
     return {"outer_momentum": of_mean, "boost": "auto" if suits else 0.0, **given}
 
 
@@ -108,9 +108,9 @@ def boost_of(asked: Strength, ranks: int, of_mean: float) -> float:
 
 def _to_give_away(group: Hyperparameters) -> float:
     if "betas" in group:
-        return min(group["betas"][0], MOST_OF_MEAN_WITH_ADAM)
+        return min(group["betas"][0], MAX_OF_MEAN_WITH_ADAM)
     momentum = _of_sgd(group)
-    return round(1 - (1 - momentum) / (1 - min(momentum, MOST_OF_RANKS)), 9)
+    return round(1 - (1 - momentum) / (1 - min(momentum, MAX_OF_RANKS)), 9)
 
 
 def _of_sgd(group: Hyperparameters) -> float:
@@ -138,13 +138,13 @@ def hyperparameters_of_rank(
     if "betas" in group:
         beta1, *others = group["betas"]
         longer = ranks**LENGTHENING
-        changed = {"betas": (min(beta1, MOST_OF_RANKS), *others), "lr": group["lr"] * (longer * (1 - of_mean))}
+        changed = {"betas": (min(beta1, MAX_OF_RANKS), *others), "lr": group["lr"] * (longer * (1 - of_mean))}
         if is_decoupled and "weight_decay" in group:
             changed["weight_decay"] = group["weight_decay"] / longer
         return changed
     if of_mean and (momentum := _of_sgd(group)):
         if boost_of(boost, ranks, of_mean):
-            return {"momentum": 0.0, "lr": group["lr"] * round((1 - MOST_OF_RANKS) * (1 - of_mean) / (1 - momentum), 9)}
+            return {"momentum": 0.0, "lr": group["lr"] * round((1 - MAX_OF_RANKS) * (1 - of_mean) / (1 - momentum), 9)}
         if momentum < of_mean:  # a schedule has lowered it since the mean's was chosen
             return {"momentum": 0.0, "lr": group["lr"] * (1 - of_mean) / (1 - momentum)}
         return {"momentum": round(1 - (1 - momentum) / (1 - of_mean), 9)}

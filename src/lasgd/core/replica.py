@@ -36,12 +36,12 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.core import merge
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.core.fences import fences_for
 from lasgd.core.fragment_record import FragmentRecord, Holds
 from lasgd.core.health import DriftWatch, Health, Neighbours
 from lasgd.core.latest_mean import LatestMean
-from lasgd.core.layout import Fragment, Layout, Place, Section
+from lasgd.core.layout import Fragment, Layout, Section, TensorSlot
 from lasgd.core.requests import Contribution, Failure, Mean
 from lasgd.core.staging import Staging
 from lasgd.core.window import Window
@@ -51,13 +51,13 @@ from lasgd.errors import ConfigurationError, PeerError
 class Replica:
     """A model as the algorithms see it.
 
-    It refers to the model's own tensors, and changes them in `merge`, `show_average` and `set_gradient` only.
+    It refers to the model's own tensors, and changes them in `merge`, `apply_final_average` and `set_gradient` only.
     """
 
     def __init__(
         self,
         model: nn.Module,
-        tally: Tally,
+        counters: RankCounters,
         fragments: int = 1,
         *,
         keeps_mean: bool = False,
@@ -69,11 +69,11 @@ class Replica:
         buffer for one fragment, and the communicator's arithmetic is done by the host's processor.
         """
         self.layout = Layout(model)
-        self.tally = tally
+        self.counters = counters
         self.fences = fences_for(self.layout.device, averages_on_host)
         self.on_recovery: Callable[[], None] = lambda: None
         """The training thread calls this when the model holds the others' mean after NaN, Inf or running away."""
-        self.on_show: Callable[[Fragment], None] = lambda fragment: None
+        self.on_apply: Callable[[Fragment], None] = lambda fragment: None
         """The same for each fragment that a merge has changed in x."""
         self.neighbours = Neighbours.NONE
         """The other ranks of this node."""
@@ -86,12 +86,12 @@ class Replica:
         self.is_frozen = False
         """Merges show nothing any more, because the last exact average will replace x. Read only."""
         self._lock = threading.Lock()
-        self._own: dict[Place, Tensor] = {}  # copies of x while it holds other values
+        self._own: dict[TensorSlot, Tensor] = {}  # copies of x while it holds other values
         self._snapshotting = threading.Lock()  # held by the communicator during a snapshot
         self._residual = self.vector().zero_()
         self._latest = LatestMean(self.vector().zero_()) if keeps_mean else None
         self._extremes = tuple(self._residual.new_zeros(()) for _ in range(2))
-        self._sickness = Health.WELL  # why the rank sits out, until x shows the others' mean
+        self._sickness = Health.HEALTHY  # why the rank sits out, until x shows the others' mean
         self._watch = DriftWatch()
         self._cut(fragments)
         self.fences.trained()  # orders the communicator's first reading after this set-up
@@ -114,19 +114,19 @@ class Replica:
         return bool(self._own)
 
     @property
-    def is_sitting_out(self) -> bool:
+    def is_recovering(self) -> bool:
         """This rank is taking the others' mean, for one cycle of fragments, and merges show nothing meanwhile."""
         return any(record.awaits_mean for record in self._records)
 
     @property
-    def is_well(self) -> bool:
+    def is_healthy(self) -> bool:
         """This rank neither takes the others' mean, nor has one that x does not show yet."""
-        return self._sickness is Health.WELL
+        return self._sickness is Health.HEALTHY
 
     @property
     def health(self) -> Health:
-        """Why this rank is sitting out; WELL if it is not."""
-        return self._sickness if self.is_sitting_out else Health.WELL
+        """Why this rank is sitting out; HEALTHY if it is not."""
+        return self._sickness if self.is_recovering else Health.HEALTHY
 
     # The communicator's side
 
@@ -152,12 +152,12 @@ class Replica:
                     self._copy_sum(record)
                     self.fences.used_residual()
                 is_empty = record.holds is Holds.EMPTY
-                record.sent_step = self.tally.local_steps
+                record.sent_step = self.counters.local_steps
             if is_empty:
                 window.copy_parts(window.sent_views, own=self._own)
-            if not self.is_sitting_out:
+            if not self.is_recovering:
                 self._examine(record)
-            sits_out = self.is_sitting_out
+            sits_out = self.is_recovering
             if sits_out:
                 window.sent.zero_()
             if self._latest is not None:
@@ -178,8 +178,8 @@ class Replica:
         if isinstance(outcome, Failure):
             return
         if outcome.values is None:
-            if self._sickness is Health.RAN_AWAY:
-                self._set_health(Health.WELL)
+            if self._sickness is Health.DIVERGED:
+                self._set_health(Health.HEALTHY)
             return
         record = self._records[fragment.index]
         window = record.window
@@ -205,7 +205,7 @@ class Replica:
 
     def presence(self) -> Contribution:
         """Returns a contribution without values, of weight 0 if this rank sits out. For rounds of the header alone."""
-        return Contribution(self._staging.sent[:0], weight=float(not self.is_sitting_out))
+        return Contribution(self._staging.sent[:0], weight=float(not self.is_recovering))
 
     def freeze(self) -> None:
         """Makes merges show nothing from now on, because the last exact average will replace x."""
@@ -214,7 +214,7 @@ class Replica:
 
     @torch.no_grad()
     def adopt(self, fragment: Fragment, outcome: Mean | Failure) -> None:
-        """r <- m, which `show_average` will move into x. A Failure changes nothing.
+        """r <- m, which `apply_final_average` will move into x. A Failure changes nothing.
 
         For rounds during which no local step counts: at the agreed end, and in algorithms that wait.
         """
@@ -229,7 +229,7 @@ class Replica:
         if record.holds is Holds.REPLACEMENT:
             window.sent.copy_(window.residual)
             return
-        window.copy_parts(window.sent_views, (Section.EXACT, Section.COARSE), own=self._own)
+        window.copy_parts(window.sent_views, (Section.EXACT, Section.LOW_PRECISION), own=self._own)
         window.sent_parameters.add_(window.residual_parameters)
         if record.holds is Holds.CORRECTION:
             window.sent_buffers.copy_(window.residual_buffers)
@@ -268,7 +268,7 @@ class Replica:
         window = record.window
         if record.holds is Holds.EMPTY:
             window.residual_parameters.zero_()
-        window.copy_parts(window.sent_views, (Section.EXACT, Section.COARSE), own=self._own)
+        window.copy_parts(window.sent_views, (Section.EXACT, Section.LOW_PRECISION), own=self._own)
         window.sent_parameters.add_(window.residual_parameters)  # s = z; may be torn, as in a snapshot
         window.residual_parameters.add_(mean[: window.parameter_end]).sub_(before, alpha=kept)
         window.residual_parameters.sub_(window.sent_parameters, alpha=1.0 - kept)
@@ -281,20 +281,20 @@ class Replica:
         """Makes the rank sit out if the snapshot is not finite, or has drifted too far."""
         if not self._is_finite(record.window.sent):
             self._set_health(Health.NOT_FINITE)
-        elif self.neighbours is Neighbours.SICK and self.is_well:
-            self._set_health(Health.RAN_AWAY)
+        elif self.neighbours is Neighbours.UNHEALTHY and self.is_healthy:
+            self._set_health(Health.DIVERGED)
         elif self._latest is not None and not self.is_frozen:  # the last average must not fail because all ran away
             drift = self._latest.drift(record.window)
             if self._watch.grew_too_much(record.window.fragment.index, drift, record.sent_step):
-                self._set_health(Health.RAN_AWAY)
+                self._set_health(Health.DIVERGED)
 
     def _set_health(self, health: Health) -> None:
-        """Begins to sit out, or ends it if `health` is WELL."""
+        """Begins to sit out, or ends it if `health` is HEALTHY."""
         self._watch.forget()
         with self._lock:
             self._sickness = health
             for record in self._records:
-                record.awaits_mean = health is not Health.WELL
+                record.awaits_mean = health is not Health.HEALTHY
 
     def _is_finite(self, values: Tensor) -> bool:
         # Both extremes are NaN if any value is. This is far quicker than a norm, and allocates nothing.
@@ -308,15 +308,15 @@ class Replica:
         """The number of fragments that was asked for, and the fragment of the latest round: equal on all ranks."""
         return self._asked_fragments, self._turn
 
-    def take_part_anew(self, turn: tuple[int, int], health: Health) -> None:
+    def rejoin(self, turn: tuple[int, int], health: Health) -> None:
         """Goes on from another member's `turn`, and sits out a cycle first, because this rank has missed rounds.
 
         With RETURNING it then has the others' mean and what it has learnt alone, with JOINING the mean only.
         """
-        self.go_on_from(turn)
+        self.resume_from(turn)
         self._set_health(health)
 
-    def go_on_from(self, turn: tuple[int, int]) -> None:
+    def resume_from(self, turn: tuple[int, int]) -> None:
         """Takes the fragments' next turn to be what it is on the other members."""
         fragments, latest = turn
         if fragments != self._asked_fragments:
@@ -337,13 +337,13 @@ class Replica:
         """Shows in x, at a step boundary, what has arrived since the last one. Never waits, and allocates nothing."""
         if not any(record.is_unseen for record in self._records):
             return
-        if not self.may_change or not self.neighbours.let_show(self.is_well):
+        if not self.may_change or not self.neighbours.let_show(self.is_healthy):
             return
         if not self._lock.acquire(blocking=self.neighbours is Neighbours.READY):
             self.deferred_merges += 1
             return
         try:
-            if self.is_frozen or self.is_sitting_out:
+            if self.is_frozen or self.is_recovering:
                 return
             has_recovered = all(record.holds is Holds.REPLACEMENT for record in self._records)
             self.fences.before_merge()
@@ -351,7 +351,7 @@ class Replica:
                 if record.is_unseen:
                     self._show(record)
             self.fences.merged()
-            self._sickness = Health.WELL
+            self._sickness = Health.HEALTHY
         finally:
             self._lock.release()
         if has_recovered:
@@ -364,7 +364,7 @@ class Replica:
         For the time between two local steps. Waits for a snapshot that is under way.
         """
         with torch.no_grad():
-            own = {place: place.tensor().detach().clone() for place in self.layout.places}
+            own = {place: place.tensor().detach().clone() for place in self.layout.slots}
         self.fences.trained()
         with self._snapshotting, self._lock:
             self._own = own
@@ -376,7 +376,7 @@ class Replica:
                 self._own = {}
 
     @torch.no_grad()
-    def show_average(self) -> None:
+    def apply_final_average(self) -> None:
         """x <- r ; r <- 0 for all that `adopt` has taken. x is then the exact average, bit for bit."""
         with self._lock:
             for record in self._records:
@@ -385,15 +385,15 @@ class Replica:
                     record.window.show_parts(record.window.shown_views)
                     record.move("show")
             self.fences.merged()
-            was_sick, self._sickness = self._sickness is not Health.WELL, Health.WELL
+            was_sick, self._sickness = self._sickness is not Health.HEALTHY, Health.HEALTHY
         if was_sick:
             self.on_recovery()
 
     @torch.no_grad()
     def _show(self, record: FragmentRecord) -> None:
         window = record.window
-        self.on_show(window.fragment)
-        self.tally.staleness.add(self.tally.local_steps - record.unseen_since_step)
+        self.on_apply(window.fragment)
+        self.counters.staleness.add(self.counters.local_steps - record.unseen_since_step)
         window.bring()
         if record.holds is Holds.REPLACEMENT:
             window.show_parts(window.shown_views)
@@ -401,18 +401,18 @@ class Replica:
             return
         if window.rows[Section.EXACT]:
             merge.show(window.live(Section.EXACT), window.shown_views[Section.EXACT])
-        if window.rows[Section.COARSE]:
-            merge.show_coarse(window.live(Section.COARSE), window.shown_views[Section.COARSE])
+        if window.rows[Section.LOW_PRECISION]:
+            merge.show_coarse(window.live(Section.LOW_PRECISION), window.shown_views[Section.LOW_PRECISION])
             window.shown[: window.exact_end].zero_()
             window.take_back()
         window.show_parts(window.shown_views, (Section.BUFFER,))
-        record.move("show in part" if window.rows[Section.COARSE] else "show")
+        record.move("show in part" if window.rows[Section.LOW_PRECISION] else "show")
 
     @torch.no_grad()
     def parameters(self, flat: Tensor | None = None) -> Tensor:
         """Returns a copy (D,) of x, in `flat` or else on the CPU. For the training thread."""
         flat = torch.empty(self.layout.size, dtype=self.layout.dtype) if flat is None else flat
-        for place in self.layout.places:
+        for place in self.layout.slots:
             tensor = place.tensor()
             flat[place.begin : place.end].view(tensor.shape).copy_(tensor)
         return flat
@@ -427,7 +427,7 @@ class Replica:
         self.fences.trained()  # orders the reading after the backward pass
         with self.fences.communicating():
             self.fences.before_reading()
-            for section in (Section.EXACT, Section.COARSE):
+            for section in (Section.EXACT, Section.LOW_PRECISION):
                 for view, parameter in zip(window.sent_views[section], window.live(section), strict=True):
                     view.zero_() if parameter.grad is None else view.copy_(parameter.grad)
             window.copy_parts(window.sent_views, (Section.BUFFER,), own=self._own)
@@ -445,7 +445,7 @@ class Replica:
         window = self._only_window()
         with self.fences.communicating():
             window.residual.copy_(outcome.values)  # the host waits for this copy
-        for section in (Section.EXACT, Section.COARSE):
+        for section in (Section.EXACT, Section.LOW_PRECISION):
             for mean, parameter in zip(window.residual_views[section], window.live(section), strict=True):
                 if parameter.grad is None:
                     parameter.grad = torch.empty_like(parameter)
@@ -464,7 +464,7 @@ class Replica:
 
         residual         z - x, (D,) on the CPU; zeros where r will replace x
         latest_mean      (D,) on the CPU, all NaN until every fragment has one; only with `keeps_mean`
-        is_sitting_out   this rank was taking the others' mean
+        is_recovering   this rank was taking the others' mean
 
         Raises PeerError if the communicator does not release the residual within `timeout_s`.
         """
@@ -474,7 +474,7 @@ class Replica:
                 f"the communicator did not release the residual within {timeout_s:g} s, so its state cannot be saved. "
                 "Raise timeout_s if the machine is busy"
             )
-        self.tally.waited_s += time.monotonic() - begin_s
+        self.counters.waited_s += time.monotonic() - begin_s
         try:
             self.fences.before_saving()
             residual = self._residual.to("cpu", copy=True)
@@ -484,7 +484,7 @@ class Replica:
                     residual[fragment.begin : fragment.end].zero_()
                 else:
                     residual[fragment.begin + record.window.parameter_end : fragment.end].zero_()
-            state = {"residual": residual, "is_sitting_out": self.is_sitting_out}
+            state = {"residual": residual, "is_recovering": self.is_recovering}
             return state if self._latest is None else state | {"latest_mean": self._latest.copy()}
         finally:
             self._lock.release()
@@ -504,8 +504,8 @@ class Replica:
             if self._latest is not None and "latest_mean" in state:
                 self._latest.load(state["latest_mean"])
             self.fences.trained()
-        if state.get("is_sitting_out"):
-            self._set_health(Health.RAN_AWAY)
+        if state.get("is_recovering"):
+            self._set_health(Health.DIVERGED)
 
     def share_mean(self, latest: Tensor) -> None:
         """Uses the averager's copy `latest` (D,), which lies where the residual does, as the latest mean.
@@ -533,7 +533,7 @@ class Replica:
         """Cuts the vector anew between two cycles, and keeps what the residual holds."""
         with self.fences.communicating(), self._lock:
             self.fences.before_reading()
-            before, sits_out = self._records, self.is_sitting_out
+            before, sits_out = self._records, self.is_recovering
             for record in before:
                 window = record.window
                 if record.holds is Holds.EMPTY:

@@ -84,7 +84,7 @@ class Mean:
     leaves here what all would work out alike. Otherwise the rank may change `values`."""
 
 
-class Box(IntEnum):
+class Channel(IntEnum):
     """The generator of the receiving rank that a message is for."""
 
     COMPUTE = 0
@@ -99,7 +99,7 @@ class Send:
     """
 
     peer: int
-    to: Box
+    to: Channel
     values: Tensor | None = None  # (d,) flat, copied by the driver
     weight: float = 1.0
     note: int = 0  # a number whose meaning the algorithm defines

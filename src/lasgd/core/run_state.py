@@ -5,7 +5,7 @@ so the sum over all ranks tells every rank every row. (Float32 would lose intege
 functions of the summed tables, and therefore equal on all ranks: when the next round is due, how far the run is, how
 many fragments there are, when a checkpoint is saved or the mean evaluated, and the end.
 
-Where members come and go (`Pace.enter`), the header has a row for each of those who are in. A newcomer takes over a
+Where members come and go (`RunState.enter`), the header has a row for each of those who are in. A newcomer takes over a
 member's `clock`. What those who are gone had counted stays counted.
 """
 
@@ -22,16 +22,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.core.delay import Delay
-from lasgd.core.header import HEADER_COLUMNS, Ask, Column, full_row
+from lasgd.core.header import HEADER_COLUMNS, Column, RankRequest, full_row
 from lasgd.core.health import Health
 from lasgd.core.requests import Failure, Mean
 from lasgd.core.wire_choice import WireChoice
 from lasgd.errors import ConfigurationError
 
 
-class End(Enum):
+class EndReason(Enum):
     """Why the run ends."""
 
     SAMPLES = "the budget of samples or seconds is reached"
@@ -42,7 +42,7 @@ class End(Enum):
 
 
 @dataclass(frozen=True)
-class Sickness:
+class HealthIncident:
     """A rank was found to hold NaN or Inf, or to have run away, in `round`, and takes the others' mean from then on."""
 
     rank: int
@@ -51,7 +51,7 @@ class Sickness:
 
 
 @dataclass(frozen=True)
-class Change:
+class MembershipChange:
     """After `round`, the ranks `joined` began to take part, and the ranks `lost` did no longer."""
 
     round: int
@@ -62,10 +62,10 @@ class Change:
 IDLE_S = 0.05
 """Seconds between rounds while no rank knows yet how long a local step takes."""
 
-MOST_OF_FIRST_S = 2.0
+MAX_OF_FIRST_S = 2.0
 """A first local step that takes longer says little of the next ones: it may have compiled the model."""
 
-LONGEST_PAUSE_S = 30.0
+MAX_PAUSE_S = 30.0
 """The longest pause between rounds in seconds, unless a single local step takes longer. Only rounds tell the ranks that
 one of them is lost or wants to stop, or that the end is reached."""
 
@@ -90,7 +90,7 @@ _CLOCK = (
 """What a newcomer takes over as it is."""
 
 
-class Pace:
+class RunState:
     """What the ranks have agreed on so far. Any thread may read the plain attributes."""
 
     def __init__(
@@ -103,7 +103,7 @@ class Pace:
         checkpoints: int = 0,
         checkpoint_every_s: float = 0.0,
         seconds: float | None = None,
-        least_fragments: int = 1,
+        min_fragments: int = 1,
         wire: str = "fp32",
     ):
         """The budget is either `samples` of all ranks together, or `seconds` from the start of the run.
@@ -111,7 +111,7 @@ class Pace:
         Each of `checkpoints` equal parts of the budget ends with a checkpoint, except the last one. Another is due if
         there has been none for `checkpoint_every_s` (0: never), or for as long as the run took up to the latest.
 
-        With `fragments="auto"`, a run begins with `least_fragments` and never has fewer. With `wire="auto"`, it begins
+        With `fragments="auto"`, a run begins with `min_fragments` and never has fewer. With `wire="auto"`, it begins
         in fp32.
         """
         if (samples is None) == (seconds is None):
@@ -122,7 +122,7 @@ class Pace:
         """Members want to come or go: all form the group anew before the next round."""
         self.budget, self.budget_s = samples, seconds
         self.steps_per_round = steps_per_round
-        self.fragments = least_fragments if fragments == "auto" else fragments
+        self.fragments = min_fragments if fragments == "auto" else fragments
         self.round = 0
         """Finished rounds."""
         self.samples = 0
@@ -134,15 +134,15 @@ class Pace:
         """The next round begins no earlier than this many seconds after the latest one has ended."""
         self.pause_s = IDLE_S
         """Seconds from the beginning of one round to that of the next, if the first is over by then."""
-        self.end: End | None = None
+        self.end: EndReason | None = None
         self.checkpoint = 0
         """Number of the newest checkpoint that is to be saved; 0: none yet."""
         self.durable_checkpoint = 0
         """Every rank has this checkpoint or a newer one on disk, free of NaN and Inf."""
         self.evaluation = 0
         """Number of the newest evaluation that is due; 0: none yet."""
-        self.sicknesses: list[Sickness] = []
-        self.changes: list[Change] = []
+        self.health_incidents: list[HealthIncident] = []
+        self.changes: list[MembershipChange] = []
         """Who has come and gone, where ranks do."""
         self._checkpoints, self._evaluations = checkpoints, evaluations
         self._passed_checkpoints = 0
@@ -151,7 +151,7 @@ class Pace:
         self._wire = "fp32" if wire == "auto" else wire
         self._chooses_fragments = fragments == "auto"
         self._wire_choice = WireChoice() if wire == "auto" else None
-        self._delay = Delay(least_fragments) if self._chooses_fragments or self._wire_choice else None
+        self._delay = Delay(min_fragments) if self._chooses_fragments or self._wire_choice else None
         self._header: Tensor | None = None  # made when first needed: ranks that agree on nothing never need it
         self._was_sick: frozenset[int] = frozenset()
         self._agreed_on: Mean | None = None
@@ -204,7 +204,9 @@ class Pace:
         assert self.budget_s is not None
         return self.elapsed_s * parts / self.budget_s
 
-    def header(self, rank: int, tally: Tally, weight: float, health: Health, round_s: float, parts: int) -> Tensor:
+    def header(
+        self, rank: int, counters: RankCounters, weight: float, health: Health, round_s: float, parts: int
+    ) -> Tensor:
         """Returns this rank's table for the next round, valid until the next call.
 
         `round_s` and `parts` are the duration of the latest round and the number of fragments in it.
@@ -215,7 +217,7 @@ class Pace:
         # threads than cores the communicator would wait milliseconds to get it back.
         table = self._header.numpy()
         table.fill(0.0)
-        table[self.members.index(rank)] = full_row(tally, weight, health, round_s, parts)
+        table[self.members.index(rank)] = full_row(counters, weight, health, round_s, parts)
         return self._header
 
     def agree(self, outcome: Mean | Failure) -> None:
@@ -235,10 +237,10 @@ class Pace:
         self.durable_checkpoint = int(table[:, Column.SAVED].min())
         self._agree_on_time(table)
         self._agree_on_marks()
-        self._agree_on_health(table[:, Column.SICK])
+        self._agree_on_health(table[:, Column.UNHEALTHY])
         if self.end is None:
             self.end = self._reason_to_end(table)
-        self.change_due = self.end is None and _is_asked(table, Ask.CHANGE)
+        self.change_due = self.end is None and _is_asked(table, RankRequest.CHANGE)
 
     def clock(self) -> dict[str, Any]:
         """Returns what a newcomer has to know, for JSON: all that follows from rounds in which it took no part."""
@@ -258,9 +260,11 @@ class Pace:
         counted = self._gone = dict(map(tuple, clock["counted"]))
         self.members = tuple(clock["members"])
         self._counted = [counted.get(rank, 0) for rank in self.members]
-        self.changes = [Change(round_, tuple(joined), tuple(lost)) for round_, joined, lost in clock["changes"]]
+        self.changes = [
+            MembershipChange(round_, tuple(joined), tuple(lost)) for round_, joined, lost in clock["changes"]
+        ]
         self._was_sick = frozenset(clock["sick"])
-        self.end = End[clock["end"]] if clock["end"] else None
+        self.end = EndReason[clock["end"]] if clock["end"] else None
         if self._wire_choice is not None:
             vars(self._wire_choice).update(clock["wire_choice"])
 
@@ -274,7 +278,7 @@ class Pace:
         self.samples_of_gone = sum(self._gone.values())
         joined, lost = (tuple(sorted(set(a) - set(b))) for a, b in ((members, self.members), (self.members, members)))
         if joined or lost:
-            self.changes.append(Change(self.round, joined, lost))
+            self.changes.append(MembershipChange(self.round, joined, lost))
         self.members, self._counted, self._header = tuple(members), [counted.get(rank, 0) for rank in members], None
         self.has_newcomers, self.change_due = has_newcomers, False
         if self._delay is not None:
@@ -282,19 +286,19 @@ class Pace:
 
     def diverge(self) -> None:
         """Ends the run as diverged, because no rank could contribute to the last exact average. All ranks see this."""
-        self.end = End.DIVERGED
+        self.end = EndReason.DIVERGED
 
-    def count_alone(self, tally: Tally) -> None:
+    def count_alone(self, counters: RankCounters) -> None:
         """Concludes the same from this rank's own counts, for ranks that agree on nothing."""
         if self.end is not None:
             return
-        self.samples, self.elapsed_s = tally.samples * self.world_size, tally.elapsed_s
+        self.samples, self.elapsed_s = counters.samples * self.world_size, counters.elapsed_s
         self._agree_on_marks()
-        if tally.wants_stop or tally.has_left:
-            self.checkpoint += tally.wants_stop
-            self.end = End.STOP if tally.wants_stop else End.LEFT
+        if counters.wants_stop or counters.has_left:
+            self.checkpoint += counters.wants_stop
+            self.end = EndReason.STOP if counters.wants_stop else EndReason.LEFT
         elif self._used(1) >= 1:
-            self.end = End.SAMPLES
+            self.end = EndReason.SAMPLES
 
     def resume(self, round_: int, samples: int, checkpoint: int, evaluation: int, elapsed_s: float = 0.0) -> None:
         """Continues with what the ranks had agreed on at a checkpoint. All ranks pass the same values."""
@@ -306,13 +310,13 @@ class Pace:
 
     def _agree_on_time(self, table: np.ndarray) -> None:
         self._agree_on_pause(table)
-        if _is_asked(table, Ask.HASTE):
+        if _is_asked(table, RankRequest.HASTE):
             self.due_s = 0.0
 
     def _agree_on_pause(self, table: np.ndarray) -> None:
         durations_s, rounds_s = table[:, Column.STEP_S], _known(table[:, Column.ROUND_S])
         at_first = table[:, Column.LOCAL_STEPS] == 1
-        steps_s = _known(np.where(at_first, np.minimum(durations_s, MOST_OF_FIRST_S), durations_s))
+        steps_s = _known(np.where(at_first, np.minimum(durations_s, MAX_OF_FIRST_S), durations_s))
         if not steps_s:
             self.pause_s = self.due_s = IDLE_S
             return
@@ -320,7 +324,7 @@ class Pace:
         step_s = statistics.median_low(steps_s)
         # The least, because the rank that joined last waited for nobody: its time is the round's own.
         round_s = min(rounds_s, default=0.0)
-        longest_s = max(step_s, min(LONGEST_PAUSE_S, self._until_next_mark_s(table)))
+        longest_s = max(step_s, min(MAX_PAUSE_S, self._until_next_mark_s(table)))
         self.pause_s = min(self.steps_per_round * step_s, longest_s)
         self.due_s = max(0.0, self.pause_s - round_s)
         if self._delay and round_s:
@@ -366,26 +370,26 @@ class Pace:
 
     def _agree_on_health(self, found: np.ndarray) -> None:
         told = {self.members[row]: Health(int(found[row])) for row in found.nonzero()[0].tolist()}
-        self.sicknesses += [
-            Sickness(rank, self.round, health) for rank, health in told.items() if rank not in self._was_sick
+        self.health_incidents += [
+            HealthIncident(rank, self.round, health) for rank, health in told.items() if rank not in self._was_sick
         ]
         self._was_sick = frozenset(told)
         self.has_newcomers = any(health.is_newcomer for health in told.values())
 
-    def _reason_to_end(self, table: np.ndarray) -> End | None:
-        if not table[:, Column.WEIGHT].any() and not (table[:, Column.SICK] == Health.RAN_AWAY).any():
-            return End.DIVERGED
-        if _is_asked(table, Ask.END):
+    def _reason_to_end(self, table: np.ndarray) -> EndReason | None:
+        if not table[:, Column.WEIGHT].any() and not (table[:, Column.UNHEALTHY] == Health.DIVERGED).any():
+            return EndReason.DIVERGED
+        if _is_asked(table, RankRequest.END):
             self.checkpoint += 1
-            return End.STOP
+            return EndReason.STOP
         if self._used(1) >= 1:
-            return End.SAMPLES
+            return EndReason.SAMPLES
         if table[:, Column.LEFT].all():
-            return End.LEFT
+            return EndReason.LEFT
         return None
 
 
-def _is_asked(table: np.ndarray, what: Ask) -> bool:
+def _is_asked(table: np.ndarray, what: RankRequest) -> bool:
     asked = table[:, Column.ASKS]
     return bool(asked.any()) and any(int(word) & what for word in asked.tolist())
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 
 Record = Callable[[str, float, float], None]
 """Called with (kind, begin_s, end_s) of an interval, on the driver's clock."""
@@ -19,10 +19,10 @@ Record = Callable[[str, float, float], None]
 class Stopwatch:
     """Divides the time of one training thread into intervals. For that thread alone."""
 
-    __slots__ = ("_record", "_since_s", "has_gradient", "tally")
+    __slots__ = ("_record", "_since_s", "counters", "has_gradient")
 
-    def __init__(self, tally: Tally, record: Record | None):
-        self.tally = tally
+    def __init__(self, counters: RankCounters, record: Record | None):
+        self.counters = counters
         self.has_gradient = False
         """The gradient of the present local step is complete, but not its update."""
         self._record = record
@@ -34,7 +34,7 @@ class Stopwatch:
         `before` names the interval before it, if not as in the picture above. `drops_step` says that the present local
         step will not be finished.
         """
-        self.tally.waited_s += end_s - begin_s
+        self.counters.waited_s += end_s - begin_s
         if self.has_gradient:
             self._note_until(begin_s, before)
             self._since_s = end_s
@@ -42,18 +42,18 @@ class Stopwatch:
             self._record("wait", begin_s, end_s)
         if drops_step or not self.has_gradient:
             self.has_gradient, self._since_s = False, None
-            self.tally.start_clock(end_s)
+            self.counters.start_clock(end_s)
 
     def step_done(self, now_s: float) -> None:
         """Counts a local step that ends at `now_s`."""
         self._note_until(now_s)
         self.has_gradient, self._since_s = False, None
-        self.tally.count_step(now_s)
+        self.counters.count_step(now_s)
 
     def _note_until(self, now_s: float, kind: str | None = None) -> None:
         if self._record is None:
             return
         if self._since_s is None:
-            self._record(kind or "compute", self.tally.boundary_s, now_s)
+            self._record(kind or "compute", self.counters.boundary_s, now_s)
         else:
             self._record(kind or "update", self._since_s, now_s)

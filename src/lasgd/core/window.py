@@ -8,7 +8,7 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from lasgd.core.layout import Fragment, Place, Section
+from lasgd.core.layout import Fragment, Section, TensorSlot
 from lasgd.errors import ConfigurationError, counted
 
 
@@ -21,7 +21,7 @@ class Window:
         self.residual = residual[fragment.begin : fragment.end]
         self.sent = buffer[: fragment.size]
         self.rows = {s: [p for p in fragment.rows if p.place.section is s] for s in Section}
-        self.parameter_end = sum(p.end - p.begin for s in (Section.EXACT, Section.COARSE) for p in self.rows[s])
+        self.parameter_end = sum(p.end - p.begin for s in (Section.EXACT, Section.LOW_PRECISION) for p in self.rows[s])
         self.exact_end = sum(p.end - p.begin for p in self.rows[Section.EXACT])
         self.has_buffers = self.parameter_end < fragment.size
         self.residual_parameters, self.residual_buffers = self._split(self.residual)
@@ -55,7 +55,9 @@ class Window:
         """Returns views of the model's own tensors."""
         return [rows.live() for rows in self.rows[section]]
 
-    def copy_parts(self, into: dict[Section, list[Tensor]], sections=tuple(Section), *, own: Mapping[Place, Tensor]):
+    def copy_parts(
+        self, into: dict[Section, list[Tensor]], sections=tuple(Section), *, own: Mapping[TensorSlot, Tensor]
+    ):
         """Copies the model's tensors, or `own` ones where they stand for these, into views of buffer or residual."""
         try:
             for section in sections:

@@ -14,7 +14,7 @@ EARLY = 0.5
 """Local steps below which a coarse format is given up again, because the link has become faster."""
 
 
-COARSE = "int8"
+LOW_PRECISION = "int8"
 
 
 class WireChoice:
@@ -31,7 +31,7 @@ class WireChoice:
         if before == "fp32":
             is_new = not self._useless_at or delay > 2 * self._useless_at
             if delay >= LATE and is_new:
-                self.wire, self._in_fp32 = COARSE, delay
+                self.wire, self._in_fp32 = LOW_PRECISION, delay
         elif delay > GAIN * self._in_fp32:
             self.wire, self._useless_at = "fp32", self._in_fp32
         elif delay < EARLY:

@@ -27,7 +27,7 @@ from lasgd.integrations.versions import does_not_fit
 from lasgd.rendezvous.torchrun import keep_store
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.membership.broadcast import wait_broadcast
-from lasgd.transport.base import Group
+from lasgd.transport.base import Transport
 
 try:
     import accelerate
@@ -183,7 +183,7 @@ def wait_all_connected(store: torch.distributed.Store, ranks: int, timeout_s: fl
         time.sleep(0.01)
 
 
-def _wait_same_order(order: torch.Generator, group: Group, timeout_s: float) -> None:
+def _wait_same_order(order: torch.Generator, group: Transport, timeout_s: float) -> None:
     """Gives every rank rank 0's order of the data, of which each takes every n-th batch."""
     state = order.get_state()
     wait_broadcast(group, [state], timeout_s)

@@ -32,7 +32,7 @@ class SharedRun:
         `options` are further arguments of `lasgd.attach`, which is called here.
         """
         algorithm = registry.find(options.get("algorithm", "lasgd"))
-        if algorithm.averages_gradients or algorithm.writes_messages:
+        if algorithm.averages_gradients or algorithm.uses_p2p:
             raise ConfigurationError(
                 f"{algorithm.name} keeps no mean of the replicas during the training, which other libraries validate "
                 "and save here. Take an algorithm that does, such as lasgd, or write a loop of your own"
@@ -150,11 +150,11 @@ class ScriptedSchedule(SharedSchedule):
 
     def __init__(self, scheduler: Any, steps: float, run: SharedRun):
         super().__init__(scheduler, steps, lambda: run.progress)
-        self._tally, self._seen, self._is_rare = run.averaging.tally, 0, False
+        self._counters, self._seen, self._is_rare = run.averaging.counters, 0, False
 
     def step(self) -> None:
         """Advances the scheduler to the place that belongs to the progress, or by one."""
-        new, self._seen = self._tally.local_steps - self._seen, self._tally.local_steps
+        new, self._seen = self._counters.local_steps - self._seen, self._counters.local_steps
         self._is_rare |= new > 1  # and stays so: a slow rank may take a single step in an epoch
         if self._is_rare:
             self._scheduler.step()

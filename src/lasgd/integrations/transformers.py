@@ -96,16 +96,16 @@ class Trainer(transformers.Trainer):
         epochs_done = round(self._samples_before / self._samples * self._epochs)
         return (epochs_done if self._samples_before >= self._samples else min(epochs_done, self._epochs - 1)), 0
 
-    def _run_epoch(self, *arguments: Any, **course: Any) -> None:
+    def _run_epoch(self, *arguments: Any, **lifecycle: Any) -> None:
         if self._run is None:
-            self._begin(course["epoch"])
+            self._begin(lifecycle["epoch"])
         assert self._run is not None
         steps = self._run.epoch(
-            course["epoch"], _Steps(course["train_dataloader"], self.args.gradient_accumulation_steps)
+            lifecycle["epoch"], _Steps(lifecycle["train_dataloader"], self.args.gradient_accumulation_steps)
         )
-        course |= {"train_dataloader": steps, "steps_trained_in_current_epoch": 0}
+        lifecycle |= {"train_dataloader": steps, "steps_trained_in_current_epoch": 0}
         super()._run_epoch(
-            *arguments, **course | dict.fromkeys(("steps_in_epoch", "num_update_steps_per_epoch"), sys.maxsize)
+            *arguments, **lifecycle | dict.fromkeys(("steps_in_epoch", "num_update_steps_per_epoch"), sys.maxsize)
         )
 
     def _begin(self, epochs_before: int) -> None:

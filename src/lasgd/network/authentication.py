@@ -21,9 +21,9 @@ from lasgd.network.secret import Secret
 
 HANDSHAKE_S = 5.0
 """Time in which whoever connects has to prove that it has the secret."""
-CROWD = 64
+MAX_PENDING_HANDSHAKES = 64
 """Connections without that proof at which the door is shut."""
-LOOK_MS = 500
+POLL_INTERVAL_MS = 500
 CURVE_BYTES = 64
 """More than what encryption adds to a frame."""
 
@@ -48,11 +48,16 @@ class _Door:
             while True:
                 self._take(parse_monitor_message(self.events.recv_multipart(zmq.NOBLOCK))["event"])
         now_s = time.monotonic()
-        if self._shut_s is None and self._waiting >= CROWD:
+        if self._shut_s is None and self._waiting >= MAX_PENDING_HANDSHAKES:
             self._shut_s = now_s
             port.shut(self.listener)
-        elif self._shut_s is not None and (self._waiting <= CROWD // 2 or now_s - self._shut_s > HANDSHAKE_S + 1):
-            self._shut_s, self._waiting = None, min(self._waiting, CROWD // 2)  # the time of all who waited is up
+        elif self._shut_s is not None and (
+            self._waiting <= MAX_PENDING_HANDSHAKES // 2 or now_s - self._shut_s > HANDSHAKE_S + 1
+        ):
+            self._shut_s, self._waiting = (
+                None,
+                min(self._waiting, MAX_PENDING_HANDSHAKES // 2),
+            )  # the time of all who waited is up
             port.reopen(self.listener)
 
     def _take(self, event: int) -> None:
@@ -66,7 +71,7 @@ class _Door:
             self._waiting, self._has_failed = self._waiting - 1, False
 
 
-class Doorkeeper:
+class CurveAuthenticator:
     """Guards the sockets of one ZeroMQ context, on a thread of its own that ends with the context."""
 
     def __init__(self, context: zmq.Context, secret: Secret):
@@ -108,7 +113,7 @@ class Doorkeeper:
             poller.register(one, zmq.POLLIN)
         with contextlib.suppress(zmq.ContextTerminated):
             while True:
-                poller.poll(LOOK_MS)
+                poller.poll(POLL_INTERVAL_MS)
                 self._answer()
                 for door in self._doors:
                     door.look()
@@ -129,7 +134,7 @@ class Doorkeeper:
             self._questions.send_multipart([version, number, *verdict, b"", b""])
 
 
-def introduce(guest: zmq.Socket, secret: Secret) -> None:
+def configure_client(guest: zmq.Socket, secret: Secret) -> None:
     """Has `guest`, which is yet to be connected, show the secret's keys, and talk to nobody who lacks them."""
     guest.setsockopt(zmq.CURVE_SERVERKEY, secret.server_keys.public)
     guest.setsockopt(zmq.CURVE_PUBLICKEY, secret.client_keys.public)

@@ -13,12 +13,12 @@ import socket
 from collections.abc import Sequence
 from importlib.util import find_spec
 
-from lasgd.errors import PeerError, ranks_in_words
+from lasgd.errors import PeerError, format_ranks
 
 LOOPBACK = "127.0.0.1"
 _OUTSIDE = "192.0.2.1"  # nobody's address (RFC 5737); only the way there is asked for
 _PORT = 9  # any port will do
-_MOST_NAMED = 8
+_MAX_NAMED = 8
 
 
 def chosen_interface() -> str | None:
@@ -77,9 +77,9 @@ def places_in_words(places: Sequence[str]) -> str:
     ranks: dict[str, list[int]] = {}
     for rank, place in enumerate(places):
         ranks.setdefault(place, []).append(rank)
-    named = [f"{ranks_in_words(those)} at {place}" for place, those in ranks.items()]
-    if len(named) > _MOST_NAMED:
-        named[_MOST_NAMED:] = [f"and others at {len(named) - _MOST_NAMED} more addresses"]
+    named = [f"{format_ranks(those)} at {place}" for place, those in ranks.items()]
+    if len(named) > _MAX_NAMED:
+        named[_MAX_NAMED:] = [f"and others at {len(named) - _MAX_NAMED} more addresses"]
     return "; ".join(named)
 
 

@@ -7,15 +7,15 @@ import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
-LONGEST_KEY = 1024
+MAX_KEY = 1024
 """Bytes."""
-MOST_KEYS = 2**20
-MOST_BYTES = 2**28
+MAX_KEYS = 2**20
+MAX_BYTES = 2**28
 """All keys and values together."""
-MOST_WAITING = 2**16
+MAX_WAITING = 2**16
 """Requests that wait for keys at the same time."""
 
-LONGEST_WAIT_S = 86_400.0
+MAX_WAIT_S = 86_400.0
 
 NUMBER = struct.Struct("<q")
 
@@ -119,9 +119,9 @@ class KeyValues:
     def _put(self, key: bytes, value: bytes) -> None:
         old = self._values.get(key)
         growth = len(value) - len(old) if old is not None else len(key) + len(value)
-        if not 0 < len(key) <= LONGEST_KEY:
-            raise Refused(f"a key has {len(key)} bytes; 1 to {LONGEST_KEY} are allowed")
-        if (old is None and len(self._values) >= MOST_KEYS) or self._bytes + growth > MOST_BYTES:
+        if not 0 < len(key) <= MAX_KEY:
+            raise Refused(f"a key has {len(key)} bytes; 1 to {MAX_KEY} are allowed")
+        if (old is None and len(self._values) >= MAX_KEYS) or self._bytes + growth > MAX_BYTES:
             raise Refused(f"the store is full: {len(self._values):,} keys, {self._bytes:,} bytes")
         self._values[key] = value
         self._bytes += growth
@@ -137,9 +137,9 @@ class KeyValues:
         if not missing:
             answer()
             return
-        if len(self._waiting) >= MOST_WAITING:
+        if len(self._waiting) >= MAX_WAITING:
             raise Refused(f"{len(self._waiting):,} requests wait for keys already")
-        until_s = time.monotonic() + min(int(timeout_ms) / 1000, LONGEST_WAIT_S)
+        until_s = time.monotonic() + min(int(timeout_ms) / 1000, MAX_WAIT_S)
         self._number += 1
         self._waiting[self._number] = _Waiting(missing, until_s, answer)
         for key in missing:

@@ -17,12 +17,12 @@ from lasgd.errors import PeerError
 from lasgd.network.key_value_service import NUMBER
 from lasgd.network.secret import Secret
 from lasgd.network.sockets import host_and_port
-from lasgd.network.store_server import HEAD, LONGEST_FRAME, OK
+from lasgd.network.store_server import HEAD, MAX_FRAME, OK
 
 AGAIN_S = 1.0
 """Interval at which an unanswered request is sent again, because its connection may have been lost."""
 
-LOOK_MS = 100
+POLL_INTERVAL_MS = 100
 """Interval at which a waiting thread looks whether the client was closed."""
 
 
@@ -60,8 +60,8 @@ class StoreClient:
         ConnectionError if nobody listens, and nobody is expected to again; StoreRefused if it does not do what it is
         asked.
         """
-        if (longest := max(map(len, arguments), default=0)) > LONGEST_FRAME:
-            raise StoreRefused(f"{verb}: {longest:,} bytes at once; the store takes {LONGEST_FRAME:,}")
+        if (longest := max(map(len, arguments), default=0)) > MAX_FRAME:
+            raise StoreRefused(f"{verb}: {longest:,} bytes at once; the store takes {MAX_FRAME:,}")
         connection = self._take_connection()
         is_answered = False
         try:
@@ -126,7 +126,7 @@ class StoreClient:
     def _take_connection(self) -> Any:
         import zmq
 
-        from lasgd.network.authentication import CURVE_BYTES, introduce
+        from lasgd.network.authentication import CURVE_BYTES, configure_client
 
         with self._changing:
             if self._is_closed:
@@ -134,11 +134,11 @@ class StoreClient:
             if self._idle:
                 return self._idle.pop()
             made = self._context.socket(zmq.DEALER)
-        introduce(made, self._secret)
+        configure_client(made, self._secret)
         for option, value in (
             (zmq.LINGER, 0),
             (zmq.IMMEDIATE, 1),
-            (zmq.MAXMSGSIZE, LONGEST_FRAME + CURVE_BYTES),
+            (zmq.MAXMSGSIZE, MAX_FRAME + CURVE_BYTES),
             (zmq.RECONNECT_IVL, 20),
             (zmq.RECONNECT_IVL_MAX, 500),
             (zmq.CONNECT_TIMEOUT, 3000),
@@ -252,7 +252,7 @@ def _close_all(idle: list[Any]) -> None:
 
 
 def _look_ms(left_s: float) -> int:
-    return max(1, min(LOOK_MS, int(1000 * left_s)))
+    return max(1, min(POLL_INTERVAL_MS, int(1000 * left_s)))
 
 
 def _bytes(value: str | bytes) -> bytes:

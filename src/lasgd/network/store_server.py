@@ -27,11 +27,11 @@ HEAD = struct.Struct("<16sI")
 """The request's id, and the milliseconds after which nobody waits for its answer any more."""
 OK, NO = b"ok", b"no"
 
-LONGEST_FRAME = 2**24
+MAX_FRAME = 2**24
 """Bytes. ZeroMQ closes a connection that announces more, before it makes room for it."""
-MOST_FRAMES = 2**16
+MAX_FRAMES = 2**16
 """Frames of one request."""
-MOST_UNANSWERED = 2**16
+MAX_UNANSWERED = 2**16
 """Requests that are not answered yet."""
 MOST_REMEMBERED, LONGEST_REMEMBERED = 2**12, 2**10
 """Answers that are kept for who asks again, and the bytes of the longest one that is kept."""
@@ -82,7 +82,7 @@ class StoreServer:
         """
         import zmq
 
-        from lasgd.network.authentication import CURVE_BYTES, Doorkeeper
+        from lasgd.network.authentication import CURVE_BYTES, CurveAuthenticator
 
         try:
             listener = listener or port.listen(host, port_number)
@@ -98,11 +98,11 @@ class StoreServer:
         self._remembered: OrderedDict[bytes, tuple[bytes, list[bytes] | None]] = OrderedDict()  # route and short answer
         self._complaints = 0
         self._context = zmq.Context(io_threads=1)
-        self._doorkeeper = Doorkeeper(self._context, secret)
+        self._authenticator = CurveAuthenticator(self._context, secret)
         self._router = self._context.socket(zmq.ROUTER)
         for option, value in (
             (zmq.LINGER, 200),
-            (zmq.MAXMSGSIZE, LONGEST_FRAME + CURVE_BYTES),
+            (zmq.MAXMSGSIZE, MAX_FRAME + CURVE_BYTES),
             (zmq.RCVHWM, 100),
             (zmq.SNDHWM, 1000),
             (zmq.HEARTBEAT_IVL, 5000),
@@ -110,8 +110,8 @@ class StoreServer:
             (zmq.IPV6, 1),
         ):
             self._router.setsockopt(option, value)
-        self._doorkeeper.open(self._router, listener)
-        self._doorkeeper.begin()
+        self._authenticator.open(self._router, listener)
+        self._authenticator.begin()
         self._bell, self._bell_rope = socket.socketpair()
         self._thread = threading.Thread(target=self._serve, name="lasgd-store", daemon=True)
         self._closing = threading.Lock()
@@ -169,7 +169,7 @@ class StoreServer:
         import zmq
 
         route, *frames = self._router.recv_multipart(zmq.NOBLOCK)
-        if not 2 <= len(frames) <= MOST_FRAMES or len(frames[0]) != HEAD.size:
+        if not 2 <= len(frames) <= MAX_FRAMES or len(frames[0]) != HEAD.size:
             return  # not from a StoreClient: there is no id to answer to
         number, timeout_ms = HEAD.unpack(frames[0])
         if number in self._unanswered:
@@ -181,7 +181,7 @@ class StoreServer:
         if frames_before is not None:
             self._send(route, number, frames_before)
             return
-        if len(self._unanswered) >= MOST_UNANSWERED:
+        if len(self._unanswered) >= MAX_UNANSWERED:
             self._send(route, number, [NO, b"%d requests wait for answers already" % len(self._unanswered)])
             return
         self._unanswered[number] = _Unanswered(route, time.monotonic() + timeout_ms / 1000)

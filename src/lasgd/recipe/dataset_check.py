@@ -16,7 +16,7 @@ from lasgd.errors import ConfigurationError, counted
 from lasgd.recipe.data.batches import ImageData
 from lasgd.recipe.data.images import ArrayImages, ImageFiles, Images
 from lasgd.rendezvous.group import ElasticGroup
-from lasgd.transport.base import Group
+from lasgd.transport.base import Transport
 
 SIZES, CONTENTS = 1000, 50
 """Of so many files, evenly spread over the list, sizes and contents are compared: on a file server each of them takes a
@@ -24,7 +24,7 @@ request. All names are compared."""
 CONTENT_BYTES = 2**16  # the most that is read of a file
 
 
-def wait_same_data(group: Group, name: str, data: ImageData, timeout_s: float) -> None:
+def wait_same_data(group: Transport, name: str, data: ImageData, timeout_s: float) -> None:
     """Compares the images of all ranks; `name` is where this rank has them. All ranks call it.
 
     Raises the same ConfigurationError on all ranks if images differ.
@@ -38,7 +38,7 @@ def wait_same_data(group: Group, name: str, data: ImageData, timeout_s: float) -
             _wait_explained(group, names, lines, other, timeout_s)
 
 
-def _wait_explained(group: Group, names: Sequence[str], lines: Sequence[str], other: int, timeout_s: float) -> None:
+def _wait_explained(group: Transport, names: Sequence[str], lines: Sequence[str], other: int, timeout_s: float) -> None:
     """Raises the error for the members 0 and `other`, whose `lines` differ: finds the first that does."""
     if isinstance(group, ElasticGroup) and group.is_newcomer:  # the others go on already
         raise ConfigurationError(
@@ -56,7 +56,7 @@ def _wait_explained(group: Group, names: Sequence[str], lines: Sequence[str], ot
     )
 
 
-def _wait_told(group: Group, topic: str, word: object, timeout_s: float) -> list:
+def _wait_told(group: Transport, topic: str, word: object, timeout_s: float) -> list:
     return [json.loads(text) for text in group.wait_exchange(topic, json.dumps(word).encode(), timeout_s)]
 
 

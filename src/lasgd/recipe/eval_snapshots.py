@@ -11,8 +11,8 @@ from lasgd.recipe.loop import Notes
 from lasgd.recipe.replicas import SavedReplicas
 from lasgd.run_folder.background_writer import BackgroundWriter
 from lasgd.runtime.averaging import Averaging
-from lasgd.runtime.engine.mean_collector import KeptMean
-from lasgd.transport.base import Group
+from lasgd.runtime.engine.mean_collector import MeanSnapshot
+from lasgd.transport.base import Transport
 
 
 class KeptModels:
@@ -21,7 +21,7 @@ class KeptModels:
     def __init__(
         self,
         out: Path,
-        group: Group,
+        group: Transport,
         averaging: Averaging,
         writer: BackgroundWriter,
         notes: Notes,
@@ -41,10 +41,10 @@ class KeptModels:
 
     def forget_later(self) -> None:
         """Removes what was saved later in the run than the checkpoint from which it goes on."""
-        self.means.remove(above_samples=self._averaging.pace.samples)
-        self._replicas.remove(above_evaluation=self._averaging.pace.evaluation)
+        self.means.remove(above_samples=self._averaging.run_state.samples)
+        self._replicas.remove(above_evaluation=self._averaging.run_state.evaluation)
 
-    def save_mean(self, mean: KeptMean) -> None:
+    def save_mean(self, mean: MeanSnapshot) -> None:
         """Saves the mean that is due."""
         if not self._is_first():
             return
@@ -53,7 +53,7 @@ class KeptModels:
             self._notes.add(f"no evaluation at {mean.samples:,} samples: the disk was busy")
         self._samples_at[mean.evaluation] = mean.samples
 
-    def save_replica(self, own: KeptMean) -> None:
+    def save_replica(self, own: MeanSnapshot) -> None:
         """Saves this rank's replica of the same moment."""
         wall_s = self._wall_s(own)
         rank = self._averaging.rank
@@ -61,7 +61,7 @@ class KeptModels:
         if not self._writer.submit(save):
             self._notes.add(f"replica of evaluation {own.evaluation} left out: the disk was busy")
 
-    def _wall_s(self, kept: KeptMean) -> float:
+    def _wall_s(self, kept: MeanSnapshot) -> float:
         return self._earlier_wall_s + kept.at_s - (self._averaging.first_step_s or kept.at_s)
 
     def forget_replicas(self) -> None:
@@ -72,7 +72,7 @@ class KeptModels:
         """Notes how far the replicas were apart, and saves their means if no rounds have brought any."""
         consensus: dict[int, float | None] = {}
         for evaluation, mean in self._replicas.compared():
-            if self._averaging.writes_messages:
+            if self._averaging.uses_p2p:
                 self.means.save(mean)
             elif evaluation in self._samples_at:
                 consensus[self._samples_at[evaluation]] = mean.consensus

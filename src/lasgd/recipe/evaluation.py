@@ -96,15 +96,15 @@ def evaluate(
         at_once = max(1, min(BATCH, BATCH * PHOTOGRAPH_SIZE**2 // data.image_size**2))
         with validation_batches(data, at_once, workers, device) as batches:
             for images, labels in batches:
-                for model, tally in zip(models, tallies, strict=True):
-                    tally.count(model(images).float(), labels)
+                for model, counters in zip(models, tallies, strict=True):
+                    counters.count(model(images).float(), labels)
                     if asked_to_stop():
                         return [], batches.skipped
             skipped = batches.skipped
     finally:
         for model, mode in zip(models, modes, strict=True):
             model.train(mode)
-    return [tally.final() for tally in tallies], skipped
+    return [counters.final() for counters in tallies], skipped
 
 
 @dataclass

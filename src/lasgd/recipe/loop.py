@@ -66,7 +66,7 @@ class Saver:
         self._saves = saves
         self._checkpoints, self._writer, self._averaging, self._notes = checkpoints, writer, averaging, notes
         self._latest = averaging.checkpoint_due
-        self._saved = averaging.tally.saved_checkpoint
+        self._saved = averaging.counters.saved_checkpoint
 
     def save_if_due(self, state: Callable[[], dict[str, Any]], patience_s: float = 0.0, is_due: bool = False) -> None:
         """If the ranks have agreed on a new checkpoint, or it `is_due`, takes over what `state` returns and saves it.
@@ -74,7 +74,7 @@ class Saver:
         If the disk is still busy with the previous checkpoint after `patience_s`, leaves this one out, and notes that.
         """
         number = self._averaging.checkpoint_due
-        self._averaging.tally.saved_checkpoint = self._saved
+        self._averaging.counters.saved_checkpoint = self._saved
         if number == self._latest and not is_due:
             return
         self._latest = number
@@ -137,7 +137,7 @@ class Trainer:
                 call()
             self._saver.save_if_due(self._state)
         # If this rank leaves an elastic run, it may be the last one.
-        self._saver.save_if_due(self._state, LAST_CHECKPOINT_S, is_due=self._averaging.tally.is_leaving)
+        self._saver.save_if_due(self._state, LAST_CHECKPOINT_S, is_due=self._averaging.counters.is_leaving)
 
     def fetch(self) -> None:
         """Fetches the first batch before the clock starts."""
@@ -179,12 +179,12 @@ class Trainer:
     def _next_position(self) -> int:
         """From where a resumed run draws samples. In an elastic run this goes for all ranks, of which others may have
         drawn more than this one, but none more than all together."""
-        return max(self.position, self._averaging.pace.samples) if self._settings.elastic else self.position
+        return max(self.position, self._averaging.run_state.samples) if self._settings.elastic else self.position
 
     @property
     def _stands_for_all(self) -> dict[str, Any]:
         """In an elastic run one rank saves, from whose part any number of ranks can go on."""
-        return {"rank": 0, "world_size": 1, "samples": self._averaging.pace.samples}
+        return {"rank": 0, "world_size": 1, "samples": self._averaging.run_state.samples}
 
     def _wall_s(self) -> float:
         return self._earlier_wall_s + time.monotonic() - (self._averaging.first_step_s or time.monotonic())

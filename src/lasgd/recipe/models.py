@@ -24,7 +24,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from lasgd.errors import ConfigurationError, unknown
 
 GROUPS = 8
-LEAST_SQUARED_LENGTH = 1e-4  # added to a filter's squared length, so that a filter of zeros divides nothing by zero
+MIN_SQUARED_LENGTH = 1e-4  # added to a filter's squared length, so that a filter of zeros divides nothing by zero
 
 Norm = Callable[[int], nn.Module]  # channels -> normalisation
 NORMS: dict[str, Norm] = {"group": lambda channels: nn.GroupNorm(GROUPS, channels), "batch": nn.BatchNorm2d}
@@ -226,7 +226,7 @@ class StandardisedConv2d(nn.Conv2d):
     def forward(self, input: Tensor) -> Tensor:
         """Takes (B, C, H, W) to (B, D, H', W')."""
         variance, mean = torch.var_mean(self.weight, dim=(1, 2, 3), keepdim=True, correction=0)
-        length = torch.sqrt(variance * self.weight[0].numel() + LEAST_SQUARED_LENGTH)
+        length = torch.sqrt(variance * self.weight[0].numel() + MIN_SQUARED_LENGTH)
         return self._conv_forward(input, (self.weight - mean) / length, self.bias)
 
 

@@ -23,12 +23,12 @@ from lasgd.network.interfaces import interface_of
 from lasgd.recipe.settings import Settings
 from lasgd.rendezvous.torchrun import meet
 from lasgd.runtime.averaging import Averaging
-from lasgd.runtime.engine.mean_collector import KeptMean
-from lasgd.transport.base import Group
-from lasgd.transport.c10d import C10dGroup
+from lasgd.runtime.engine.mean_collector import MeanSnapshot
+from lasgd.transport.base import Transport
+from lasgd.transport.c10d import GlooTransport
 
 
-def wait_agreed_nodes(everyone: Group, settings: Settings) -> int | None:
+def wait_agreed_nodes(everyone: Transport, settings: Settings) -> int | None:
     """Into how many nodes the ranks divide themselves; None if each of them trains by itself. All ranks call it.
 
     If nobody has asked for nodes and machines differ, there are none. Raises the same ConfigurationError on all ranks
@@ -56,7 +56,7 @@ def wait_agreed_nodes(everyone: Group, settings: Settings) -> int | None:
     return settings.nodes
 
 
-def wait_joined(model: nn.Module, nodes: int, everyone: C10dGroup, timeout_s: float) -> DistributedDataParallel:
+def wait_joined(model: nn.Module, nodes: int, everyone: GlooTransport, timeout_s: float) -> DistributedDataParallel:
     """Wraps `model` so that it has the same gradients on all ranks of its node. All ranks of all `nodes` call it.
 
     Raises the same ConfigurationError on all if two of them share a GPU, or only some have one.
@@ -80,7 +80,7 @@ def wait_joined(model: nn.Module, nodes: int, everyone: C10dGroup, timeout_s: fl
     return DistributedDataParallel(model, device_mesh=mesh["rank"])
 
 
-def _wait_own_gpus(everyone: Group, own: str, timeout_s: float) -> None:
+def _wait_own_gpus(everyone: Transport, own: str, timeout_s: float) -> None:
     """Compares the GPUs' numbers, which no two in the world have in common; empty for a rank without one."""
     gpus = everyone.wait_exchange("gpu", own.encode(), timeout_s)
     if not any(gpus):
@@ -112,10 +112,10 @@ class MeansOfNode:
     For the training threads of the first node's ranks, which wait for each other.
     """
 
-    def __init__(self, averaging: Averaging, model: nn.Module, deliver: Callable[[KeptMean], None]):
+    def __init__(self, averaging: Averaging, model: nn.Module, deliver: Callable[[MeanSnapshot], None]):
         """`deliver` is called on the first rank."""
         self._averaging, self._model, self._deliver = averaging, model, deliver
-        self._latest = averaging.pace.evaluation
+        self._latest = averaging.run_state.evaluation
 
     def save_if_due(self) -> None:
         """To be called at every step boundary."""
@@ -130,4 +130,4 @@ class MeansOfNode:
         vector = torch.empty(layout.size, dtype=layout.dtype)
         for name, place in layout.names(self._model).items():
             vector[place.begin : place.end].copy_(weights[name].flatten())
-        self._deliver(KeptMean(vector, self._averaging.pace.samples, time.monotonic(), due))
+        self._deliver(MeanSnapshot(vector, self._averaging.run_state.samples, time.monotonic(), due))

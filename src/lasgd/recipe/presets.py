@@ -33,7 +33,7 @@ it for less than 256, but small trials then learn less (docs/results/recipe.md).
 PRESETS = {"imagenet": IMAGENET}
 
 
-MOST_WORKERS = 8
+MAX_WORKERS = 8
 """Processes per rank that load images; fewer if the rank has fewer cores."""
 
 
@@ -55,4 +55,4 @@ def preset(name: str, given: Mapping[str, Any], environment: Mapping[str, str], 
     ranks = int(environment.get("WORLD_SIZE") or given.get("ranks") or DEFAULT_RANKS)
     in_a_step = ranks * given.get("batch_size", values["batch_size"])
     workers = usable_cores() // (ranks_on_these_cores(environment) if "WORLD_SIZE" in environment else ranks)
-    return values | {"lr": LR_OF_256 * max(1.0, in_a_step / 256), "workers": max(1, min(MOST_WORKERS, workers))}
+    return values | {"lr": LR_OF_256 * max(1.0, in_a_step / 256), "workers": max(1, min(MAX_WORKERS, workers))}

@@ -25,7 +25,7 @@ import torch
 from torch import nn
 
 from lasgd.core.layout import Layout
-from lasgd.core.run_state import End
+from lasgd.core.run_state import EndReason
 from lasgd.errors import LasgdError, PeerError
 from lasgd.lab.emulation.injection import TriedRank
 from lasgd.lab.emulation.padding import StepPadding
@@ -56,8 +56,8 @@ from lasgd.recipe.setup import (
     wait_attached,
     wait_connected,
 )
-from lasgd.recording.leader_only import OfTheFirst
-from lasgd.recording.rank_recorder import Diary, ProgressOutput, RankReport, Told
+from lasgd.recording.leader_only import LeaderOnlySink
+from lasgd.recording.rank_recorder import GatheredReports, ProgressOutput, RankRecorder, RankReport
 from lasgd.recording.shared_folder import SharedFolder
 from lasgd.recording.trackers import Tracked
 from lasgd.run_folder.background_writer import BackgroundWriter
@@ -89,10 +89,10 @@ def run_rank(
         opened = [open_tracker() for open_tracker in tracked if shows]
         run = _Run(settings, out, resume, link_emulation, begin_s, display, output)
         for tracker in opened:
-            run.averaging.logbook.add_output(tracker)
+            run.averaging.metrics_logger.add_sink(tracker)
         if run.shared is not None:
             for open_tracker in tracked:
-                run.averaging.logbook.add_output(OfTheFirst(run.is_first, open_tracker))
+                run.averaging.metrics_logger.add_sink(LeaderOnlySink(run.is_first, open_tracker))
         if settings.elastic:
             stack.enter_context(asking(run.leave, [signal.SIGTERM]))
         with asking(run.stop, [signal.SIGINT] if SUPERVISOR in os.environ else ENDS):
@@ -144,7 +144,7 @@ class _Run:
             self._keep_settings()
         torch.manual_seed(seed_of_rank(settings, self.rank))
         has_joined = self.averaging.has_joined
-        self.before = StartingPoint(wall_s=self.averaging.pace.elapsed_s if has_joined else 0.0)
+        self.before = StartingPoint(wall_s=self.averaging.run_state.elapsed_s if has_joined else 0.0)
         if resume is not None and not has_joined:
             try:
                 self.before = wait_resumed(
@@ -170,26 +170,26 @@ class _Run:
             for note in self.before.notes:
                 self.notes.add(note)
             self.kept.forget_later()
-        self.diary = Diary(self.averaging, self.everyone, Layout(self.model))
-        self.averaging.logbook.note = self.notes.add
+        self.rank_recorder = RankRecorder(self.averaging, self.everyone, Layout(self.model))
+        self.averaging.metrics_logger.note = self.notes.add
         if display:
-            self.averaging.logbook.add_output(ProgressOutput(out, _title(settings), self.averaging))
-            self.averaging.logbook.add_output(Shown(display, self.averaging.pace, self.notes.lines))
+            self.averaging.metrics_logger.add_sink(ProgressOutput(out, _title(settings), self.averaging))
+            self.averaging.metrics_logger.add_sink(Shown(display, self.averaging.run_state, self.notes.lines))
         if os.environ.get("LOCAL_RANK", "0") == "0":
             local_ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
             planned = planned_bytes(settings, self.model, local_ranks)
-            self.averaging.logbook.add_output(DiskRoom(out, planned, self.notes.add))
+            self.averaging.metrics_logger.add_sink(DiskRoom(out, planned, self.notes.add))
         self.asked_to_stop = False
         if settings.nodes is None:
             self.averaging.on_replica(self.kept.save_replica)
-        if settings.nodes is None and (self.rank == 0 or settings.elastic) and not self.averaging.writes_messages:
+        if settings.nodes is None and (self.rank == 0 or settings.elastic) and not self.averaging.uses_p2p:
             self.averaging.on_evaluation(self.kept.save_mean)
         self.padding = StepPadding(
             settings.condition,
             int(os.environ["LOCAL_RANK"]) if settings.elastic else self.rank,
             settings.world_size,
             settings.seed,
-            local_step=self.averaging.tally.local_steps,
+            local_step=self.averaging.counters.local_steps,
             waited_s=lambda: self.averaging.waited_within_passes_s,
         )
         self.shared: SharedFolder | None = None
@@ -259,7 +259,7 @@ class _Run:
             calls.append(MeansOfNode(self.averaging, self.model, self.kept.save_mean).save_if_due)
         if self.settings.faults:
             tried = TriedRank(self.settings.faults, self.rank, self.out)
-            calls.append(lambda: tried.at_boundary(self.model, self.averaging.pace.round, self.averaging.tally))
+            calls.append(lambda: tried.at_boundary(self.model, self.averaging.run_state.round, self.averaging.counters))
         return calls
 
     def close(self, reason: str | None = None) -> None:
@@ -271,8 +271,8 @@ class _Run:
 
     def finish(self) -> int:
         """Collects the reports of all ranks, which one of them turns into the results. Returns the exit code."""
-        was_interrupted = self.averaging.pace.end is End.STOP
-        if self.averaging.pace.end is End.GONE:  # the others have what this rank has learnt, and go on
+        was_interrupted = self.averaging.run_state.end is EndReason.STOP
+        if self.averaging.run_state.end is EndReason.GONE:  # the others have what this rank has learnt, and go on
             self.close()
             return 0
         told = self._wait_told()
@@ -293,23 +293,23 @@ class _Run:
             self.kept.forget_replicas()
         return INTERRUPTED if was_interrupted else 0
 
-    def _wait_told(self) -> Told:
+    def _wait_told(self) -> GatheredReports:
         """What all ranks tell each other; in an elastic run also what those who are gone had noted here."""
         own = self._report()
         try:
-            told = self.diary.wait_told(own, self.settings.timeout_s)
+            told = self.rank_recorder.wait_told(own, self.settings.timeout_s)
         except PeerError as error:
             if self.shared is None:
-                if self.rank == 0 and self.averaging.pace.end is not End.STOP:
+                if self.rank == 0 and self.averaging.run_state.end is not EndReason.STOP:
                     save_model(self.out, self.model.state_dict())  # the last average is there, whoever is lost
                 raise
             self.notes.add(f"not all ranks could tell what they have done: {error}")
-            told = Told([own], [self.diary.timeline], None)
+            told = GatheredReports([own], [self.rank_recorder.timeline], None)
         if self.shared is None:
             return told
-        return replace(told, reports=self.shared.with_lost(told.reports, self.averaging.pace.counted))
+        return replace(told, reports=self.shared.with_lost(told.reports, self.averaging.run_state.counted))
 
-    def _write_results(self, told: Told, was_interrupted: bool) -> RunRecord:
+    def _write_results(self, told: GatheredReports, was_interrupted: bool) -> RunRecord:
         if not was_interrupted:
             try:
                 self.kept.compare_replicas()
@@ -328,7 +328,7 @@ class _Run:
             moving_average=None if self.moving_average is None else self.moving_average.model,
             device=self.device,
             layout=Layout(self.model),
-            pace=self.averaging.pace,
+            run_state=self.averaging.run_state,
             fragments=len(self.averaging.replica.fragments),
             means=self.kept.means,
             before=replace(self.before, wall_s=self.before.wall_s - without_s),
@@ -364,7 +364,7 @@ class _Run:
         if self.output is not None and self.output.lost:
             self.notes.add(f"standard output could not be written ({self.output.lost}); the run continued without it")
             self.output = None
-        record = self.diary.record()
+        record = self.rank_recorder.record()
         if self.settings.nodes is not None:  # which counts the samples of the whole node
             record.samples //= self.settings.world_size // self.settings.nodes
         return RankReport(

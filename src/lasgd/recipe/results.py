@@ -17,7 +17,7 @@ import torch
 from torch import nn
 
 from lasgd.core.layout import Layout
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 from lasgd.errors import LasgdError
 from lasgd.processes.cores import usable_cores
 from lasgd.recipe.data.batches import ImageData
@@ -58,7 +58,7 @@ class Results:
     model: nn.Module | None  # None, like data and layout, after a simulation without gradients
     device: torch.device
     layout: Layout | None
-    pace: Pace
+    run_state: RunState
     fragments: int
     means: SavedMeans
     before: StartingPoint
@@ -125,12 +125,12 @@ class Results:
             link_emulation=self.link_emulation,
             padding_overrun=sum(report.overruns for report in reports) / padded if padded else 0.0,
             fragments=self.fragments,
-            wire=self.pace.wire,
+            wire=self.run_state.wire,
             ranks=[report.record for report in reports],
-            health=health_events(self.pace),
-            counted=self.pace.counted,
+            health=health_events(self.run_state),
+            counted=self.run_state.counted,
             faults=list(self.faults),
-            members=member_events(self.pace),
+            members=member_events(self.run_state),
             skipped_images=list(skipped),
             notes=notes,
             resumed_from_samples=self.before.samples,
@@ -154,7 +154,7 @@ class Results:
     def _samples(self, reports: Sequence[RankReport]) -> int:
         if self.settings.algorithm == "independent":  # its ranks do not tell each other their samples
             return sum(report.record.samples for report in reports)
-        return self.pace.samples
+        return self.run_state.samples
 
     def _evaluate(
         self, model: nn.Module, end_samples: int, folder: ResultFolder

@@ -17,7 +17,7 @@ from lasgd.recipe.settings import Settings
 from lasgd.recipe.setup import algorithm_of
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.resharding import is_healthy
-from lasgd.transport.base import Group
+from lasgd.transport.base import Transport
 
 PartOf = Callable[[Iterable[Mapping[str, Any]]], dict[str, Any]]
 """`Averaging.part_of`"""
@@ -49,7 +49,7 @@ def wait_resumed(
     out: Path,
     settings: Settings,
     averaging: Averaging,
-    group: Group,
+    group: Transport,
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
 ) -> StartingPoint:
@@ -90,14 +90,14 @@ def wait_resumed(
     return StartingPoint(
         position=found.state["position"],
         wall_s=found.state["wall_s"],
-        samples=averaging.pace.samples,
+        samples=averaging.run_state.samples,
         moving_average=found.state.get("moving_average"),
         notes=found.notes,
     )
 
 
 def wait_usable_checkpoint(
-    stored: Checkpoints, common: Sequence[tuple[int, int]], part_of: PartOf, group: Group, timeout_s: float
+    stored: Checkpoints, common: Sequence[tuple[int, int]], part_of: PartOf, group: Transport, timeout_s: float
 ) -> AgreedCheckpoint:
     """The first of the `common` checkpoints that every rank can read and in which all ranks were healthy.
 
@@ -132,13 +132,13 @@ def _own_part(stored: Checkpoints, number: int, ranks: int, part_of: PartOf) -> 
         if ranks == stored.world_size:
             state = stored.load(number)
             _note_sick(state, stored.rank, sick)
-            is_well = not sick
+            is_healthy = not sick
         else:
-            state, is_well = _part_of_others(stored, number, ranks, part_of, sick), True
+            state, is_healthy = _part_of_others(stored, number, ranks, part_of, sick), True
     except ConfigurationError as error:
         return {}, {"trouble": str(error)}
     word = {key: state["averaging"][key] for key in ("samples", "round", "evaluation", "elapsed_s")}
-    return state, word | {"trouble": "; ".join(sick), "is_healthy": is_well}
+    return state, word | {"trouble": "; ".join(sick), "is_healthy": is_healthy}
 
 
 def _part_of_others(stored: Checkpoints, number: int, ranks: int, part_of: PartOf, sick: list[str]) -> dict[str, Any]:
@@ -164,7 +164,7 @@ def _part_of_others(stored: Checkpoints, number: int, ranks: int, part_of: PartO
 
 def _note_sick(part: Mapping[str, Any], rank: int, sick: list[str]) -> None:
     if not is_healthy(part):
-        sick.append(f"rank {rank} {'sat out' if part['averaging'].get('is_sitting_out') else 'held NaN or Inf'}")
+        sick.append(f"rank {rank} {'sat out' if part['averaging'].get('is_recovering') else 'held NaN or Inf'}")
 
 
 def _is_readable(word: dict[str, Any]) -> bool:

@@ -14,7 +14,7 @@ from lasgd.api import attach
 from lasgd.core.layout import Layout
 from lasgd.errors import ConfigurationError
 from lasgd.lab.emulation.link_cost import EmulatedLink
-from lasgd.lab.emulation.padded_group import PaddedGroup
+from lasgd.lab.emulation.padded_group import PaddedTransport
 from lasgd.recipe.data.batches import ImageData, open_data
 from lasgd.recipe.dataset_check import wait_same_data
 from lasgd.recipe.models import build_model, check_model, check_single_images
@@ -25,8 +25,8 @@ from lasgd.run_folder.records import LinkEmulation
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.validation import check_budget
 from lasgd.transport import c10d
-from lasgd.transport.base import Group
-from lasgd.transport.c10d import C10dGroup
+from lasgd.transport.base import Transport
+from lasgd.transport.c10d import GlooTransport
 
 DIGITS_EPOCHS, EPOCHS = 60.0, 10.0  # the default budget
 
@@ -104,13 +104,13 @@ def budget(settings: Settings, data: ImageData | None) -> int | None:
     return samples
 
 
-def wait_connected(settings: Settings, data: ImageData, resumes: bool) -> tuple[Group, Settings]:
+def wait_connected(settings: Settings, data: ImageData, resumes: bool) -> tuple[Transport, Settings]:
     """Connects to the other ranks and compares data. Returns the settings with the nodes on which all ranks agree.
 
     Raises ConfigurationError, and PeerError if ranks disagree or are still missing after start_timeout_s.
     """
     timeout_s = settings.start_timeout_s
-    group: Group
+    group: Transport
     if settings.elastic:
         group = ElasticGroup.wait_entered(os.environ["LASGD_LIGHTHOUSE"], timeout_s, resumes)
     else:
@@ -129,7 +129,7 @@ def wait_attached(
     settings: Settings,
     link_emulation: LinkEmulation,
     samples: int | None,
-    group: Group,
+    group: Transport,
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
 ) -> Averaging:
@@ -140,9 +140,9 @@ def wait_attached(
     """
     timeout_s = settings.start_timeout_s
     condition = settings.condition
-    own_group: Group | None = group
+    own_group: Transport | None = group
     if settings.nodes is not None:
-        assert isinstance(group, C10dGroup)
+        assert isinstance(group, GlooTransport)
         model, own_group = wait_joined(model, settings.nodes, group, timeout_s), None
     in_user_space = link_emulation == "user space"
     if own_group is not None and (condition.round_s is not None or in_user_space):
@@ -154,7 +154,7 @@ def wait_attached(
             bandwidth_bytes_per_s=condition.bandwidth_bytes_per_s if in_user_space else None,
             latency_s=condition.latency_s if in_user_space else 0.0,
         )
-        own_group = PaddedGroup(group, link)
+        own_group = PaddedTransport(group, link)
     return attach(
         model,
         optimizer,

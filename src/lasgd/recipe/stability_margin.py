@@ -14,19 +14,21 @@ from typing import Any, NamedTuple
 
 from lasgd.recipe.settings import SimulationSettings
 
-LEAST_ROOM = 0.1
+MIN_ROOM = 0.1
 """A run with less room gets a warning. If the whole vector comes ten steps late, the room is 1/60, and the model learns
 clearly less (docs/experiments.md). With ten fragments it is 1/3."""
 
 
-class Room(NamedTuple):
+class StabilityMargin(NamedTuple):
     """Limits of c, divided by the limit of synchronous SGD with the same total momentum; at most 1."""
 
     of_ranks: float  # above this limit the ranks swing apart
     of_mean: float  # above this limit their mean runs away; 1 without momentum of the mean
 
 
-def room(momentum: float, outer_momentum: float, fragments: int, staleness: int, steps_per_round: float) -> Room:
+def room(
+    momentum: float, outer_momentum: float, fragments: int, staleness: int, steps_per_round: float
+) -> StabilityMargin:
     """The room of a run whose rounds begin every `steps_per_round` local steps; `staleness` is in local steps."""
     from lasgd.lab.simulator.drift import Cycle, MeanCycle  # imports torch
 
@@ -35,10 +37,10 @@ def room(momentum: float, outer_momentum: float, fragments: int, staleness: int,
     alone = 2 * (2 - (1 - momentum) * (1 - outer_momentum))
     of_ranks = Cycle(steps, flight, momentum).limit()
     of_mean = MeanCycle(steps, flight, momentum, outer_momentum).limit() if outer_momentum else alone
-    return Room(min(1.0, of_ranks / alone), min(1.0, of_mean / alone))
+    return StabilityMargin(min(1.0, of_ranks / alone), min(1.0, of_mean / alone))
 
 
-def room_of(run: Mapping[str, Any]) -> Room | None:
+def room_of(run: Mapping[str, Any]) -> StabilityMargin | None:
     """The room of the rank with the latest means, from the object in run.json; None if the run had no late averages."""
     needed = ("momentum", "outer_momentum", "boost", "fragments", "nodes")
     asked = {name: value for name, value in (run.get("settings") or {}).items() if name in needed}

@@ -14,10 +14,10 @@ from typing import Any
 
 from torch import nn
 
-from lasgd.recording.leader_only import OfTheFirst, who_is_in
+from lasgd.recording.leader_only import LeaderOnlySink, who_is_in
 from lasgd.recording.trackers import Tracked, Tracker
 from lasgd.runtime.averaging import Averaging
-from lasgd.runtime.lifecycle.component import Part
+from lasgd.runtime.lifecycle.component import Component
 
 
 class ElasticOutputs:
@@ -39,9 +39,9 @@ class ElasticOutputs:
             self._folder = Path(run)
             self._claim = SharedClaim(self._folder, address)
 
-    def parts(self, model: nn.Module, averaging: Averaging) -> list[Part]:
+    def parts(self, model: nn.Module, averaging: Averaging) -> list[Component]:
         """Sends the logbook's entries to the outputs, and returns the parts that record the run."""
-        parts: list[Part] = []
+        parts: list[Component] = []
         is_first = functools.partial(_is_lowest, averaging)
         if self._claim is not None:
             from lasgd.recording.shared_recording import SharedRecording  # needs the extra `record`
@@ -51,7 +51,7 @@ class ElasticOutputs:
             is_first = recording.is_first
         for tracker in self._trackers:
             opened = functools.partial(Tracked.opened, tracker, self._folder, self._settings)
-            averaging.logbook.add_output(OfTheFirst(is_first, opened))
+            averaging.metrics_logger.add_sink(LeaderOnlySink(is_first, opened))
         return parts
 
     def close(self) -> None:

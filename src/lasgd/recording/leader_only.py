@@ -6,24 +6,24 @@ from collections.abc import Callable, Collection
 
 from lasgd.rendezvous.group import ElasticGroup
 from lasgd.runtime.averaging import Averaging
-from lasgd.runtime.monitoring.metrics_logger import LogEntry, Output
+from lasgd.runtime.monitoring.metrics_logger import LogEntry, MetricsSink
 
 
 def who_is_in(averaging: Averaging) -> Collection[int]:
     """The members. While this rank is still joining them, it lets whoever came before it write."""
     group = averaging.group
-    if isinstance(group, ElasticGroup) and group.is_newcomer and not averaging.tally.local_steps:
+    if isinstance(group, ElasticGroup) and group.is_newcomer and not averaging.counters.local_steps:
         return range(group.rank)
-    return averaging.pace.members
+    return averaging.run_state.members
 
 
-class OfTheFirst:
+class LeaderOnlySink:
     """An output of every rank's logbook. It opens the real one while this rank is the first."""
 
-    def __init__(self, is_first: Callable[[], bool], make: Callable[[], Output]):
+    def __init__(self, is_first: Callable[[], bool], make: Callable[[], MetricsSink]):
         """`is_first` says whether this rank is to write; `make` opens the output."""
         self._is_first, self._make = is_first, make
-        self._output: Output | None = None
+        self._output: MetricsSink | None = None
         self._is_over = False
 
     def add(self, entry: LogEntry) -> None:

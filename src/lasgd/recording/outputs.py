@@ -19,7 +19,7 @@ from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.extras import require
 from lasgd.recording.trackers import Tracked, Tracker, check_trackers
 from lasgd.runtime.averaging import Averaging
-from lasgd.runtime.lifecycle.component import Part
+from lasgd.runtime.lifecycle.component import Component
 
 
 def check_outputs(run: str | os.PathLike[str] | None, trackers: Sequence[str | Tracker]) -> None:
@@ -71,10 +71,10 @@ class Outputs:
             self.close()
             raise
 
-    def parts(self, model: nn.Module, averaging: Averaging) -> list[Part]:
+    def parts(self, model: nn.Module, averaging: Averaging) -> list[Component]:
         """Sends the logbook's entries to the outputs, and returns the parts that record the run."""
         for tracker in self._trackers:
-            averaging.logbook.add_output(tracker)
+            averaging.metrics_logger.add_sink(tracker)
         if not self._is_recorded:
             return []
         from lasgd.recording.recorder import Recording  # needs the extra `record`

@@ -9,9 +9,9 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.core.layout import Layout
-from lasgd.core.run_state import End, Pace
+from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import PeerError
 from lasgd.rendezvous.group import ElasticGroup
 from lasgd.run_folder.progress import ProgressFile
@@ -20,7 +20,7 @@ from lasgd.run_folder.timeline import Timeline
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.monitoring.metrics_logger import LogEntry
 from lasgd.runtime.monitoring.stats import RankStats, Stats
-from lasgd.transport.base import Group
+from lasgd.transport.base import Transport
 
 INTERVALS_IN_TIMELINE = 200_000
 """Of all ranks together, about a megabyte, which everybody fetches from the store's host."""
@@ -38,26 +38,26 @@ class RankReport(BaseModel):
     notes: list[str] = []
 
 
-def rank_record(rank: int, tally: Tally, rounds: int, compute_s: float, bytes_sent: int) -> RankRecord:
+def rank_record(rank: int, counters: RankCounters, rounds: int, compute_s: float, bytes_sent: int) -> RankRecord:
     """One rank's entry in run.json."""
     return RankRecord(
         rank=rank,
-        local_steps=tally.local_steps,
-        samples=tally.samples,
+        local_steps=counters.local_steps,
+        samples=counters.samples,
         rounds=rounds,
         compute_s=compute_s,
-        waited_s=tally.waited_s,
+        waited_s=counters.waited_s,
         staleness_steps=StalenessSteps(
-            mean=tally.staleness.mean_steps,
-            max=float(tally.staleness.max_steps),
-            histogram=dict(sorted(tally.staleness.histogram.items())),
+            mean=counters.staleness.mean_steps,
+            max=float(counters.staleness.max_steps),
+            histogram=dict(sorted(counters.staleness.histogram.items())),
         ),
         bytes_sent=bytes_sent,
     )
 
 
 @dataclass(frozen=True)
-class Told:
+class GatheredReports:
     """What all ranks have told each other at the end."""
 
     reports: list[RankReport]
@@ -66,19 +66,19 @@ class Told:
     """Whether all replicas are equal, bit for bit; None after an early end, when they differ."""
 
 
-def health_events(pace: Pace) -> list[HealthEvent]:
+def health_events(run_state: RunState) -> list[HealthEvent]:
     """The ranks that have sat out because something was wrong with them, for run.json."""
     return [
         HealthEvent.model_validate({"rank": event.rank, "round": event.round, "found": event.found.name.lower()})
-        for event in pace.sicknesses
+        for event in run_state.health_incidents
         if not event.found.is_newcomer
     ]
 
 
-def member_events(pace: Pace) -> list[MemberEvent]:
+def member_events(run_state: RunState) -> list[MemberEvent]:
     """Who came and went, for run.json."""
     events, gone = [], set()
-    for change in pace.changes:
+    for change in run_state.changes:
         gone |= set(change.lost)
         events += [MemberEvent(rank=rank, round=change.round, what="gone") for rank in change.lost]
         events += [
@@ -88,16 +88,16 @@ def member_events(pace: Pace) -> list[MemberEvent]:
     return events
 
 
-def wait_reports(group: Group, own: RankReport, timeout_s: float) -> list[RankReport]:
+def wait_reports(group: Transport, own: RankReport, timeout_s: float) -> list[RankReport]:
     """Returns every rank's report, on all ranks. Waits for ranks that are still in a local step. Raises PeerError."""
     texts = group.wait_exchange("report", own.model_dump_json().encode(), timeout_s)
     return [RankReport.model_validate_json(text) for text in texts]
 
 
-class Diary:
+class RankRecorder:
     """One rank's diary. It begins when it is made."""
 
-    def __init__(self, averaging: Averaging, group: Group | None = None, layout: Layout | None = None):
+    def __init__(self, averaging: Averaging, group: Transport | None = None, layout: Layout | None = None):
         """Where the ranks of a node train together, `group` is that of all ranks, and `layout` that of their model."""
         self._averaging, self._group = averaging, group or averaging.group
         self.timeline = Timeline(averaging.rank, INTERVALS_IN_TIMELINE // self._group.world_size)
@@ -108,10 +108,10 @@ class Diary:
     def record(self) -> RankRecord:
         """This rank's entry in run.json."""
         averaging = self._averaging
-        rounds = averaging.tally.exchanges if averaging.writes_messages else averaging.pace.round
-        return rank_record(averaging.rank, averaging.tally, rounds, self.compute_s, averaging.bytes_sent)
+        rounds = averaging.counters.exchanges if averaging.uses_p2p else averaging.run_state.round
+        return rank_record(averaging.rank, averaging.counters, rounds, self.compute_s, averaging.bytes_sent)
 
-    def wait_told(self, own: RankReport, timeout_s: float) -> Told:
+    def wait_told(self, own: RankReport, timeout_s: float) -> GatheredReports:
         """Tells and hears everything; on all ranks, after the agreed end. Raises PeerError.
 
         In an elastic run, ranks that are lost meanwhile are left out.
@@ -125,18 +125,18 @@ class Diary:
                     raise
                 group.wait_next_epoch()
 
-    def _wait_told(self, own: RankReport, timeout_s: float) -> Told:
+    def _wait_told(self, own: RankReport, timeout_s: float) -> GatheredReports:
         group = self._group
         reports = wait_reports(group, own, LAST_FILES_S + self._averaging.longest_pause_s)
         digest = self._layout.content_digest().encode()
         digests = group.wait_exchange("digest at the end", digest, timeout_s)
-        identical = None if self._averaging.pace.end is End.STOP else len(set(digests)) == 1
+        identical = None if self._averaging.run_state.end is EndReason.STOP else len(set(digests)) == 1
         try:
             timelines = group.wait_exchange("timeline", self.timeline.to_bytes(), timeout_s)
         except PeerError as error:  # everything else is there, and matters more
             reports[0].notes.append(f"timeline.json.gz has rank {own.record.rank} only: {error}")
-            return Told(reports, [self.timeline], identical)
-        return Told(reports, list(map(Timeline.from_bytes, timelines)), identical)
+            return GatheredReports(reports, [self.timeline], identical)
+        return GatheredReports(reports, list(map(Timeline.from_bytes, timelines)), identical)
 
     def _record(self, kind: str, begin_s: float, end_s: float) -> None:
         self.timeline.add(kind, begin_s, end_s)
@@ -155,11 +155,11 @@ class ProgressOutput:
 
     def add(self, entry: LogEntry) -> None:
         """Writes the entry as a line, from the first local step on: until then the rank may still resume."""
-        if not self._averaging.tally.local_steps:
+        if not self._averaging.counters.local_steps:
             return
         if self._file is None:
-            pace = self._averaging.pace
-            self._file = ProgressFile(self._out, pace.samples if self._continues else pace.resumed_samples)
+            run_state = self._averaging.run_state
+            self._file = ProgressFile(self._out, run_state.samples if self._continues else run_state.resumed_samples)
         said = {"title": self._title, "started_at": self._started_at, "logged": entry.logged}
         self._file.write(line_of(entry.stats) | said)
 

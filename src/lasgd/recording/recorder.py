@@ -17,9 +17,16 @@ from typing import Any
 
 from torch import nn
 
-from lasgd.core.run_state import End
+from lasgd.core.run_state import EndReason
 from lasgd.errors import LasgdError, PeerError
-from lasgd.recording.rank_recorder import Diary, ProgressOutput, RankReport, Told, health_events, member_events
+from lasgd.recording.rank_recorder import (
+    GatheredReports,
+    ProgressOutput,
+    RankRecorder,
+    RankReport,
+    health_events,
+    member_events,
+)
 from lasgd.run_folder.model_file import save_model
 from lasgd.run_folder.records import (
     Final,
@@ -34,7 +41,7 @@ from lasgd.run_folder.records import (
 )
 from lasgd.run_folder.timeline import write_chrome_trace
 from lasgd.runtime.averaging import Averaging
-from lasgd.runtime.lifecycle.component import Part
+from lasgd.runtime.lifecycle.component import Component
 from lasgd.runtime.monitoring.metrics_logger import LogEntry
 from lasgd.runtime.monitoring.stats import RankStats
 
@@ -42,7 +49,7 @@ TELL_S = 60.0
 """Longest wait for the other ranks' timelines at the end."""
 
 
-class Recording(Part):
+class Recording(Component):
     """One rank's part in the recording; on rank 0 it writes the run folder and is an output of the logbook."""
 
     def __init__(
@@ -57,18 +64,18 @@ class Recording(Part):
         self._out, self._claim, self._model, self._averaging = out, claim, model, averaging
         self._settings = dict(settings)
         self._made_s = time.monotonic()
-        self._diary = Diary(averaging)
+        self._rank_recorder = RankRecorder(averaging)
         self._notes: list[str] = []
         self._record: RunRecord | None = None  # what is in run.json
         self._has_begun = False
         self._writing = threading.Lock()  # the logbook's thread and the training thread both change the folder
         if out is not None:
             self._add_outputs(out, f"{settings['algorithm']}: {settings['model']}")
-        averaging.logbook.note = self._note
+        averaging.metrics_logger.note = self._note
 
     def _add_outputs(self, out: Path, title: str) -> None:
-        self._averaging.logbook.add_output(ProgressOutput(out, title, self._averaging))
-        self._averaging.logbook.add_output(self)
+        self._averaging.metrics_logger.add_sink(ProgressOutput(out, title, self._averaging))
+        self._averaging.metrics_logger.add_sink(self)
 
     # The logbook's thread
 
@@ -98,7 +105,7 @@ class Recording(Part):
         if self._has_begun:
             return
         self._has_begun = True
-        self._keep_metrics(out, self._averaging.pace.resumed_samples)
+        self._keep_metrics(out, self._averaging.run_state.resumed_samples)
 
     def _keep_metrics(self, out: Path, samples: int) -> None:
         """Removes the evaluations of more than `samples`."""
@@ -114,17 +121,17 @@ class Recording(Part):
         """After the agreed end, on all ranks: gathers what they have done; rank 0 writes the results."""
         told = None
         try:
-            told = self._diary.wait_told(self._report(), TELL_S)
+            told = self._rank_recorder.wait_told(self._report(), TELL_S)
         except PeerError as error:
             self._note(f"not all ranks could tell what they have done: {error}")
         if self._out is not None:
             self._write_results(self._out, told)
 
     def _report(self) -> RankReport:
-        return RankReport(record=self._diary.record(), notes=self._notes)
+        return RankReport(record=self._rank_recorder.record(), notes=self._notes)
 
-    def _write_results(self, out: Path, told: Told | None) -> None:
-        was_stopped = self._averaging.pace.end is End.STOP
+    def _write_results(self, out: Path, told: GatheredReports | None) -> None:
+        was_stopped = self._averaging.run_state.end is EndReason.STOP
         if not was_stopped:
             self._try(functools.partial(save_model, out, self._model.state_dict()))
         self._write("interrupted" if was_stopped else "finished", None, told)
@@ -140,16 +147,18 @@ class Recording(Part):
         if self._record is not None:
             return None
         reason = self._averaging.closed_because
-        return "closed without the last exact average" if not reason and self._averaging.tally.local_steps else reason
+        return (
+            "closed without the last exact average" if not reason and self._averaging.counters.local_steps else reason
+        )
 
     def _write_unfinished(self, reason: str) -> None:
         self._write("interrupted" if reason.startswith("KeyboardInterrupt") else "failed", reason, None)
 
-    def _write(self, status: Status, error: str | None, told: Told | None) -> None:
+    def _write(self, status: Status, error: str | None, told: GatheredReports | None) -> None:
         assert self._out is not None
         averaging, stats, rank = self._averaging, self._averaging.stats(), self._averaging.rank
         now_s = time.monotonic()
-        timelines = [self._diary.timeline] if told is None else told.timelines
+        timelines = [self._rank_recorder.timeline] if told is None else told.timelines
         reports = [RankReport(record=self._known_of(row)) for row in stats.ranks] if told is None else told.reports
         reports = self._with_lost(reports)
         with self._writing:
@@ -171,9 +180,9 @@ class Recording(Part):
                 wire=stats.wire,
                 ranks=[report.record for report in reports],
                 error=error,
-                health=health_events(averaging.pace),
-                counted=averaging.pace.counted,
-                members=member_events(averaging.pace),
+                health=health_events(averaging.run_state),
+                counted=averaging.run_state.counted,
+                members=member_events(averaging.run_state),
                 notes=self._notes + [note for report in reports if report.record.rank != rank for note in report.notes],
             )
             self._try(functools.partial(write_run, self._out, self._record))
@@ -185,13 +194,13 @@ class Recording(Part):
     def _known_of(self, row: RankStats) -> RankRecord:
         """What rank 0 knows of a rank that could not tell it."""
         if row.rank == self._averaging.rank:
-            return self._diary.record()
+            return self._rank_recorder.record()
         return RankRecord(
             rank=row.rank,
             local_steps=row.local_steps,
             samples=row.samples,
-            rounds=self._averaging.pace.round,
-            compute_s=max(0.0, self._averaging.pace.elapsed_s - row.waited_s),
+            rounds=self._averaging.run_state.round,
+            compute_s=max(0.0, self._averaging.run_state.elapsed_s - row.waited_s),
             waited_s=row.waited_s,
             staleness_steps=StalenessSteps(mean=row.staleness_steps, max=None),
             bytes_sent=self._averaging.bytes_sent,  # as many, in all-reduces

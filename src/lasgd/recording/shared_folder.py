@@ -17,7 +17,7 @@ from pathlib import Path
 from pydantic import ValidationError
 
 from lasgd.errors import ConfigurationError
-from lasgd.recording.leader_only import OfTheFirst, who_is_in
+from lasgd.recording.leader_only import LeaderOnlySink, who_is_in
 from lasgd.recording.rank_recorder import ProgressOutput, RankReport
 from lasgd.run_folder.lock import claimed
 from lasgd.runtime.averaging import Averaging
@@ -26,7 +26,7 @@ from lasgd.runtime.monitoring.metrics_logger import LogEntry
 NOTE_EVERY_S = 2.0
 LEFT = "the ranks of this machine have left the run before its end"
 """How the record of a machine ends whose ranks have gone while others train on."""
-LOOK_S = 0.2
+POLL_INTERVAL_S = 0.2
 """While another rank writes the results, how often this one looks whether they are there."""
 
 
@@ -44,9 +44,9 @@ class SharedFolder:
     def logged(cls, out: Path, title: str, averaging: Averaging, report: Callable[[], RankReport]) -> SharedFolder:
         """The same as an output of the rank's logbook, with progress.jsonl, which one rank writes at a time."""
         shared = cls(out, averaging.rank, lambda: who_is_in(averaging), report)
-        averaging.logbook.add_output(shared)
+        averaging.metrics_logger.add_sink(shared)
         progress = functools.partial(ProgressOutput, out, title, averaging, continues=True)
-        averaging.logbook.add_output(OfTheFirst(shared.is_first, progress))
+        averaging.metrics_logger.add_sink(LeaderOnlySink(shared.is_first, progress))
         return shared
 
     @staticmethod
@@ -95,7 +95,7 @@ class SharedFolder:
                 try:
                     claim.enter_context(claimed(self._ranks))
                 except ConfigurationError:  # another rank is writing
-                    time.sleep(LOOK_S)
+                    time.sleep(POLL_INTERVAL_S)
                     continue
                 if not is_there():
                     write()

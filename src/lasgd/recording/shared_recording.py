@@ -14,9 +14,9 @@ from typing import Any
 
 from torch import nn
 
-from lasgd.core.run_state import End
+from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError
-from lasgd.recording.rank_recorder import RankReport, Told
+from lasgd.recording.rank_recorder import GatheredReports, RankReport
 from lasgd.recording.recorder import Recording
 from lasgd.recording.shared_folder import LEFT, SharedFolder
 from lasgd.rendezvous.group import ElasticGroup
@@ -38,7 +38,7 @@ class SharedRecording(Recording):
 
     def _add_outputs(self, out: Path, title: str) -> None:
         self._folder = SharedFolder.logged(out, title, self._averaging, self._report)
-        self._averaging.logbook.add_output(self)
+        self._averaging.metrics_logger.add_sink(self)
 
     @property
     def is_first(self) -> Callable[[], bool]:
@@ -54,19 +54,19 @@ class SharedRecording(Recording):
         if self._folder.begins():
             group = self._averaging.group
             has_joined = isinstance(group, ElasticGroup) and group.is_newcomer
-            super()._keep_metrics(out, self._averaging.pace.samples if has_joined else samples)
+            super()._keep_metrics(out, self._averaging.run_state.samples if has_joined else samples)
 
-    def _write_results(self, out: Path, told: Told | None) -> None:
+    def _write_results(self, out: Path, told: GatheredReports | None) -> None:
         write = functools.partial(super()._write_results, out, told)
         self._folder.wait_written((out / "run.json").exists, write)
         with contextlib.suppress(ConfigurationError):  # the disk is full, as a note says
             self._record = read_run(out)  # for an evaluation of the final model
 
     def _with_lost(self, reports: list[RankReport]) -> list[RankReport]:
-        return self._folder.with_lost(reports, self._averaging.pace.counted)
+        return self._folder.with_lost(reports, self._averaging.run_state.counted)
 
     def _why_unfinished(self) -> str | None:
-        return LEFT if self._averaging.pace.end is End.GONE else super()._why_unfinished()
+        return LEFT if self._averaging.run_state.end is EndReason.GONE else super()._why_unfinished()
 
     def _write_unfinished(self, reason: str) -> None:
         """The others go on without this rank. Only if it is the last one here, its end is that of the record."""

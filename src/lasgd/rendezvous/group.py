@@ -1,4 +1,4 @@
-"""A group whose members come and go: one C10dGroup after another, each for an epoch, in which nobody comes or goes.
+"""A group whose members come and go: one GlooTransport after another, each for an epoch, in which nobody comes or goes.
 
 The roster (see roster.py) says who is in. If it cannot be reached, the present epoch goes on; only the next one has to
 wait for it.
@@ -19,12 +19,12 @@ from typing import Any, TypeVar
 import torch.distributed as dist
 from torch import Tensor
 
-from lasgd.errors import ConfigurationError, PeerError, ranks_in_words
+from lasgd.errors import ConfigurationError, PeerError, format_ranks
 from lasgd.network.secret import Secret
 from lasgd.network.sockets import host_and_port
 from lasgd.network.store_client import SharedStore, StoreClient
-from lasgd.transport.base import Group
-from lasgd.transport.c10d import C10dGroup
+from lasgd.transport.base import Transport
+from lasgd.transport.c10d import GlooTransport
 
 T = TypeVar("T")
 
@@ -65,7 +65,7 @@ def next_number(lighthouse: StoreClient) -> int:
 
 
 class ElasticGroup:
-    """See `lasgd.transport.base.Group`; `rank` stays the same for life, while `members` change with every epoch.
+    """See `lasgd.transport.base.Transport`; `rank` stays the same for life, while `members` change with every epoch.
 
     Before a newcomer's first epoch its `members` are the lowest rank of the run that goes on, and itself.
     """
@@ -87,7 +87,7 @@ class ElasticGroup:
         self.address, self._name = address, os.urandom(8).hex()
         self._client = StoreClient(address, secret)
         self._store = SharedStore(self._client, timeout_s=VALUES_S)
-        self._now: C10dGroup | None = None
+        self._now: GlooTransport | None = None
         self._bytes_sent = 0
         self._kept: dict[str, bytes] = {}  # by topic
         self._unreached: list[int] = []  # to whom this rank could not connect when it last tried in vain
@@ -218,7 +218,7 @@ class ElasticGroup:
         store = dist.PrefixStore(f"epoch/{epoch}", self._store)
         try:
             place, towards = members.index(self.rank), host_and_port(self.address)[0]
-            self._now = C10dGroup(
+            self._now = GlooTransport(
                 store, place, len(members), CONNECT_S, patience_s=0.0, tries_ways=True, towards=towards
             )
         except PeerError as error:
@@ -245,7 +245,7 @@ class ElasticGroup:
         if others != self._unreached:
             self._unreached = others
             logging.getLogger("lasgd").warning(
-                f"rank {self.rank} reaches the lighthouse, but cannot connect to {ranks_in_words(others)}. The largest "
+                f"rank {self.rank} reaches the lighthouse, but cannot connect to {format_ranks(others)}. The largest "
                 "group that can connect goes on, and the others train alone meanwhile. `lasgd doctor` on both hosts "
                 "tells what is in the way"
             )
@@ -290,7 +290,7 @@ class ElasticGroup:
         if epoch == self.epoch:
             self.is_change_due = told["is_change_due"]
             if told["has_failed"] and now is not None:
-                now.notices.knows_of_trouble = self.needs_epoch = True
+                now.failure_reports.knows_of_trouble = self.needs_epoch = True
 
     def _keep(self) -> None:
         """Leaves for newcomers what they are to compare themselves with; again if the store has been started again.
@@ -326,11 +326,11 @@ class ElasticGroup:
     def wait_all_to_all(
         self, header: Tensor, pieces: Tensor, received: Tensor, timeout_s: float
     ) -> tuple[float, float]:
-        """See GroupWithPieces."""
+        """See SupportsAllToAll."""
         return self._asked("wait_all_to_all", header, pieces, received, timeout_s)
 
     def wait_all_gather(self, piece: Tensor, received: Tensor, timeout_s: float) -> float:
-        """See GroupWithPieces."""
+        """See SupportsAllToAll."""
         return self._asked("wait_all_gather", piece, received, timeout_s)
 
     def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:
@@ -378,7 +378,7 @@ class ElasticGroup:
             raise
 
 
-def wait_agreed(group: Group, step: Callable[[], T], timeout_s: float) -> T:
+def wait_agreed(group: Transport, step: Callable[[], T], timeout_s: float) -> T:
     """Returns what `step` does; see `ElasticGroup.wait_agreed`. Other groups end if a rank is lost."""
     return group.wait_agreed(step, timeout_s) if isinstance(group, ElasticGroup) else step()
 

@@ -32,7 +32,7 @@ from typing import Any
 
 from lasgd.network.key_value_service import Answer, Refused
 
-SILENT_S = 1.2
+HEARTBEAT_TIMEOUT_S = 1.2
 """Seconds without a beat, after which a rank counts as gone."""
 
 PATIENCE_S = 8.0
@@ -42,7 +42,7 @@ that they cannot connect (elastic.py), or those who find it first would go on al
 FOUNDERS_S = 30.0
 """Seconds that the first epoch waits for all of its founders."""
 
-LONGEST_ROUND_S = 300.0
+MAX_ROUND_S = 300.0
 """Seconds after which those who wait for members to finish their round go on without them."""
 
 LOST_S = 10.0
@@ -51,7 +51,7 @@ LOST_S = 10.0
 APART_S = (15.0, 600.0)
 """Seconds after which two ranks that could not connect are tried together again: at first, and at most."""
 
-MOST_RANKS = 10_000
+MAX_RANKS = 10_000
 
 
 @dataclass(eq=False)
@@ -70,7 +70,7 @@ class _Known:
     resumes: bool = False  # it has a checkpoint
 
 
-class Roster:
+class MembershipService:
     """Belongs to the server's thread."""
 
     verbs: Collection[str] = ("number", "enter", "beat", "apart", "leave", "end")
@@ -92,7 +92,7 @@ class Roster:
         """The members have agreed on the end."""
         self.present: tuple[int, ...] = ()
         """The ranks that average together. Any thread may read it."""
-        self._ready_s = now_s() + (0.0 if is_new else SILENT_S)
+        self._ready_s = now_s() + (0.0 if is_new else HEARTBEAT_TIMEOUT_S)
         self._waiting_for_number: list[Answer] = []
         self._founding_s: float | None = None  # when the first founder asked
 
@@ -146,7 +146,7 @@ class Roster:
         """Forgets those who are silent, and decides if nobody else is to be waited for."""
         together = self._together()
         for name, known in list(self._known.items()):
-            if now_s - known.heard_s > SILENT_S:
+            if now_s - known.heard_s > HEARTBEAT_TIMEOUT_S:
                 self._forget(name)
                 self._has_failed |= bool(known.epoch) and known.epoch == self._epoch and known in together
         self._give_numbers()
@@ -207,8 +207,8 @@ class Roster:
 
     def _new(self, name: str, rank: int, epoch: str) -> _Known:
         self._lost.discard(name)
-        if len(self._known) >= MOST_RANKS:
-            raise Refused(f"{MOST_RANKS:,} ranks are in already")
+        if len(self._known) >= MAX_RANKS:
+            raise Refused(f"{MAX_RANKS:,} ranks are in already")
         if any(other.rank == rank for other in self._known.values()):
             rank = -1
         known = self._known[name] = _Known(rank, self._now_s(), epoch)
@@ -274,7 +274,7 @@ class Roster:
             return False
         now_s, members = self._now_s(), [known for known in waiting if known.epoch and known.epoch == self._epoch]
         # If one member has left the round, the others do so soon. Whoever comes from elsewhere waits for its end.
-        return now_s - min(known.asked_s for known in waiting) < LONGEST_ROUND_S and not any(
+        return now_s - min(known.asked_s for known in waiting) < MAX_ROUND_S and not any(
             now_s - known.asked_s >= PATIENCE_S for known in members
         )
 

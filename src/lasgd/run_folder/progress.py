@@ -19,8 +19,8 @@ from lasgd.run_folder.records import as_json
 
 FILE = "progress.jsonl"
 
-LEAST_APART_S = 1.0
-LEAST_SHARE = 1 / 400
+MIN_APART_S = 1.0
+MIN_SHARE = 1 / 400
 """Lines that stay are apart by at least this share of the time so far: 400 (1 + ln(T / 400 s)) lines in T seconds."""
 
 
@@ -46,7 +46,7 @@ class ProgressFile:
         """
         if self._size is not None and self.path.exists() and self.path.stat().st_size != self._size:
             self._begin(line["samples"])  # another rank has taken this one for lost, and written
-        stays = line["elapsed_s"] - self._kept_s >= max(LEAST_APART_S, LEAST_SHARE * line["elapsed_s"])
+        stays = line["elapsed_s"] - self._kept_s >= max(MIN_APART_S, MIN_SHARE * line["elapsed_s"])
         if stays:
             self._kept += _encoded(_of_history(line)).encode()
             self._kept_s = line["elapsed_s"]

@@ -83,7 +83,7 @@ class HealthEvent(_Record):
 
     rank: int
     round: int
-    found: Literal["not_finite", "ran_away"] = "not_finite"
+    found: Literal["not_finite", "diverged"] = "not_finite"
 
 
 class MemberEvent(_Record):

@@ -14,14 +14,14 @@ from lasgd.run_folder.lock import is_deserted
 from lasgd.run_folder.progress import FILE, read_progress, this_host
 from lasgd.run_folder.records import Status, read_json
 
-SILENT_S = 15.0
+HEARTBEAT_TIMEOUT_S = 15.0
 """A running training writes a line every second; a longer silence than this is worth a word."""
 
 _TRACES = (FILE, "run.json", "settings.json")
 
 
 @dataclass(frozen=True)
-class Seen:
+class RunStatus:
     """One look at a run folder."""
 
     status: Status | Literal["running", "vanished"]
@@ -35,7 +35,7 @@ class Seen:
     """Seconds since the last sign of life."""
 
 
-def look(folder: Path) -> Seen:
+def look(folder: Path) -> RunStatus:
     """Looks at a run. Raises ConfigurationError if `folder` is no run folder."""
     if not any((folder / name).exists() for name in _TRACES):
         what = "is not a run folder" if folder.is_dir() else "does not exist"
@@ -48,10 +48,10 @@ def look(folder: Path) -> Seen:
     since = settings.stat().st_mtime if settings.exists() else 0.0
     run = _read_end(folder, since=max(since, latest.get("started_at", 0.0)))
     if run is not None:
-        return Seen(run["status"], lines, run, silent_s)
+        return RunStatus(run["status"], lines, run, silent_s)
     is_here = latest.get("host", this_host()) == this_host()  # else the folder is on a network disk
-    is_gone = silent_s > SILENT_S and is_here and is_deserted(folder)
-    return Seen("vanished" if is_gone else "running", lines, None, silent_s)
+    is_gone = silent_s > HEARTBEAT_TIMEOUT_S and is_here and is_deserted(folder)
+    return RunStatus("vanished" if is_gone else "running", lines, None, silent_s)
 
 
 def newest_run(folder: Path) -> Path:

@@ -20,24 +20,24 @@ from torch.optim import Optimizer
 from lasgd.algorithms.registry import Algorithm
 from lasgd.core.health import Health
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 from lasgd.core.stopwatch import Record
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.rendezvous.group import ElasticGroup
-from lasgd.runtime.assembly import Connections, Parts
+from lasgd.runtime.assembly import Components, Connections
 from lasgd.runtime.data_iterator import Batch, Loop
-from lasgd.runtime.engine.idle_timer import Silence
-from lasgd.runtime.engine.mean_collector import KeptMean
-from lasgd.runtime.finalizer import AgreedEnd
+from lasgd.runtime.engine.idle_timer import IdleTimer
+from lasgd.runtime.engine.mean_collector import MeanSnapshot
+from lasgd.runtime.finalizer import Finalizer
 from lasgd.runtime.lifecycle.optimizer_hooks import OptimizerHooks
 from lasgd.runtime.lifecycle.phase import Phase
-from lasgd.runtime.mean_model import MeanOfReplicas
-from lasgd.runtime.membership.intra_node_sync import Agreed
-from lasgd.runtime.membership.min_ranks import EnoughRanks
-from lasgd.runtime.monitoring.duplicate_batches import FirstBatch
+from lasgd.runtime.mean_model import MeanModelProvider
+from lasgd.runtime.membership.intra_node_sync import NodeRunState
+from lasgd.runtime.membership.min_ranks import MinRanksGuard
+from lasgd.runtime.monitoring.duplicate_batches import DuplicateBatchDetector
 from lasgd.runtime.monitoring.stats import Stats
 from lasgd.runtime.resharding import part_of_rank
-from lasgd.runtime.seeding import draw_alike
+from lasgd.runtime.seeding import restore_common_seed
 from lasgd.runtime.state_dict import SavedState
 
 CLOSE_S = 2.0
@@ -58,7 +58,7 @@ def close_earlier(optimizers: Iterable[Optimizer]) -> None:
         earlier = found() if (found := _latest.get(optimizer)) is not None else None
         if earlier is None:
             continue
-        if earlier.goes_on:
+        if earlier.is_running:
             raise ConfigurationError(
                 "this optimizer belongs to a run that goes on. End that one first, with finish(), or close() to leave "
                 "it; or attach another optimizer"
@@ -79,47 +79,47 @@ class Averaging:
         optimizers: Sequence[Optimizer],
         algorithm: Algorithm,
         replica: Replica,
-        pace: Pace,
+        run_state: RunState,
         connections: Connections,
-        parts: Parts,
+        parts: Components,
     ):
-        self.pace = pace
+        self.run_state = run_state
         """What the ranks agree on. Read only."""
-        self.tally = replica.tally
+        self.counters = replica.counters
         """What this rank counts about itself. Read only."""
         self.replica = replica
         self.group = connections.group
-        self.logbook = parts.logbook
+        self.metrics_logger = parts.metrics_logger
         """Where the run's figures go while it lasts."""
         self.first_step_s: float | None = None
         """time.monotonic() when the loop began: entering the `with` block."""
         self.closed_because: str | None = None
         """Why it was closed before the agreed end, if it was."""
         self._optimizers, self._algorithm, self._connections = optimizers, algorithm, connections
-        self._parts, self._course, self._steps = parts, parts.course, parts.steps
+        self._parts, self._lifecycle, self._steps = parts, parts.lifecycle, parts.steps
         self.model: nn.Module = parts.passes.module
         """What the loop calls: the model itself, or DistributedDataParallel around it where `ddp=True` asks for it."""
         self.has_joined = False
         """This rank has joined a run that goes on, and has the others' model: it loads no checkpoint."""
-        self.enough_ranks: EnoughRanks | None = None
+        self.min_ranks_guard: MinRanksGuard | None = None
         """Where a run waits if it has too few."""
         self._pid = os.getpid()
         self._error_at_start: BaseException | None = None
         self._digests = 0
         self._replicas_delivered = 0
-        self._deliver_replica: Callable[[KeptMean], None] | None = None
+        self._deliver_replica: Callable[[MeanSnapshot], None] | None = None
         self._hooks = OptimizerHooks(
             optimizers, self._gradient_is_there, self._step_is_done, takes_closures=not algorithm.averages_gradients
         )
-        self._first_batch = FirstBatch(model, self.tally, self._begin)
-        self._end = AgreedEnd(algorithm, replica, pace, parts, connections)
+        self._first_batch = DuplicateBatchDetector(model, self.counters, self._begin)
+        self._end = Finalizer(algorithm, replica, run_state, parts, connections)
         place = self.group.members.index(self.rank)
         self._part_of = functools.partial(
             part_of_rank, rank=place, world_size=self.world_size, model=model, layout=replica.layout
         )
-        self._loop = Loop(parts.agreed, self.tally, self._batch_is_there, self.wait_end)
-        self._mean = MeanOfReplicas(model, replica, algorithm, pace, parts, self._end, connections.timeout_s)
-        self._saved = SavedState(replica, pace, self._loop, parts.averager, connections)
+        self._loop = Loop(parts.agreed, self.counters, self._batch_is_there, self.wait_end)
+        self._mean = MeanModelProvider(model, replica, algorithm, run_state, parts, self._end, connections.timeout_s)
+        self._saved = SavedState(replica, run_state, self._loop, parts.averager, connections)
         self._forgetters: list[Callable[[], None]] = []
         for optimizer in optimizers:
             _latest[optimizer] = weakref.ref(self)
@@ -137,7 +137,7 @@ class Averaging:
 
         The last exact average is taken when the `with` block ends.
         """
-        return self._parts.agreed.end is not None or self.tally.is_leaving
+        return self._parts.agreed.end is not None or self.counters.is_leaving
 
     @property
     def _joins(self) -> bool:
@@ -145,9 +145,9 @@ class Averaging:
         return isinstance(self.group, ElasticGroup) and self.group.is_newcomer
 
     @property
-    def goes_on(self) -> bool:
+    def is_running(self) -> bool:
         """Training has begun, and this rank has not come to the end yet."""
-        return self._course.now in (Phase.RUNNING, Phase.ENDING, Phase.AVERAGED) and not self._end.is_over
+        return self._lifecycle.now in (Phase.RUNNING, Phase.ENDING, Phase.AVERAGED) and not self._end.is_over
 
     @property
     def progress(self) -> float:
@@ -195,14 +195,14 @@ class Averaging:
         return self._connections.bytes_sent
 
     @property
-    def writes_messages(self) -> bool:
+    def uses_p2p(self) -> bool:
         """The ranks write to each other, and no round brings the mean of the replicas before the end."""
-        return self._algorithm.writes_messages
+        return self._algorithm.uses_p2p
 
     @property
     def longest_pause_s(self) -> float:
         """Every rank takes a local step within so many seconds, unless it is standing still."""
-        return self._parts.hearsay.standstills.limit_s
+        return self._parts.peer_stats.stall_detector.limit_s
 
     @property
     def waited_within_passes_s(self) -> float:
@@ -221,7 +221,7 @@ class Averaging:
         Rank 0's numbers go to the run folder and to trackers, as means over a second. `loss` is known to all ranks.
         `top1` and `val_loss` are taken as an evaluation, of which each counts by itself.
         """
-        self.logbook.log(numbers)
+        self.metrics_logger.log(numbers)
 
     # Who wants to hear of it
 
@@ -233,13 +233,13 @@ class Averaging:
         """With DDP: calls `wait()` when a bucket of gradients is full, before its all-reduce begins; else nothing."""
         self._parts.passes.before_bucket = wait
 
-    def on_replica(self, deliver: Callable[[KeptMean], None]) -> None:
+    def on_replica(self, deliver: Callable[[MeanSnapshot], None]) -> None:
         """Calls deliver(own) at the step boundary after each of `evaluations` parts of the budget, on the training
         thread: this rank's own replica then, a copy."""
         self._deliver_replica = deliver
 
     def on_evaluation(self, deliver: Callable[..., None]) -> None:
-        """Calls deliver(KeptMean) on the communicator's thread after each of `evaluations` parts of the budget."""
+        """Calls deliver(MeanSnapshot) on the communicator's thread after each of `evaluations` parts of the budget."""
         self._parts.means.deliver_evaluations(deliver)
 
     def on_recovery(self, forget: Callable[[], None]) -> None:
@@ -284,46 +284,48 @@ class Averaging:
 
         Rounds begin with the first complete gradient.
         """
-        self._course.move("start")
+        self._lifecycle.move("start")
         self._error_at_start = sys.exception()
         self._steps.start()
         self.first_step_s = time.monotonic()
-        self.tally.start_clock(self.first_step_s)
+        self.counters.start_clock(self.first_step_s)
         for part in self._parts.all:
             part.start()
-        if self.enough_ranks is not None and not self._joins:
-            self.enough_ranks.enter(self.group.members)
+        if self.min_ranks_guard is not None and not self._joins:
+            self.min_ranks_guard.enter(self.group.members)
 
     def wait_joined(self, timeout_s: float) -> None:
         """Joins a run that goes on: returns when the model is the others' mean. `lasgd.attach` calls it on newcomers.
 
         Raises PeerError if no round ends for `timeout_s`.
         """
-        self.replica.take_part_anew(self.replica.turn, Health.JOINING)
+        self.replica.rejoin(self.replica.turn, Health.JOINING)
         self.start()
         self._parts.communicator.begin()
-        silence = Silence(timeout_s, self.pace.round)
-        while self.replica.is_sitting_out:
-            self._course.raise_failure()
-            if silence.is_too_long(self.pace.round):
-                raise PeerError(f"{self._course.where}: no part of the others' model has arrived for {timeout_s:g} s")
+        silence = IdleTimer(timeout_s, self.run_state.round)
+        while self.replica.is_recovering:
+            self._lifecycle.raise_failure()
+            if silence.is_too_long(self.run_state.round):
+                raise PeerError(
+                    f"{self._lifecycle.where}: no part of the others' model has arrived for {timeout_s:g} s"
+                )
             time.sleep(0.01)
         self.replica.merge()
         self.has_joined = True
         self._skip_evaluations()
-        self.tally.start_clock(time.monotonic())
+        self.counters.start_clock(time.monotonic())
 
     def step_boundary(self) -> None:
         """Marks a step boundary by hand, where no hook does: a CUDA-graphed step, a hand-written update.
 
         Like the hooks, does nothing once closed.
         """
-        if self._course.now is not Phase.CLOSED:
+        if self._lifecycle.now is not Phase.CLOSED:
             self._hooks.boundary()
 
     def stop(self) -> None:
         """Asks all ranks to end early, in the same round. `finished` becomes true when they have agreed."""
-        self.tally.wants_stop = True
+        self.counters.wants_stop = True
         self._parts.communicator.begin()
 
     def leave(self) -> None:
@@ -335,17 +337,17 @@ class Averaging:
         """
         if not isinstance(self.group, ElasticGroup):
             raise ConfigurationError("only a rank of an elastic run can leave alone; stop() ends the run for all ranks")
-        self.tally.is_leaving = True
+        self.counters.is_leaving = True
         self._parts.communicator.begin()
 
     def _begin(self) -> None:
-        if self._course.now is Phase.READY:
+        if self._lifecycle.now is Phase.READY:
             self.start()
 
     def _batch_is_there(self, batch: Any) -> None:
-        if self._course.now is Phase.CLOSED:
+        if self._lifecycle.now is Phase.CLOSED:
             raise ConfigurationError(CLOSED)
-        self._course.raise_failure()  # loops that pass over errors of single steps would go on alone for ever
+        self._lifecycle.raise_failure()  # loops that pass over errors of single steps would go on alone for ever
         self._first_batch.see(batch)
         self._begin()
 
@@ -358,20 +360,22 @@ class Averaging:
     def _step_is_done(self, skipped: int) -> None:
         if os.getpid() != self._pid:
             return
-        self._course.raise_failure()
+        self._lifecycle.raise_failure()
         self._steps.step_done(time.monotonic(), skipped)
         self._mean.undo_late_step()
-        self._first_batch.compare(self._parts.hearsay.latest)
-        if self._deliver_replica is not None and self.pace.evaluation > self._replicas_delivered:
-            self._replicas_delivered = self.pace.evaluation
-            own = KeptMean(self.replica.parameters(), self.pace.samples, time.monotonic(), self.pace.evaluation)
+        self._first_batch.compare(self._parts.peer_stats.latest)
+        if self._deliver_replica is not None and self.run_state.evaluation > self._replicas_delivered:
+            self._replicas_delivered = self.run_state.evaluation
+            own = MeanSnapshot(
+                self.replica.parameters(), self.run_state.samples, time.monotonic(), self.run_state.evaluation
+            )
             self._deliver_replica(own)
-        if self.enough_ranks is not None and (waited_s := self.enough_ranks.wait(self._is_over)):
-            self.tally.waited_s += waited_s
-            self.tally.start_clock(time.monotonic())
+        if self.min_ranks_guard is not None and (waited_s := self.min_ranks_guard.wait(self._is_over)):
+            self.counters.waited_s += waited_s
+            self.counters.start_clock(time.monotonic())
 
     def _is_over(self) -> bool:
-        self._course.raise_failure()
+        self._lifecycle.raise_failure()
         return self.finished
 
     @torch.no_grad()
@@ -388,7 +392,7 @@ class Averaging:
 
     def __enter__(self) -> Averaging:
         """Starts, unless `start` has been called. Raises ConfigurationError once closed."""
-        if self._course.now is Phase.CLOSED:
+        if self._lifecycle.now is Phase.CLOSED:
             raise ConfigurationError(CLOSED)
         self._begin()
         return self
@@ -396,7 +400,7 @@ class Averaging:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
         """Waits for the agreed end and shows the last exact average; after an error, or `close`, leaves at once."""
         try:
-            if error is None and self._course.now is not Phase.CLOSED:
+            if error is None and self._lifecycle.now is not Phase.CLOSED:
                 self.wait_end()
         except BaseException as failure:
             self.close(f"{type(failure).__name__}: {failure}")
@@ -408,12 +412,12 @@ class Averaging:
 
         May be called twice. After an error, or while one is on its way (in a `finally`), it leaves at once.
         """
-        if self._course.now is Phase.CLOSED:
+        if self._lifecycle.now is Phase.CLOSED:
             return
         self._begin()
         error = sys.exception()
         if error is self._error_at_start:  # the whole run is within an `except`
-            error = self._course.met_failure
+            error = self._lifecycle.met_failure
         self.__exit__(type(error) if error else None, error, None)
 
     def wait_end(self) -> None:
@@ -424,7 +428,7 @@ class Averaging:
         Warns if the loops have ended before the budget was used.
         """
         self._end.wait()
-        draw_alike(self)
+        restore_common_seed(self)
 
     def wait_identical(self, timeout_s: float) -> bool:
         """Compares the SHA-256 of what is averaged over all ranks; after `wait_end`, on all ranks."""
@@ -434,18 +438,18 @@ class Averaging:
 
     def close(self, reason: str | None = None) -> None:
         """Leaves at once and gives everything back; may be called twice. The others are told the `reason`."""
-        if self._course.now is Phase.CLOSED or os.getpid() != self._pid:
+        if self._lifecycle.now is Phase.CLOSED or os.getpid() != self._pid:
             return
-        if reason is None and self._course.now is not Phase.READY and not self._parts.communicator.ended.is_set():
+        if reason is None and self._lifecycle.now is not Phase.READY and not self._parts.communicator.ended.is_set():
             reason = "its averaging was closed before the agreed end"
         self.closed_because = reason
         atexit.unregister(self._at_exit)
         self._hooks.remove()
         self._first_batch.close()
-        draw_alike(self)
+        restore_common_seed(self)
         for part in self._parts.all:
             part.close()
-        self._course.move("close")
+        self._lifecycle.move("close")
         self._steps.close()
         self.group.leave(reason)  # a collective on its way fails by it, so that the communicator ends soon
         for part in self._parts.all:
@@ -509,17 +513,17 @@ class Averaging:
                 f"rank {self.rank} has joined a run that goes on, and has the others' model already. Load the "
                 "checkpoint, the model's part too, only `if not averaging.has_joined`"
             )
-        if self.tally.local_steps or self._course.now not in (Phase.READY, Phase.RUNNING):
+        if self.counters.local_steps or self._lifecycle.now not in (Phase.READY, Phase.RUNNING):
             raise ConfigurationError("load_state_dict comes before the first local step")
         self._saved.wait_loaded(state)
-        if isinstance(self._parts.agreed, Agreed):
-            self._parts.agreed.go_on_from(self.pace)
+        if isinstance(self._parts.agreed, NodeRunState):
+            self._parts.agreed.resume_from(self.run_state)
         self._skip_evaluations()
 
     def _skip_evaluations(self) -> None:
         """Those that were due before this rank came, or before the run was interrupted."""
-        self._replicas_delivered = self.pace.evaluation
-        self._parts.means.go_on_from(self.pace.evaluation)
+        self._replicas_delivered = self.run_state.evaluation
+        self._parts.means.resume_from(self.run_state.evaluation)
 
 
 def _close_at_exit(reference: weakref.ref[Averaging]) -> None:

@@ -8,10 +8,10 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from inspect import GEN_CLOSED, getgeneratorstate
 from typing import Any, TypeVar
 
-from lasgd.core.counters import Tally
-from lasgd.core.run_state import Pace
+from lasgd.core.counters import RankCounters
+from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.membership.intra_node_sync import Agreed
+from lasgd.runtime.membership.intra_node_sync import NodeRunState
 
 Batch = TypeVar("Batch")
 
@@ -21,9 +21,15 @@ WARN_AFTER_BATCHES = 1000
 class Loop:
     """One rank's way through its data. Used by the training thread."""
 
-    def __init__(self, pace: Pace | Agreed, tally: Tally, begin: Callable[[Any], None], wait_end: Callable[[], None]):
+    def __init__(
+        self,
+        run_state: RunState | NodeRunState,
+        counters: RankCounters,
+        begin: Callable[[Any], None],
+        wait_end: Callable[[], None],
+    ):
         """`begin` is called with every batch before the loop gets it, `wait_end` at the agreed end."""
-        self._pace, self._tally, self._begin, self._wait_end = pace, tally, begin, wait_end
+        self._run_state, self._counters, self._begin, self._wait_end = run_state, counters, begin, wait_end
         self._passes = 0  # how often this rank has begun to go over its data
         self._epochs_done = 0  # their batches have ended
         self._is_within_epoch = False
@@ -46,8 +52,8 @@ class Loop:
         # After an early end every rank stops in the same epoch: that of the progress which all have agreed on.
         while (
             self._epochs_done < n
-            and not self._tally.is_leaving
-            and (self._pace.end is None or self._epochs_done / n <= self._pace.progress)
+            and not self._counters.is_leaving
+            and (self._run_state.end is None or self._epochs_done / n <= self._run_state.progress)
         ):
             epoch = self._epochs_done
             # The last epoch ends with the run, so that its evaluation sees the last exact average.
@@ -61,14 +67,14 @@ class Loop:
 
     def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
         """See `Averaging.batches`."""
-        stream, without_step, steps = self._stream_of(loader), 0, self._tally.local_steps
+        stream, without_step, steps = self._stream_of(loader), 0, self._counters.local_steps
         try:
-            while not self._is_over and self._pace.progress < self._epoch_ends_at:
+            while not self._is_over and self._run_state.progress < self._epoch_ends_at:
                 batch = next(stream)
                 self._begin(batch)
                 yield batch
-                without_step = without_step + 1 if self._tally.local_steps == steps else 0
-                steps = self._tally.local_steps
+                without_step = without_step + 1 if self._counters.local_steps == steps else 0
+                steps = self._counters.local_steps
                 if without_step == WARN_AFTER_BATCHES:
                     warnings.warn(
                         f"{without_step:,} batches without a step of the optimizer that lasgd.attach was given, so the "
@@ -84,7 +90,7 @@ class Loop:
     @property
     def _is_over(self) -> bool:
         """The end is agreed, or this rank leaves before it."""
-        return self._pace.end is not None or self._tally.is_leaving
+        return self._run_state.end is not None or self._counters.is_leaving
 
     def _leave_epoch(self) -> None:
         """Counts the epoch as soon as its batches have ended: what follows them, a checkpoint perhaps, is after it."""

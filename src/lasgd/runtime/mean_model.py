@@ -12,14 +12,14 @@ from torch import Tensor, nn
 from lasgd.algorithms.registry import Algorithm
 from lasgd.core.layout import memory_key
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import End, Pace
+from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import ConfigurationError, PeerError
-from lasgd.runtime.assembly import Parts
-from lasgd.runtime.finalizer import AgreedEnd
+from lasgd.runtime.assembly import Components
+from lasgd.runtime.finalizer import Finalizer
 from lasgd.runtime.lifecycle.phase import Phase
 
 
-class MeanOfReplicas:
+class MeanModelProvider:
     """What evaluation asks for. Used by the training thread.
 
     Tensors that are made in torch.inference_mode can only be changed there, and these are changed by later rounds. So
@@ -31,13 +31,13 @@ class MeanOfReplicas:
         model: nn.Module,
         replica: Replica,
         algorithm: Algorithm,
-        pace: Pace,
-        parts: Parts,
-        end: AgreedEnd,
+        run_state: RunState,
+        parts: Components,
+        end: Finalizer,
         timeout_s: float,
     ):
-        self._model, self._replica, self._algorithm, self._pace = model, replica, algorithm, pace
-        self._keeper, self._communicator, self._course = parts.means, parts.communicator, parts.course
+        self._model, self._replica, self._algorithm, self._run_state = model, replica, algorithm, run_state
+        self._keeper, self._communicator, self._lifecycle = parts.means, parts.communicator, parts.lifecycle
         self._complete, self._agreed = parts.complete, parts.agreed
         self._end, self._timeout_s = end, timeout_s
         self._average: dict[str, Tensor] | None = None
@@ -73,40 +73,40 @@ class MeanOfReplicas:
 
     def _wait_in_replica(self) -> bool:
         """Whether the replica is the last exact average. Waits for it where the end is agreed."""
-        if self._agreed.end is not None and not self._end.is_over and self._course.now is not Phase.CLOSED:
+        if self._agreed.end is not None and not self._end.is_over and self._lifecycle.now is not Phase.CLOSED:
             self._end.wait()
-            if self._pace.end not in (End.STOP, End.GONE):
+            if self._run_state.end not in (EndReason.STOP, EndReason.GONE):
                 self._average = self._state_of(self._model, None)
-        return self._end.is_over and self._pace.end not in (End.STOP, End.GONE)
+        return self._end.is_over and self._run_state.end not in (EndReason.STOP, EndReason.GONE)
 
     def _wait_vector(self) -> Tensor | None:
         """Returns the latest mean, (D,), or None where this rank's replica is the mean, as before the first step."""
         if self._wait_in_replica() or not self._communicator.has_begun:
             return None
-        if self._algorithm.writes_messages or not self._algorithm.agrees:
+        if self._algorithm.uses_p2p or not self._algorithm.agrees:
             raise ConfigurationError(
                 f"{self._algorithm.name} has no mean of all replicas before the agreed end; evaluate this rank's model"
             )
         begin_s, waits_in_steps = time.monotonic(), self._algorithm.communicate is None
         vector = self._keeper.wait_vector(0 if waits_in_steps else self._timeout_s, self._communicator.ended.is_set)
-        self._replica.tally.waited_s += time.monotonic() - begin_s
+        self._replica.counters.waited_s += time.monotonic() - begin_s
         if vector is not None:
             return vector
-        self._course.raise_failure()
+        self._lifecycle.raise_failure()
         if self._wait_in_replica():  # the end has come meanwhile
             return None
         if self._communicator.ended.is_set():
             raise ConfigurationError(
-                f"{self._course.where}: the run has ended early, and no mean was kept. Attach with keep_mean=True, or "
+                f"{self._lifecycle.where}: the run has ended early, and no mean was kept. Attach with keep_mean=True, or "
                 "ask for the mean earlier"
             )
         if waits_in_steps:
             raise ConfigurationError(
-                f"{self._course.where}: {self._algorithm.name} brings a mean with some local steps, and none while you "
+                f"{self._lifecycle.where}: {self._algorithm.name} brings a mean with some local steps, and none while you "
                 "wait. Attach with keep_mean=True, and ask after the first mean"
             )
         raise PeerError(
-            f"{self._course.where}: no part of a mean has arrived for {self._timeout_s:g} s. Rounds begin when every "
+            f"{self._lifecycle.where}: no part of a mean has arrived for {self._timeout_s:g} s. Rounds begin when every "
             "rank has its first gradient"
         )
 

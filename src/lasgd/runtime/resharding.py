@@ -57,7 +57,7 @@ def is_healthy(part: Mapping[str, Any]) -> bool:
     if not _is_known(averaging.get("latest_mean")):
         averaging.pop("latest_mean", None)
     trained = (part.get("model"), part.get("optimizer"), averaging)
-    return not averaging.get("is_sitting_out") and all(map(_is_finite, trained))
+    return not averaging.get("is_recovering") and all(map(_is_finite, trained))
 
 
 def is_out_of_proportion(replica: Tensor, latest_mean: Tensor | None, layout: Layout) -> bool:
@@ -67,7 +67,7 @@ def is_out_of_proportion(replica: Tensor, latest_mean: Tensor | None, layout: La
     """
     if latest_mean is None or not _is_known(latest_mean):
         return False
-    end = next((place.begin for place in layout.places if place.section is Section.BUFFER), layout.size)
+    end = next((place.begin for place in layout.slots if place.section is Section.BUFFER), layout.size)
     mean = latest_mean[:end].cpu()  # for buffers it has no meaning
     return bool((replica[:end] - mean).norm() > FARTHEST * mean.norm() > 0)
 
@@ -143,7 +143,7 @@ def part_of_rank(
         **{name: sum(each[name] for each in averagings[rank::world_size]) for name in ("samples", "local_steps")},
         "rank": rank,
         "world_size": world_size,
-        "is_sitting_out": False,
+        "is_recovering": False,
         "residual": mean - _vector_of(values, model, layout),  # what a low precision has rounded off
         "latest_mean": mean if latest is None else latest[1],
     }

@@ -18,7 +18,7 @@ _before: Drawn
 """Drawn before the first of them, so before this rank's numbers differed from those of the others."""
 
 
-def draw_apart(rank: int, run: object) -> None:
+def seed_per_rank(rank: int, run: object) -> None:
     """Seeds torch (on all devices), `random` and NumPy's global generator anew, on every rank but 0, for this `run`.
 
     The new seeds follow from the rank and from how its script has seeded these generators, so a run can be repeated.
@@ -33,7 +33,7 @@ def draw_apart(rank: int, run: object) -> None:
         _seed(drawn, rank)
 
 
-def draw_alike(run: object) -> None:
+def restore_common_seed(run: object) -> None:
     """Seeds them anew when `run` has ended, and alike on all ranks, however many numbers each has drawn meanwhile.
 
     What the script draws next, say a split of the data for another run, is to be the same everywhere. Where the process
@@ -42,7 +42,7 @@ def draw_alike(run: object) -> None:
     if run in _going_on:
         _going_on.remove(run)
         if not _going_on:
-            _seed(_before, 0)  # which `draw_apart` leaves free
+            _seed(_before, 0)  # which `seed_per_rank` leaves free
 
 
 def _drawn() -> Drawn:

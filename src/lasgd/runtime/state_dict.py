@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.assembly import Connections
 from lasgd.runtime.data_iterator import Loop
@@ -20,28 +20,28 @@ VERSION = 1
 class SavedState:
     """One rank's part of checkpoints. Used by the training thread."""
 
-    def __init__(self, replica: Replica, pace: Pace, loop: Loop, averager: Averager, connections: Connections):
-        self._replica, self._pace, self._loop = replica, pace, loop
+    def __init__(self, replica: Replica, run_state: RunState, loop: Loop, averager: Averager, connections: Connections):
+        self._replica, self._run_state, self._loop = replica, run_state, loop
         self._averager, self._connections = averager, connections
         self._loads = 0
 
     def taken(self) -> dict[str, Any]:
         """See `Averaging.state_dict`."""
-        tally, pace, rank = self._replica.tally, self._pace, self._connections.group.rank
+        counters, run_state, rank = self._replica.counters, self._run_state, self._connections.group.rank
         # Where members come and go, their numbers have gaps. The first one answers for the samples of those who went.
-        members = pace.members
+        members = run_state.members
         place = members.index(rank) if rank in members else rank
         return {
             "version": VERSION,
             "rank": place,
             "world_size": len(members),
-            "local_steps": tally.local_steps,
-            "samples": tally.samples + (0 if place else pace.samples_of_gone),
-            "agreed_samples": pace.samples,
-            "elapsed_s": pace.elapsed_s,
-            "round": pace.round,
-            "checkpoint": pace.checkpoint,
-            "evaluation": pace.evaluation,
+            "local_steps": counters.local_steps,
+            "samples": counters.samples + (0 if place else run_state.samples_of_gone),
+            "agreed_samples": run_state.samples,
+            "elapsed_s": run_state.elapsed_s,
+            "round": run_state.round,
+            "checkpoint": run_state.checkpoint,
+            "evaluation": run_state.evaluation,
             **self._loop.state(),
             "layout": self._replica.layout.digest(),
             **self._replica.wait_state(self._connections.timeout_s),
@@ -57,14 +57,14 @@ class SavedState:
             state = state | {"latest_mean": state["latest_mean"].clone()}
             wait_broadcast(self._connections.group, [state["latest_mean"]], self._connections.start_timeout_s)
             if is_out_of_proportion(self._replica.parameters(), state["latest_mean"], self._replica.layout):
-                state = state | {"is_sitting_out": True}  # so that it takes the others' mean
+                state = state | {"is_recovering": True}  # so that it takes the others' mean
         self._averager.load_state(state)
         self._replica.load_state(state)
         self._loop.load_state(agreed)
         elapsed_s, checkpoint = agreed["elapsed_s"], agreed["checkpoint"]
-        self._replica.tally.resume(state["local_steps"], state["samples"], checkpoint, elapsed_s)
+        self._replica.counters.resume(state["local_steps"], state["samples"], checkpoint, elapsed_s)
         samples = sum(word["samples"] for word in words)
-        self._pace.resume(agreed["round"], samples, checkpoint, agreed["evaluation"], elapsed_s)
+        self._run_state.resume(agreed["round"], samples, checkpoint, agreed["evaluation"], elapsed_s)
 
     def _wait_words(self, state: dict[str, Any]) -> list[dict[str, Any]]:
         """The numbers in all ranks' parts. Raises the same ConfigurationError on all ranks if they do not fit."""

@@ -16,7 +16,7 @@ from lasgd.errors import PeerError
 
 
 @runtime_checkable
-class Group(Protocol):
+class Transport(Protocol):
     """The ranks that average together, seen from one of them."""
 
     @property
@@ -68,7 +68,7 @@ class Group(Protocol):
 
 
 @runtime_checkable
-class GroupWithPieces(Group, Protocol):
+class SupportsAllToAll(Transport, Protocol):
     """A group that can move pieces of a vector without adding them up, as averages in a wire format need it."""
 
     def wait_all_to_all(
@@ -89,7 +89,7 @@ class GroupWithPieces(Group, Protocol):
         ...
 
 
-class Lane(Protocol):
+class GradientGroup(Protocol):
     """A second connection between the same members, for all-reduces that run beside the communicator's.
 
     The training thread starts the all-reduces, in the same order on all members; another thread waits for them, in
@@ -107,7 +107,7 @@ class Lane(Protocol):
         ...
 
     def set_timeout(self, timeout_s: float) -> None:
-        """Limits later collectives of `process_group`; before the first call the limit is that of `wait_lane`."""
+        """Limits later collectives of `process_group`; before the first call the limit is that of `wait_gradient_group`."""
         ...
 
     def start_all_reduce(self, tensor: Tensor, timeout_s: float, is_payload: bool = True) -> Any:
@@ -139,16 +139,16 @@ class Lane(Protocol):
 
 
 @runtime_checkable
-class GroupWithLane(Group, Protocol):
+class SupportsGradientGroup(Transport, Protocol):
     """A group over which gradients can be averaged during the backward pass."""
 
-    def wait_lane(self, timeout_s: float) -> Lane:
+    def wait_gradient_group(self, timeout_s: float) -> GradientGroup:
         """Opens the lane. All members call this once, before the first local step. Leaving the group closes it."""
         ...
 
 
 @dataclass(frozen=True)
-class Letter:
+class P2PMessage:
     """A message from one rank to another."""
 
     source: int
@@ -159,7 +159,7 @@ class Letter:
     """When the letter leaves the sender's emulated link, in seconds of time.time(); 0 if no link is emulated."""
 
 
-class Mail(Protocol):
+class P2PTransport(Protocol):
     """Letters between ranks. Each rank has numbered boxes; one thread reads a box, and any thread may send."""
 
     @property
@@ -171,7 +171,7 @@ class Mail(Protocol):
         """Copies the values and returns at once. Letters from one sender to one box arrive in the order of sending."""
         ...
 
-    def wait_receive(self, box: int, peer: int | None, timeout_s: float) -> Letter | None:
+    def wait_receive(self, box: int, peer: int | None, timeout_s: float) -> P2PMessage | None:
         """The next letter in this rank's `box`, from `peer` or, with None, from anybody; None after the time-out."""
         ...
 
@@ -184,9 +184,9 @@ class Mail(Protocol):
 
 
 @runtime_checkable
-class GroupWithMail(Group, Protocol):
+class SupportsP2P(Transport, Protocol):
     """A group whose ranks can write to each other."""
 
-    def wait_mail(self, timeout_s: float) -> Mail:
+    def wait_p2p(self, timeout_s: float) -> P2PTransport:
         """Opens the boxes. All members call this once, before the first local step; the caller closes them."""
         ...

@@ -18,7 +18,7 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
-from lasgd.errors import ConfigurationError, PeerError, ranks_in_words
+from lasgd.errors import ConfigurationError, PeerError, format_ranks
 from lasgd.extras import require
 from lasgd.network.interfaces import (
     LOOPBACK,
@@ -30,12 +30,12 @@ from lasgd.network.interfaces import (
 )
 from lasgd.processes.cores import usable_cores
 from lasgd.rendezvous.torchrun import meet
-from lasgd.transport.base import Mail
+from lasgd.transport.base import P2PTransport
 from lasgd.transport.connectivity import wait_apart
 from lasgd.transport.cost import pieces_bytes_sent, ring_bytes_sent
-from lasgd.transport.failure_reports import PATIENCE_S, SILENCE_S, STORE_ERRORS, Notices, wait_answer
-from lasgd.transport.gloo import LOOK_S, GlooConnections, connections_that_pay, first_line, megabytes
-from lasgd.transport.gradient_group import GlooLane
+from lasgd.transport.failure_reports import PATIENCE_S, SILENCE_S, STORE_ERRORS, FailureReports, wait_answer
+from lasgd.transport.gloo import POLL_INTERVAL_S, GlooConnections, connections_that_pay, first_line, megabytes
+from lasgd.transport.gradient_group import GlooGradientGroup
 
 ATTEMPTS = 5
 """How often ranks connect if strangers come in between."""
@@ -45,16 +45,16 @@ PROOF_S = 10.0
 """Longest wait for the proof that the others are ranks."""
 
 
-def connect(start_timeout_s: float) -> C10dGroup:
+def connect(start_timeout_s: float) -> GlooTransport:
     """Joins the other ranks, as `rendezvous.meet` finds them.
 
     Raises ConfigurationError if the environment cannot be right, and a PeerError that names the ranks that are missing.
     """
     rank, world_size, store, hosts_store = meet(start_timeout_s)
-    return C10dGroup(store, rank, world_size, start_timeout_s, hosts_store)
+    return GlooTransport(store, rank, world_size, start_timeout_s, hosts_store)
 
 
-class C10dGroup:
+class GlooTransport:
     """All ranks, from the start of the run to its end. If one rank is lost, the group ends."""
 
     def __init__(
@@ -84,9 +84,9 @@ class C10dGroup:
         self._store = store
         self._to_each, self._cores = to_each, cores or usable_cores()
         self._towards = os.environ.get("MASTER_ADDR", "") if towards is None else towards
-        self.notices = Notices(store, rank, world_size, hosts_store, patience_s)
+        self.failure_reports = FailureReports(store, rank, world_size, hosts_store, patience_s)
         self._has_left = False
-        self._lane: GlooLane | None = None
+        self._gradient_group: GlooGradientGroup | None = None
         try:
             self._wait_place(start_timeout_s)
             self.address = self._wait_address(start_timeout_s)
@@ -96,7 +96,7 @@ class C10dGroup:
             self._connections = self._wait_connected("gloo", start_timeout_s)
         except (PeerError, ConfigurationError) as error:
             if not self._has_left:
-                self.notices.leave(str(error))
+                self.failure_reports.leave(str(error))
             raise
 
     def _wait_address(self, timeout_s: float) -> str:
@@ -152,11 +152,11 @@ class C10dGroup:
         try:
             address = None if chosen_interface() else self.address
             to_each = self._to_each or 1
-            return GlooConnections(store, self.rank, self.world_size, timeout_s, self.notices, address, to_each)
+            return GlooConnections(store, self.rank, self.world_size, timeout_s, self.failure_reports, address, to_each)
         except (RuntimeError, TimeoutError) as error:
             raise PeerError(
                 f"rank {self.rank} of {self.world_size}: no Gloo connection to the other ranks: {first_line(error)}. "
-                f"{self.notices.account()} "
+                f"{self.failure_reports.account()} "
                 "Ranks on several hosts must reach each other; GLOO_SOCKET_IFNAME names the interface to use"
             ) from error
 
@@ -264,15 +264,15 @@ class C10dGroup:
         answered_s = begin_s
         try:
             self._put(topic, value, timeout_s)
-            while not (is_complete := self.notices.holds(*keys, within_s=left_s())):
+            while not (is_complete := self.failure_reports.holds(*keys, within_s=left_s())):
                 # Asks again and again, because torch's own wait prints a warning when it ends in a time-out.
                 if is_complete is not None:
                     answered_s = time.monotonic()
                 is_silent = time.monotonic() - answered_s > SILENCE_S
-                if is_silent or left_s() < 0 or self.notices.is_there_trouble():
+                if is_silent or left_s() < 0 or self.failure_reports.is_there_trouble():
                     raise self._missing(topic, keys, time.monotonic() - begin_s)
                 time.sleep(pause_s)
-                pause_s = min(LOOK_S / 2, 1.5 * pause_s)
+                pause_s = min(POLL_INTERVAL_S / 2, 1.5 * pause_s)
             values = wait_answer(lambda: self._values(keys), left_s())
         except STORE_ERRORS as error:
             raise self._missing(topic, keys, time.monotonic() - begin_s) from error
@@ -300,7 +300,7 @@ class C10dGroup:
 
     def _missing(self, topic: str, keys: list[str], after_s: float) -> PeerError:
         where, after = f"rank {self.rank} of {self.world_size}: {topic}", f"after {after_s:.3g} s"
-        missing = self.notices.missing(keys)
+        missing = self.failure_reports.missing(keys)
         if missing is None:
             return PeerError(
                 f"{where}: the host of the store, rank 0 or its launcher, does not answer {after}; silent: 0. "
@@ -311,30 +311,30 @@ class C10dGroup:
                 f"{where}: the host of the store, rank 0 or its launcher, has ended; its own message may say why"
             )
         return PeerError(
-            f"{where}: nothing from {ranks_in_words(missing)} {after}.{self.notices.reasons()} "
+            f"{where}: nothing from {format_ranks(missing)} {after}.{self.failure_reports.reasons()} "
             "Start all ranks, with the same WORLD_SIZE and MASTER_ADDR, within the time-out"
         )
 
-    def wait_lane(self, timeout_s: float) -> GlooLane:
+    def wait_gradient_group(self, timeout_s: float) -> GlooGradientGroup:
         """Opens a second process group for averaging gradients."""
         store = dist.PrefixStore("lane", self._store)
         connections = self._wait_connected("lane", timeout_s)
-        self._lane = GlooLane(connections, store, self.rank, self.world_size, timeout_s)
-        return self._lane
+        self._gradient_group = GlooGradientGroup(connections, store, self.rank, self.world_size, timeout_s)
+        return self._gradient_group
 
-    def wait_mail(self, timeout_s: float) -> Mail:
+    def wait_p2p(self, timeout_s: float) -> P2PTransport:
         """Opens boxes for letters over ZeroMQ. Raises ConfigurationError if ZeroMQ is not installed."""
         require("gossip", "an algorithm whose ranks write to each other")
-        from lasgd.transport.zmq_p2p import ZmqMail
+        from lasgd.transport.zmq_p2p import ZmqP2PTransport
 
-        return ZmqMail(
+        return ZmqP2PTransport(
             self.rank, self.world_size, self.address, exchange=lambda own: self.wait_exchange("mail", own, timeout_s)
         )
 
     @property
     def bytes_sent(self) -> int:
         """Payload bytes that this rank has sent to average vectors, over the lane too."""
-        return self._bytes_sent + (self._lane.bytes_sent if self._lane is not None else 0)
+        return self._bytes_sent + (self._gradient_group.bytes_sent if self._gradient_group is not None else 0)
 
     def leave(self, reason: str | None = None) -> None:
         """Leaves the group. A rank that hosts the store waits up to two seconds for the others' last questions.
@@ -344,10 +344,10 @@ class C10dGroup:
         if self._has_left:
             return
         self._has_left = True
-        if self._lane is not None:
-            self._lane.leave()
+        if self._gradient_group is not None:
+            self._gradient_group.leave()
         self._connections.leave()
-        self.notices.leave(reason)
+        self.failure_reports.leave(reason)
 
     def _wait_done(self, start: Callable[[Any], list[dist.Work]], what: str, timeout_s: float) -> list[float]:
         """Starts collectives, and returns when each was complete, in seconds of time.monotonic()."""

@@ -1,8 +1,8 @@
-"""Notices that the ranks of a C10dGroup leave in the store when something goes wrong.
+"""Notices that the ranks of a GlooTransport leave in the store when something goes wrong.
 
 Gloo tells a rank only about its own connections, and closes none while a collective is on its way. So a rank that
 notices a failure leaves a notice, and a rank that waits looks for notices from time to time. If the store is gone, the
-ranks have no other way to tell each other anything: that is trouble too. No method of `Notices` but `holds` raises an
+ranks have no other way to tell each other anything: that is trouble too. No method of `FailureReports` but `holds` raises an
 error.
 """
 
@@ -16,7 +16,7 @@ from typing import TypeVar
 
 import torch.distributed as dist
 
-from lasgd.errors import ranks_in_words
+from lasgd.errors import format_ranks
 from lasgd.network.store_client import StoreRefused
 
 T = TypeVar("T")
@@ -34,7 +34,7 @@ LINGER_S = 2.0
 """Longest time for which the host of the store waits until all others have left."""
 
 
-class Notices:
+class FailureReports:
     """The notices of one group, seen from one of its ranks."""
 
     def __init__(
@@ -99,7 +99,7 @@ class Notices:
         if self._rank in silent:  # the store does not even hold this rank's own notice
             return "The host of the store, rank 0 or its launcher, has ended; silent: 0."
         heard = [rank for rank in self._ranks if rank not in silent]
-        return f"Last heard from {ranks_in_words(heard)}; silent: {ranks_in_words(silent)}."
+        return f"Last heard from {format_ranks(heard)}; silent: {format_ranks(silent)}."
 
     def _reasons(self) -> str:
         found = [(rank, self._get(f"reason/{rank}")) for rank in self._ranks if self._holds(f"reason/{rank}")]

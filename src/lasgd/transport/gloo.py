@@ -18,7 +18,7 @@ from torch import Tensor
 
 from lasgd.errors import PeerError
 from lasgd.transport import gloo_port
-from lasgd.transport.failure_reports import ANSWER_S, Notices, wait_answer
+from lasgd.transport.failure_reports import ANSWER_S, FailureReports, wait_answer
 
 T = TypeVar("T")
 
@@ -28,10 +28,10 @@ ABORT_S = 1.0
 EXIT_S = 10.0
 """Longest wait when the process exits, for the last collective of a closed group to end."""
 
-LOOK_S = 0.5
+POLL_INTERVAL_S = 0.5
 """Interval at which a waiting rank looks whether another rank has reported a failure."""
 
-MOST_CONNECTIONS = 4
+MAX_CONNECTIONS = 4
 """A guess for many cores. On two, two connections carry as much as four (docs/results/wide_links.md)."""
 
 PART_BYTES = 8 << 20
@@ -43,7 +43,7 @@ def connections_that_pay(hosts: Sequence[str], cores: Sequence[int]) -> int:
 
     One connection keeps one core busy at each end, at about 1 GB/s.
     """
-    return min(max(1, min(MOST_CONNECTIONS, own // hosts.count(host))) for host, own in zip(hosts, cores, strict=True))
+    return min(max(1, min(MAX_CONNECTIONS, own // hosts.count(host))) for host, own in zip(hosts, cores, strict=True))
 
 
 class GlooConnections:
@@ -58,7 +58,7 @@ class GlooConnections:
         rank: int,
         world_size: int,
         timeout_s: float,
-        notices: Notices,
+        failure_reports: FailureReports,
         address: str | None,
         to_each: int = 1,
     ):
@@ -68,7 +68,7 @@ class GlooConnections:
         each rank, or that many for each interface, on all ranks. Raises RuntimeError or TimeoutError if a rank is
         missing.
         """
-        self.notices = notices
+        self.failure_reports = failure_reports
         self._has_left = False
         options = dist.ProcessGroupGloo._Options()  # pyright: ignore[reportAttributeAccessIssue]  the stubs lack it
         options._timeout = timedelta(seconds=timeout_s)
@@ -142,7 +142,7 @@ class GlooConnections:
             return PeerError(f"{what}: this rank has left the group")
         self._abort()
         return PeerError(
-            f"{what} not finished after {after_s:.1f} s ({first_line(error)}). {self.notices.account()} "
+            f"{what} not finished after {after_s:.1f} s ({first_line(error)}). {self.failure_reports.account()} "
             f"Raise timeout_s (now {timeout_s:g}) if the link is slow; see docs/footguns.md#silent-rank"
         )
 
@@ -150,13 +150,13 @@ class GlooConnections:
         """Waits for a collective, which has its own time-out. Raises RuntimeError if it or another rank fails."""
         while True:
             try:
-                work.wait(timedelta(seconds=LOOK_S))
+                work.wait(timedelta(seconds=POLL_INTERVAL_S))
                 return
             except RuntimeError:
                 if work.is_completed():
                     work.wait()  # raises its own error; it may also have succeeded between the two questions
                     return
-                if self._has_left or self.notices.is_there_trouble():
+                if self._has_left or self.failure_reports.is_there_trouble():
                     raise RuntimeError("another rank has failed") from None
 
     def leave(self) -> None:

@@ -26,8 +26,8 @@ class Started:
     is_payload: bool
 
 
-class GlooLane:
-    """The `Lane` of a C10dGroup."""
+class GlooGradientGroup:
+    """The `GradientGroup` of a GlooTransport."""
 
     def __init__(self, connections: GlooConnections, store: dist.Store, rank: int, world_size: int, timeout_s: float):
         self.bytes_sent = 0
@@ -87,9 +87,9 @@ class GlooLane:
 
     def check_peers(self) -> None:
         """Leaves the lane and raises PeerError if another rank has reported a failure."""
-        if self._connections.notices.is_there_trouble():
+        if self._connections.failure_reports.is_there_trouble():
             self.leave()
-            raise PeerError(f"another rank has failed. {self._connections.notices.account()}")
+            raise PeerError(f"another rank has failed. {self._connections.failure_reports.account()}")
 
     def leave(self) -> None:
         """Closes the lane. DDP holds the process group too, and the connections close with the last reference."""

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from lasgd.errors import PeerError
-from lasgd.transport.base import Letter
+from lasgd.transport.base import P2PMessage
 from lasgd.transport.cost import pieces_bytes_sent, ring_bytes_sent
 
 
@@ -40,11 +40,11 @@ class ScriptedNetwork:
         self._result: Any = None
         self._error: Exception | None = None
         self._left: set[int] = set()
-        self._letters: dict[tuple[int, int], list[Letter]] = {}  # by rank and box, in the order of sending
+        self._letters: dict[tuple[int, int], list[P2PMessage]] = {}  # by rank and box, in the order of sending
 
-    def group(self, rank: int) -> ScriptedGroup:
+    def group(self, rank: int) -> ScriptedTransport:
         """The group of all ranks, as `rank` sees it."""
-        return ScriptedGroup(self, rank)
+        return ScriptedTransport(self, rank)
 
     def wait_joined(self, timeout_s: float = 10.0) -> None:
         """Waits until every rank has joined the next collective. Raises TimeoutError."""
@@ -105,7 +105,7 @@ class ScriptedNetwork:
             self._changed.notify_all()
 
 
-class ScriptedMail:
+class ScriptedP2PTransport:
     """One rank's boxes in a ScriptedNetwork. Letters arrive at once."""
 
     def __init__(self, network: ScriptedNetwork, rank: int):
@@ -118,13 +118,13 @@ class ScriptedMail:
             self.bytes_sent += values.nbytes
         copy = None if values is None else values.clone()
         with self._changed:
-            self._letters.setdefault((peer, box), []).append(Letter(self._rank, copy, weight, note, due_s))
+            self._letters.setdefault((peer, box), []).append(P2PMessage(self._rank, copy, weight, note, due_s))
             self._changed.notify_all()
 
-    def wait_receive(self, box: int, peer: int | None, timeout_s: float) -> Letter | None:
+    def wait_receive(self, box: int, peer: int | None, timeout_s: float) -> P2PMessage | None:
         """Takes the next letter out of this rank's box; None after the time-out."""
 
-        def found() -> Letter | None:
+        def found() -> P2PMessage | None:
             letters = self._letters.get((self._rank, box), [])
             first = next((letter for letter in letters if peer in (None, letter.source)), None)
             if first is not None:
@@ -138,7 +138,7 @@ class ScriptedMail:
         """Does nothing, because there is no connection to close."""
 
 
-class ScriptedGroup:
+class ScriptedTransport:
     """The group of all ranks in a ScriptedNetwork, seen from one of them."""
 
     def __init__(self, network: ScriptedNetwork, rank: int):
@@ -194,9 +194,9 @@ class ScriptedGroup:
         """Tells every rank's value to all ranks."""
         return list(self._wait(topic, lambda values: values.values(), value, timeout_s))
 
-    def wait_mail(self, timeout_s: float) -> ScriptedMail:
+    def wait_p2p(self, timeout_s: float) -> ScriptedP2PTransport:
         """Opens this rank's boxes."""
-        return ScriptedMail(self._network, self.rank)
+        return ScriptedP2PTransport(self._network, self.rank)
 
     def leave(self, reason: str | None = None) -> None:
         """Leaves the group, so that collectives without this rank fail."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from lasgd.transport.c10d import C10dGroup
+from lasgd.transport.c10d import GlooTransport
 
 
 class Peers:
-    """See `lasgd.transport.base.Group`. Passes every call on to a group whose ranks are numbered from 0 on."""
+    """See `lasgd.transport.base.Transport`. Passes every call on to a group whose ranks are numbered from 0 on."""
 
-    def __init__(self, group: C10dGroup, members: tuple[int, ...]):
+    def __init__(self, group: GlooTransport, members: tuple[int, ...]):
         """Takes over `group`, whose ranks have the numbers `members` in the run."""
         self._group, self.members, self.rank = group, members, members[group.rank]
 
@@ -31,11 +31,11 @@ class Peers:
     def wait_all_to_all(
         self, header: Tensor, pieces: Tensor, received: Tensor, timeout_s: float
     ) -> tuple[float, float]:
-        """See GroupWithPieces."""
+        """See SupportsAllToAll."""
         return self._group.wait_all_to_all(header, pieces, received, timeout_s)
 
     def wait_all_gather(self, piece: Tensor, received: Tensor, timeout_s: float) -> float:
-        """See GroupWithPieces."""
+        """See SupportsAllToAll."""
         return self._group.wait_all_gather(piece, received, timeout_s)
 
     def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:

@@ -23,16 +23,16 @@ from torch import Tensor
 
 from lasgd.errors import PeerError
 from lasgd.network import sockets as port
-from lasgd.network.authentication import CURVE_BYTES, Doorkeeper, introduce
+from lasgd.network.authentication import CURVE_BYTES, CurveAuthenticator, configure_client
 from lasgd.network.secret import Secret
-from lasgd.transport.base import Letter
+from lasgd.transport.base import P2PMessage
 
 BOXES = 2
 """Number of boxes of each rank."""
 
 FRAME_BYTES = 2**20
 """Longest frame. ZeroMQ makes room for a frame when it is announced, also by somebody who has yet to prove anything."""
-MOST_LETTERS = 1000
+MAX_LETTERS = 1000
 """Letters that wait on the way to a box. Algorithms wait for answers, so only a letter or two should."""
 
 _HEAD = struct.Struct("<iidqdq")  # source, dtype, weight, note, due_s, bytes of the values
@@ -48,8 +48,8 @@ class _Entry:
     secret: str
 
 
-class ZmqMail:
-    """The `Mail` of a C10dGroup."""
+class ZmqP2PTransport:
+    """The `P2PTransport` of a GlooTransport."""
 
     def __init__(self, rank: int, world_size: int, address: str, exchange: Callable[[bytes], Sequence[bytes]]):
         """Listens on `address`. `exchange` takes this rank's value and returns every rank's.
@@ -59,15 +59,15 @@ class ZmqMail:
         self.bytes_sent = 0
         self._rank, secret = rank, Secret.fresh()
         self._context = zmq.Context(io_threads=1)
-        self._doorkeeper = Doorkeeper(self._context, secret)
+        self._authenticator = CurveAuthenticator(self._context, secret)
         self._boxes = [self._socket(zmq.PULL) for _ in range(BOXES)]
-        self._waiting: list[deque[Letter]] = [deque() for _ in range(BOXES)]
+        self._waiting: list[deque[P2PMessage]] = [deque() for _ in range(BOXES)]
         self._outgoing: dict[tuple[int, int], zmq.Socket] = {}
         self._sending = threading.Lock()
         self._has_left = False
         try:
             ports = [self._listen(box, socket, address) for box, socket in enumerate(self._boxes)]
-            self._doorkeeper.begin()
+            self._authenticator.begin()
             own = json.dumps({"address": address, "ports": ports, "secret": secret.environment()["LASGD_SECRET"]})
             self._directory = [_Entry(**json.loads(text)) for text in exchange(own.encode())]
         except BaseException:
@@ -81,7 +81,7 @@ class ZmqMail:
         made.setsockopt(zmq.LINGER, 0)
         made.setsockopt(zmq.IPV6, 1)
         made.setsockopt(zmq.MAXMSGSIZE, FRAME_BYTES + CURVE_BYTES)
-        made.set_hwm(MOST_LETTERS)
+        made.set_hwm(MAX_LETTERS)
         return made
 
     def _listen(self, box: int, socket: zmq.Socket, address: str) -> int:
@@ -93,7 +93,7 @@ class ZmqMail:
                 "GLOO_SOCKET_IFNAME names the interface to use"
             ) from error
         number = listener.getsockname()[1]
-        self._doorkeeper.open(socket, listener)
+        self._authenticator.open(socket, listener)
         socket.bind(f"inproc://box-{box}")  # for letters of this rank to itself
         return number
 
@@ -112,7 +112,7 @@ class ZmqMail:
                 self._socket_to(peer, box).send_multipart(frames, zmq.NOBLOCK, copy=True)
             except zmq.Again as error:
                 raise PeerError(
-                    f"rank {self._rank}: rank {peer} has not read the last {MOST_LETTERS} messages that it was sent"
+                    f"rank {self._rank}: rank {peer} has not read the last {MAX_LETTERS} messages that it was sent"
                 ) from error
 
     def _socket_to(self, peer: int, box: int) -> zmq.Socket:
@@ -122,11 +122,11 @@ class ZmqMail:
             if peer == self._rank:
                 made.connect(f"inproc://box-{box}")
             else:
-                introduce(made, Secret(there.secret))
+                configure_client(made, Secret(there.secret))
                 made.connect(f"tcp://{port.in_words(there.address, there.ports[box])}")
         return self._outgoing[peer, box]
 
-    def wait_receive(self, box: int, peer: int | None, timeout_s: float) -> Letter | None:
+    def wait_receive(self, box: int, peer: int | None, timeout_s: float) -> P2PMessage | None:
         """Takes the next letter out of this rank's box; None after the time-out."""
         waiting, socket = self._waiting[box], self._boxes[box]
         for index, letter in enumerate(waiting):
@@ -140,11 +140,11 @@ class ZmqMail:
                 continue
             if peer in (None, letter.source):
                 return letter
-            if len(waiting) < MOST_LETTERS:
+            if len(waiting) < MAX_LETTERS:
                 waiting.append(letter)
         return None
 
-    def _opened(self, frames: Sequence[zmq.Frame]) -> Letter | None:
+    def _opened(self, frames: Sequence[zmq.Frame]) -> P2PMessage | None:
         """The letter in the frames; None if they are none."""
         if len(frames[0].buffer) != _HEAD.size:
             return None
@@ -154,7 +154,7 @@ class ZmqMail:
             return None
         kind = _DTYPES[dtype]
         if kind is None:
-            return None if n_bytes else Letter(source, None, weight, note, due_s)
+            return None if n_bytes else P2PMessage(source, None, weight, note, due_s)
         if n_bytes % kind.itemsize:
             return None
         values = torch.empty(n_bytes, dtype=torch.uint8)
@@ -163,7 +163,7 @@ class ZmqMail:
         for frame in frames[1:]:
             filled[begin : begin + len(frame.buffer)] = frame.buffer
             begin += len(frame.buffer)
-        return Letter(source, values.view(kind), weight, note, due_s)
+        return P2PMessage(source, values.view(kind), weight, note, due_s)
 
     def leave(self) -> None:
         """Closes all sockets; a second call does nothing."""
@@ -173,5 +173,5 @@ class ZmqMail:
             self._has_left = True
             for made in (*self._boxes, *self._outgoing.values()):
                 made.close()
-        self._doorkeeper.close()
+        self._authenticator.close()
         self._context.term()

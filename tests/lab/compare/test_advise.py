@@ -11,12 +11,12 @@ from rich.console import Console
 from lasgd.algorithms import registry
 from lasgd.core.codec import piece_bytes, wire
 from lasgd.core.header import Column
-from lasgd.core.momentum import LEAST_FRAGMENTS
+from lasgd.core.momentum import MIN_FRAGMENTS
 from lasgd.errors import ConfigurationError
 from lasgd.lab.compare import estimates
 from lasgd.lab.compare.advise import (
     ABOUT_EQUAL,
-    MOST_WRITING_RANKS,
+    MAX_WRITING_RANKS,
     SAME_TIME,
     Advice,
     advice_table,
@@ -71,7 +71,7 @@ def test_on_a_fast_lan_synchronous_sgd_comes_first_because_nothing_is_stale():
 
 @pytest.mark.parametrize("bytes_per_s", [math.inf, FAST_LAN])
 def test_lasgd_is_cut_as_a_training_would_cut_it_with_its_momentum_of_the_mean(bytes_per_s):
-    assert of(advices(bytes_per_s=bytes_per_s), "lasgd").fragments == LEAST_FRAGMENTS
+    assert of(advices(bytes_per_s=bytes_per_s), "lasgd").fragments == MIN_FRAGMENTS
 
 
 def test_a_network_that_costs_nothing_makes_all_equally_fast():
@@ -204,9 +204,9 @@ def test_what_is_not_tried_takes_the_time_of_what_is(name, other):
 
 
 def test_where_too_many_ranks_would_write_to_each_other_those_algorithms_are_left_out_and_named():
-    found = advices(ranks=MOST_WRITING_RANKS + 1, bytes_per_s=math.inf, algorithms=None)
+    found = advices(ranks=MAX_WRITING_RANKS + 1, bytes_per_s=math.inf, algorithms=None)
     assert {a.algorithm for a in found} == {"lasgd", "local_sgd", "sync_sgd", "overlap_local_sgd", "cocod_sgd"}
-    said = " ".join(printed(found, ranks=MOST_WRITING_RANKS + 1).split())
+    said = " ".join(printed(found, ranks=MAX_WRITING_RANKS + 1).split())
     assert "Not simulated, because messages between more than 128 ranks take too long: d_psgd, sgp, osgp," in said
 
 

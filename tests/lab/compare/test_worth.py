@@ -9,7 +9,7 @@ import pytest
 
 from lasgd.lab.compare.worth import MEASURED, worth_of_a_sample
 
-RESULTS = Path(__file__).resolve().parents[2] / "benchmarks" / "results"
+RESULTS = Path(__file__).resolve().parents[3] / "benchmarks" / "results"
 
 
 def test_the_measured_figures_are_the_stored_ones():

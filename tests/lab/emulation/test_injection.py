@@ -162,13 +162,13 @@ class FakeTally:
 
 def test_a_rank_makes_its_own_parameters_nan_at_the_first_boundary_after_the_moment(tmp_path):
     (tmp_path / "logs").mkdir()
-    faults, model, tally = parse("nan=1@round3+nan=0@round1+kill=1@round1"), nn.Linear(2, 2), FakeTally()
+    faults, model, counters = parse("nan=1@round3+nan=0@round1+kill=1@round1"), nn.Linear(2, 2), FakeTally()
     own = TriedRank(faults, 1, tmp_path)
-    tally.samples, tally.elapsed_s = 32, 0.5
-    own.at_boundary(model, 2, tally)
+    counters.samples, counters.elapsed_s = 32, 0.5
+    own.at_boundary(model, 2, counters)
     assert all(torch.isfinite(parameter).all() for parameter in model.parameters())
-    tally.samples, tally.elapsed_s = 64, 0.75
-    own.at_boundary(model, 4, tally)
+    counters.samples, counters.elapsed_s = 64, 0.75
+    own.at_boundary(model, 4, counters)
     assert all(torch.isnan(parameter).all() for parameter in model.parameters())
     assert [record.happened_s for record in what_happened(faults, tmp_path)] == [0.75, None, None]
     [(rank, steps)] = read_steps(tmp_path).items()

@@ -3,8 +3,8 @@ import torch
 
 from lasgd.errors import PeerError
 from lasgd.lab.emulation.link_cost import EmulatedLink
-from lasgd.lab.emulation.padded_group import PaddedGroup
-from lasgd.transport.base import Group
+from lasgd.lab.emulation.padded_group import PaddedTransport
+from lasgd.transport.base import Transport
 from lasgd.transport.cost import broadcast_s, ring_all_reduce_s
 from virtual_clock import VirtualClock
 
@@ -62,7 +62,7 @@ def padded(join_s: float = 0.0, inner_s: float = 0.0, **emulation):
     clock = VirtualClock()
     inner = FakeGroup(clock, join_s, inner_s)
     link = EmulatedLink(world_size=4, vector_bytes=4000, **emulation)
-    return PaddedGroup(inner, link, clock, clock.sleep), inner, clock
+    return PaddedTransport(inner, link, clock, clock.sleep), inner, clock
 
 
 def seconds(group, clock, vector, timeout_s=TIMEOUT_S) -> float:
@@ -73,7 +73,7 @@ def seconds(group, clock, vector, timeout_s=TIMEOUT_S) -> float:
 
 def test_it_is_a_group_and_shows_the_wrapped_groups_attributes():
     group, inner, _ = padded()
-    assert isinstance(group, Group)
+    assert isinstance(group, Transport)
     assert (group.rank, group.members, group.world_size) == (1, (0, 1, 2, 3), 4)
     inner.bytes_sent = 17
     assert group.bytes_sent == 17

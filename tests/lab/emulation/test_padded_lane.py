@@ -7,7 +7,7 @@ import torch
 
 from lasgd.errors import PeerError
 from lasgd.lab.emulation.link_cost import EmulatedLink
-from lasgd.lab.emulation.padded_group import PaddedGroup
+from lasgd.lab.emulation.padded_group import PaddedTransport
 from lasgd.transport.cost import ring_all_reduce_s
 from lasgd.transport.scripted import ScriptedNetwork
 from virtual_clock import VirtualClock
@@ -41,7 +41,7 @@ class FakeGroup:
     rank, members, bytes_sent, world_size = 1, (0, 1, 2, 3), 0, 4
 
     def __init__(self, clock: VirtualClock) -> None:
-        self.clock, self.lane = clock, FakeLane(clock)
+        self.clock, self.gradient_group = clock, FakeLane(clock)
 
     def wait_all_reduce(self, header, vector, timeout_s):
         return self.clock.now_s, self.clock.now_s
@@ -52,16 +52,16 @@ class FakeGroup:
 
     def leave(self, reason=None): ...
 
-    def wait_lane(self, timeout_s):
-        return self.lane
+    def wait_gradient_group(self, timeout_s):
+        return self.gradient_group
 
 
 def opened(**emulation):
     clock = VirtualClock()
     inner = FakeGroup(clock)
     link = EmulatedLink(world_size=4, vector_bytes=4000, **emulation)
-    group = PaddedGroup(inner, link, clock, clock.sleep)  # pyright: ignore
-    return group, group.wait_lane(9.0), inner.lane, clock
+    group = PaddedTransport(inner, link, clock, clock.sleep)  # pyright: ignore
+    return group, group.wait_gradient_group(9.0), inner.gradient_group, clock
 
 
 def link():
@@ -69,60 +69,60 @@ def link():
 
 
 def test_a_bucket_takes_the_rings_time_and_a_marker_that_counts_as_nothing_sent():
-    _, lane, inner, clock = link()
-    lane.wait_all_reduce(lane.start_all_reduce(torch.zeros(1000), 60.0))
+    _, gradient_group, inner, clock = link()
+    gradient_group.wait_all_reduce(gradient_group.start_all_reduce(torch.zeros(1000), 60.0))
     assert clock() - 50.0 == pytest.approx(RING_S)
     assert inner.begun == [(4, False), (4000, True)]
 
 
 def test_buckets_follow_each_other_on_the_link():
-    _, lane, _, clock = link()
-    first = lane.start_all_reduce(torch.zeros(1000), 60.0)
-    second = lane.start_all_reduce(torch.zeros(1000), 60.0)
-    lane.wait_all_reduce(first)
+    _, gradient_group, _, clock = link()
+    first = gradient_group.start_all_reduce(torch.zeros(1000), 60.0)
+    second = gradient_group.start_all_reduce(torch.zeros(1000), 60.0)
+    gradient_group.wait_all_reduce(first)
     assert clock() - 50.0 == pytest.approx(RING_S)
-    lane.wait_all_reduce(second)
+    gradient_group.wait_all_reduce(second)
     assert clock() - 50.0 == pytest.approx(2 * RING_S)
 
 
 def test_a_bucket_that_the_last_member_joins_late_takes_its_time_from_then_on():
-    _, lane, inner, clock = link()
+    _, gradient_group, inner, clock = link()
     inner.joins_s = [50.5, 80.0]
-    started = [lane.start_all_reduce(torch.zeros(1000), 60.0) for _ in range(2)]
+    started = [gradient_group.start_all_reduce(torch.zeros(1000), 60.0) for _ in range(2)]
     for one in started:
-        lane.wait_all_reduce(one)
+        gradient_group.wait_all_reduce(one)
     assert clock() == pytest.approx(80.0 + RING_S)
 
 
 def test_a_bucket_takes_its_share_of_a_round():
-    _, lane, _, clock = opened(round_s=2.0)
-    lane.wait_all_reduce(lane.start_all_reduce(torch.zeros(250), 60.0))
+    _, gradient_group, _, clock = opened(round_s=2.0)
+    gradient_group.wait_all_reduce(gradient_group.start_all_reduce(torch.zeros(250), 60.0))
     assert clock() - 50.0 == pytest.approx(0.5)
 
 
 def test_a_bucket_longer_than_the_time_out_ends_at_the_time_out_with_a_peer_error():
-    _, lane, _, clock = link()
+    _, gradient_group, _, clock = link()
     with pytest.raises(PeerError, match=r"gradients of 0.004 MB not finished after 2.0 s on the emulated link"):
-        lane.wait_all_reduce(lane.start_all_reduce(torch.zeros(1000), 2.0))
+        gradient_group.wait_all_reduce(gradient_group.start_all_reduce(torch.zeros(1000), 2.0))
     assert clock() - 50.0 == pytest.approx(2.0)
 
 
 def test_an_error_of_the_wrapped_lane_comes_at_once():
-    _, lane, inner, clock = link()
+    _, gradient_group, inner, clock = link()
     inner.error = PeerError("rank 2 is lost")
     with pytest.raises(PeerError, match="rank 2 is lost"):
-        lane.wait_all_reduce(lane.start_all_reduce(torch.zeros(1000), 60.0))
+        gradient_group.wait_all_reduce(gradient_group.start_all_reduce(torch.zeros(1000), 60.0))
     assert clock() == 50.0
 
 
 def test_a_broadcast_of_buffers_takes_the_links_time():
-    _, lane, _, clock = link()
-    lane.wait_broadcast_rest(4000)
+    _, gradient_group, _, clock = link()
+    gradient_group.wait_broadcast_rest(4000)
     assert clock() - 50.0 == pytest.approx(2 * 0.01 + 4.0)
 
 
 def test_a_group_without_a_lane_has_none_on_slow_links_either():
     link = EmulatedLink(world_size=1, vector_bytes=4000, round_s=1.0)
-    group = PaddedGroup(ScriptedNetwork(1, deliver_at_once=True).group(0), link)
-    with pytest.raises(TypeError, match="ScriptedGroup has no lane"):
-        group.wait_lane(1.0)
+    group = PaddedTransport(ScriptedNetwork(1, deliver_at_once=True).group(0), link)
+    with pytest.raises(TypeError, match="ScriptedTransport has no lane"):
+        group.wait_gradient_group(1.0)

@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from lasgd.lab.emulation.link_cost import EmulatedLink
-from lasgd.lab.emulation.padded_mail import HEAD_BYTES, PaddedMail
-from lasgd.transport.base import Letter
+from lasgd.lab.emulation.padded_mail import HEAD_BYTES, PaddedP2PTransport
+from lasgd.transport.base import P2PMessage
 
 SIZE = 1000
 BYTES = 4 * SIZE + HEAD_BYTES
@@ -15,12 +15,12 @@ RATE = 1e4
 SECONDS = BYTES / RATE
 
 
-class Wire:
+class Codec:
     """Connects mails without delay; who waits lets time pass."""
 
     def __init__(self):
         self.now_s = 100.0
-        self.boxes: dict[tuple[int, int], list[Letter]] = {}
+        self.boxes: dict[tuple[int, int], list[P2PMessage]] = {}
 
     def clock(self) -> float:
         return self.now_s
@@ -29,11 +29,11 @@ class Wire:
 class FakeMail:
     bytes_sent = 0
 
-    def __init__(self, wire: Wire, rank: int):
+    def __init__(self, wire: Codec, rank: int):
         self.wire, self.rank = wire, rank
 
     def send(self, peer, box, values, weight, note, due_s=0.0):
-        self.wire.boxes.setdefault((peer, box), []).append(Letter(self.rank, values, weight, note, due_s))
+        self.wire.boxes.setdefault((peer, box), []).append(P2PMessage(self.rank, values, weight, note, due_s))
 
     def wait_receive(self, box, peer, timeout_s):
         found = self.wire.boxes.get((self.rank, box), [])
@@ -47,7 +47,7 @@ class FakeMail:
 
 
 def mails(world_size=3, latency_s=0.0, **link):
-    wire = Wire()
+    wire = Codec()
     emulated = EmulatedLink(
         world_size=world_size,
         vector_bytes=4 * SIZE,
@@ -55,11 +55,11 @@ def mails(world_size=3, latency_s=0.0, **link):
         bandwidth_bytes_per_s=link.get("rate", RATE),
         latency_s=latency_s,
     )
-    return wire, [PaddedMail(FakeMail(wire, r), r, emulated, wire.clock) for r in range(world_size)]
+    return wire, [PaddedP2PTransport(FakeMail(wire, r), r, emulated, wire.clock) for r in range(world_size)]
 
 
-def arrival_s(wire, mail, peer=None) -> float:
-    assert mail.wait_receive(0, peer, 1e6) is not None
+def arrival_s(wire, p2p, peer=None) -> float:
+    assert p2p.wait_receive(0, peer, 1e6) is not None
     return wire.now_s - 100.0
 
 

@@ -163,7 +163,7 @@ def test_one_seed_only_is_said(tmp_path):
 
 
 def test_retention_and_waiting_are_in_the_table(tmp_path):
-    row = cells(tables.pace(source(tmp_path, plan("a"), a={"wall_s": 20.0, "waited_s": 5.0})), "a")
+    row = cells(tables.run_state(source(tmp_path, plan("a"), a={"wall_s": 20.0, "waited_s": 5.0})), "a")
     assert (row["retention"], row["waited per rank"], row["share of time"]) == ("50.0 %", "5.00 s", "25.0 %")
 
 

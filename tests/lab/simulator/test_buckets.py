@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lasgd.algorithms import registry
-from lasgd.core.counters import Tally
-from lasgd.core.run_state import Pace
+from lasgd.core.counters import RankCounters
+from lasgd.core.run_state import RunState
 from lasgd.lab.compare.estimates import KeptTimes
 from lasgd.lab.simulator.buckets import NO_OVERLAP, Buckets
 from lasgd.lab.simulator.cluster import Cluster, Links
@@ -64,13 +64,13 @@ def test_without_overlap_all_is_sent_when_the_step_ends(n_bytes, step_s):
 def seconds_per_step(round_s: float, buckets: Buckets, steps=(1.0, 1.0), algorithm="sync_sgd") -> float:
     """Of synchronous SGD on a vector of 40 MB, whose all-reduce takes round_s, and of a part its share."""
     vector, text = Vector(10_000_000), registry.find(algorithm)
-    ranks = [Rank(TimingReplica(vector, Tally(1)), iter([step_s] * 50)) for step_s in steps]
-    pace = Pace(len(steps), 20 * len(steps))
+    ranks = [Rank(TimingReplica(vector, RankCounters(1)), iter([step_s] * 50)) for step_s in steps]
+    run_state = RunState(len(steps), 20 * len(steps))
     seconds = lambda n_bytes, share: round_s * share  # noqa: E731
-    cluster = Cluster(text, ranks, [pace], Links(seconds, vector.nbytes, buckets=buckets))
+    cluster = Cluster(text, ranks, [run_state], Links(seconds, vector.nbytes, buckets=buckets))
     cluster.run()
     assert ranks[0].left_s is not None
-    return ranks[0].left_s / ranks[0].tally.local_steps
+    return ranks[0].left_s / ranks[0].counters.local_steps
 
 
 BUCKETS = Buckets(first_bytes=4e6, other_bytes=18e6)  # 4 + 18 + 18 MB: the first one is full 0.6 s before the end
@@ -99,7 +99,7 @@ def test_a_stall_comes_before_the_backward_pass_and_hides_none_of_the_network():
     for compute in (stalls, KeptTimes(stalls, 2)):
         network = Network(2, math.inf, round_s=2.0)
         run = simulated(Simulation(registry.find("sync_sgd"), 2, compute, network, vector, samples=2 * 32 * 10))
-        step_s = run.virtual_s / run.ranks[0].tally.local_steps
+        step_s = run.virtual_s / run.ranks[0].counters.local_steps
         assert step_s == pytest.approx(5.0 + 1 / 3 + 2.0, rel=1e-3)  # the first bucket is full almost at once
 
 

@@ -32,7 +32,7 @@ import pytest
 import torch
 from test_cluster import Descent, Run, points
 
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.core.replica import Replica
 from scripted_driver import Point
 
@@ -66,7 +66,7 @@ class Quadratic:
 def trajectories(round_s, fragments: int = 1) -> tuple[Run, np.ndarray]:
     """(boundary, rank, element), the beginning included."""
     replicas = points([[start] * fragments for start in STARTS], fragments)
-    models = [replica.layout.places[0].owner for replica in replicas]
+    models = [replica.layout.slots[0].owner for replica in replicas]
     works = [Quadratic(model, target) for model, target in zip(models, TARGETS, strict=True)]
     run = Run("lasgd", replicas, 1.0, round_s, works, samples=N * STEPS, fragments=fragments)
     seen = [torch.stack(work.seen[:STEPS]) for work in works]
@@ -118,7 +118,7 @@ def test_rounds_of_d_steps_follow_the_recursion_with_their_delay(delay):
     run, x = trajectories(lambda n_bytes, share: next(begins, float(delay)))
     assert_mean_is_that_of_sgd(x)
     u = deviations(x)[:, :, 0]
-    assert {rank.tally.staleness.max_steps for rank in run.ranks} == {delay + 1}
+    assert {rank.counters.staleness.max_steps for rank in run.ranks} == {delay + 1}
 
     # The first round is of x(1), and there is a second one only a step after it, for nobody knows yet how long it took.
     first = int(run.of(0, "round")[1][0])
@@ -156,7 +156,7 @@ def test_one_rank_is_torch_sgd_with_momentum_and_weight_decay_bit_for_bit():
             super().gradient()
 
     averaged, plain = Momentum(Point(begin)), Momentum(Point(begin))
-    Run("lasgd", [Replica(averaged.model, Tally(1), 3)], 1.0, 0.3, [averaged], samples=STEPS, fragments=3)
+    Run("lasgd", [Replica(averaged.model, RankCounters(1), 3)], 1.0, 0.3, [averaged], samples=STEPS, fragments=3)
     for _ in range(STEPS):
         plain.gradient()
         plain.update(0.0)

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 
 from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean
-from lasgd.core.run_state import End, Pace
+from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import ProtocolError
 from lasgd.lab.simulator.cluster import Cluster, Links
 from lasgd.lab.simulator.network_models import Network
@@ -60,7 +60,7 @@ class Run:
     ):
         text = registry.find(algorithm, settings)
         n = len(replicas)
-        self.paces = [Pace(n, samples, **pace_options) for _ in range(1 if text.agrees else n)]
+        self.run_states = [RunState(n, samples, **pace_options) for _ in range(1 if text.agrees else n)]
         self.trace: list[tuple] = []
         self.ranks = [
             Rank(replica, repeat(step_s[i] if isinstance(step_s, list) else step_s), works[i] if works else None)
@@ -70,11 +70,11 @@ class Run:
         self.cluster = Cluster(
             text,
             self.ranks,
-            self.paces,
+            self.run_states,
             Links(
                 seconds,
                 vector_bytes,
-                Network(n, 4 / 3 * vector_bytes / seconds(0, 1.0)) if text.writes_messages else None,
+                Network(n, 4 / 3 * vector_bytes / seconds(0, 1.0)) if text.uses_p2p else None,
             ),
             lambda *e: self.trace.append(e),
         )
@@ -86,11 +86,13 @@ class Run:
 
 def timed(n: int, elements: int = 10, fragments: int = 1) -> list[TimingReplica]:
     vector = Vector(elements)
-    return [TimingReplica(vector, Tally(1, rank), fragments) for rank in range(n)]
+    return [TimingReplica(vector, RankCounters(1, rank), fragments) for rank in range(n)]
 
 
 def points(values, fragments: int = 1, dtype=torch.float64, **options) -> list[Replica]:
-    return [Replica(Point(value, dtype), Tally(1, rank), fragments, **options) for rank, value in enumerate(values)]
+    return [
+        Replica(Point(value, dtype), RankCounters(1, rank), fragments, **options) for rank, value in enumerate(values)
+    ]
 
 
 # Time
@@ -101,7 +103,7 @@ def test_local_steps_follow_each_other_without_a_gap_however_slow_the_network():
     for rank in range(3):
         steps = run.of(rank, "compute")
         assert steps[:10] == [(float(k), float(k + 1)) for k in range(10)]
-    assert all(rank.tally.waited_s == 0 for rank in run.ranks)
+    assert all(rank.counters.waited_s == 0 for rank in run.ranks)
 
 
 def test_rounds_are_back_to_back_on_a_slow_network_and_once_a_step_on_a_fast_one():
@@ -126,15 +128,15 @@ def test_a_straggler_changes_neither_the_others_steps_nor_the_rounds():
 def test_synchronous_sgd_waits_for_the_slowest_rank_and_the_network_in_every_step():
     run = Run("sync_sgd", timed(3), [1.0, 1.0, 2.0], 0.5, samples=15)
     assert run.of(0, "round")[:3] == [(1.0, 2.5), (3.5, 5.0), (6.0, 7.5)]
-    assert run.ranks[0].tally.waited_s == pytest.approx(1.5 * run.cluster.rounds)
-    assert run.ranks[2].tally.waited_s == pytest.approx(0.5 * run.cluster.rounds)
+    assert run.ranks[0].counters.waited_s == pytest.approx(1.5 * run.cluster.rounds)
+    assert run.ranks[2].counters.waited_s == pytest.approx(0.5 * run.cluster.rounds)
 
 
 def test_local_sgd_waits_once_in_h_steps():
     run = Run("local_sgd", timed(2), 1.0, 2.0, samples=24, steps_per_round=3)
     assert run.of(0, "round") == [(3.0, 5.0), (8.0, 10.0), (13.0, 15.0), (18.0, 20.0)]
-    assert [rank.tally.local_steps for rank in run.ranks] == [12, 12]
-    assert run.paces[0].end is End.SAMPLES
+    assert [rank.counters.local_steps for rank in run.ranks] == [12, 12]
+    assert run.run_states[0].end is EndReason.SAMPLES
 
 
 def test_independent_ranks_end_each_at_its_own_share():
@@ -150,7 +152,7 @@ def test_fragments_shorten_a_round_by_their_share():
 
 def test_auto_finds_the_fragments_that_the_network_asks_for():
     run = Run("lasgd", timed(2, elements=1000), 1.0, 6.0, samples=400, vector_bytes=4000, fragments="auto")
-    assert run.paces[0].fragments == 6
+    assert run.run_states[0].fragments == 6
 
 
 @settings(max_examples=30, deadline=None)
@@ -170,7 +172,7 @@ def test_with_and_without_gradients_the_same_things_happen_at_the_same_times(ste
     works = [Descent(model, torch.full((size,), float(i)), 0.1) for i, model in enumerate(models)]
     real = Run(
         algorithm,
-        [Replica(m, Tally(1, rank), parts) for rank, m in enumerate(models)],
+        [Replica(m, RankCounters(1, rank), parts) for rank, m in enumerate(models)],
         steps,
         round_s,
         works,
@@ -179,20 +181,20 @@ def test_with_and_without_gradients_the_same_things_happen_at_the_same_times(ste
     )
     assert bare.trace == real.trace
     for one, other in zip(bare.ranks, real.ranks, strict=True):
-        assert one.tally.staleness == other.tally.staleness
-        assert (one.tally.local_steps, one.bytes_sent) == (other.tally.local_steps, other.bytes_sent)
+        assert one.counters.staleness == other.counters.staleness
+        assert (one.counters.local_steps, one.bytes_sent) == (other.counters.local_steps, other.bytes_sent)
 
 
 def test_ranks_that_wait_for_each_other_for_ever_are_reported_not_waited_for():
-    def quits(replica, pace):
+    def quits(replica, run_state):
         if replica is replicas[1]:
             return
-        yield from registry.find("lasgd").communicate(replica, pace)
+        yield from registry.find("lasgd").communicate(replica, run_state)
 
     replicas = timed(3)
-    pace = Pace(3, 10**9)
+    run_state = RunState(3, 10**9)
     ranks = [Rank(r, iter([1.0] * 5)) for r in replicas]
-    cluster = Cluster(Algorithm("quits", _five_steps, quits), ranks, [pace], Links(lambda n_bytes, share: 1.0, 40))
+    cluster = Cluster(Algorithm("quits", _five_steps, quits), ranks, [run_state], Links(lambda n_bytes, share: 1.0, 40))
     with pytest.raises(ProtocolError, match=r"ranks 0, 2 in round 1 wait for rank 1\."):
         cluster.run()
 
@@ -200,8 +202,8 @@ def test_ranks_that_wait_for_each_other_for_ever_are_reported_not_waited_for():
 @pytest.mark.parametrize("algorithm", registry.names())
 def test_a_cluster_that_has_run_is_gone_when_nobody_needs_it_any_more(algorithm):
     text, ranks = registry.find(algorithm), [Rank(replica, repeat(1.0)) for replica in timed(3)]
-    paces = [Pace(3, 30) for _ in range(1 if text.agrees else 3)]
-    cluster = Cluster(text, ranks, paces, Links(lambda n_bytes, share: 0.5, 40, Network(3, 100.0)))
+    run_states = [RunState(3, 30) for _ in range(1 if text.agrees else 3)]
+    cluster = Cluster(text, ranks, run_states, Links(lambda n_bytes, share: 0.5, 40, Network(3, 100.0)))
     cluster.run()
     still_there = weakref.ref(cluster)
     was_enabled = gc.isenabled()
@@ -214,7 +216,7 @@ def test_a_cluster_that_has_run_is_gone_when_nobody_needs_it_any_more(algorithm)
             gc.enable()
 
 
-def _five_steps(replica, pace):
+def _five_steps(replica, run_state):
     from lasgd.core.requests import Gradient, Update
 
     for _ in range(5):
@@ -230,7 +232,7 @@ def test_what_the_registry_says_of_gradients_is_what_the_text_asks_for(name, mon
     monkeypatch.setattr(Cluster, "_join", lambda self, *given: asked.append(given[1]) or join(self, *given))
     run = Run(name, timed(2), 1.0, 0.1, samples=20)
     rounds = [request.sent for request in asked if not request.exact]
-    assert bool(rounds) == (run.paces[0].round > 0)
+    assert bool(rounds) == (run.run_states[0].round > 0)
     assert registry.find(name).averages_gradients == (bool(rounds) and all(sent.is_gradient for sent in rounds))
 
 
@@ -241,11 +243,11 @@ def test_what_the_registry_says_of_gradients_is_what_the_text_asks_for(name, mon
 def test_one_rank_is_plain_sgd_bit_for_bit(algorithm):
     target = torch.tensor([3.0, -1.0, 0.5])
     model = Point(torch.tensor([0.1, 0.2, 0.3]), torch.float32)
-    run = Run(algorithm, [Replica(model, Tally(1))], 1.0, 0.3, [Descent(model, target, 0.07)], samples=20)
+    run = Run(algorithm, [Replica(model, RankCounters(1))], 1.0, 0.3, [Descent(model, target, 0.07)], samples=20)
     reference = Point(torch.tensor([0.1, 0.2, 0.3]), torch.float32)
     plain = Descent(reference, target, 0.07)
     iterates = []
-    for _ in range(run.ranks[0].tally.local_steps):
+    for _ in range(run.ranks[0].counters.local_steps):
         plain.gradient()
         plain.update(0.0)
         iterates.append(reference.x.detach().clone())
@@ -257,7 +259,7 @@ def test_one_rank_is_plain_sgd_bit_for_bit(algorithm):
 def test_replicas_end_equal_bit_for_bit_near_the_optimum_of_the_mean(algorithm):
     targets = [-2.0, 0.5, 4.5]
     replicas = points([[0.3], [0.3], [0.3]], dtype=torch.float32)
-    models = [replica.layout.places[0].owner for replica in replicas]
+    models = [replica.layout.slots[0].owner for replica in replicas]
     works = [Descent(model, [target], 0.05) for model, target in zip(models, targets, strict=True)]
     Run(algorithm, replicas, [1.0, 1.3, 1.0], 0.4, works, samples=3000)
     assert all(torch.equal(model.x, models[0].x) for model in models)
@@ -267,10 +269,10 @@ def test_replicas_end_equal_bit_for_bit_near_the_optimum_of_the_mean(algorithm):
 def test_synchronous_sgd_is_sgd_on_the_mean_gradient():
     targets, lr, steps = [-2.0, 0.5, 4.5], 0.05, 12
     replicas = points([[0.3]] * 3)
-    models = [replica.layout.places[0].owner for replica in replicas]
+    models = [replica.layout.slots[0].owner for replica in replicas]
     works = [Descent(model, [target], lr) for model, target in zip(models, targets, strict=True)]
     run = Run("sync_sgd", replicas, 1.0, 0.4, works, samples=3 * (steps - 1))
-    assert run.ranks[0].tally.local_steps == steps
+    assert run.ranks[0].counters.local_steps == steps
     expected = 1.0 + (0.3 - 1.0) * (1 - lr) ** steps
     assert models[1].x.item() == pytest.approx(expected, abs=1e-12)
 
@@ -278,7 +280,7 @@ def test_synchronous_sgd_is_sgd_on_the_mean_gradient():
 def test_the_same_input_gives_the_same_trace_and_bits():
     def once():
         replicas = points([[0.1, 0.2]] * 3, fragments=2)
-        models = [replica.layout.places[0].owner for replica in replicas]
+        models = [replica.layout.slots[0].owner for replica in replicas]
         works = [Descent(model, [float(i), 2.0], 0.03) for i, model in enumerate(models)]
         run = Run("lasgd", replicas, [1.0, 1.1, 3.0], 0.7, works, samples=200, fragments=2)
         return run.trace, [model.x.detach().clone() for model in models]

@@ -33,7 +33,7 @@ def test_text_becomes_a_model(text, model):
     assert parse_compute(text, 4, 7) == model
 
 
-@pytest.mark.parametrize("name", ["Steps.csv", "a+b.csv", "link=20mbit+straggler=last:4x.csv"])
+@pytest.mark.parametrize("name", ["StepDriver.csv", "a+b.csv", "link=20mbit+straggler=last:4x.csv"])
 def test_a_trace_is_read_from_a_file_of_any_name(tmp_path, name):
     path = tmp_path / name
     path.write_text("rank,step_s\n0,0.1\n0,0.2\n")

@@ -9,7 +9,7 @@ import pytest
 import torch
 from test_cluster import Run, points
 
-from lasgd.core.momentum import LEAST_FRAGMENTS
+from lasgd.core.momentum import MIN_FRAGMENTS
 from lasgd.lab.simulator.drift import Cycle, MeanCycle, variance_alone
 
 CURVATURE, N = 1.6, 4
@@ -45,7 +45,7 @@ def seen(
     """(step, rank, element): where gradients were taken, with the whole vector `delay` steps on its way."""
     lr = c / CURVATURE
     replicas = points([[float(rank == 0)] * elements for rank in range(N)], keeps_mean=outer > 0)
-    models = [replica.layout.places[0].owner for replica in replicas]
+    models = [replica.layout.slots[0].owner for replica in replicas]
     works = [Noisy(model, rank, lr, momentum, noise) for rank, model in enumerate(models)]
     begins = iter([delay + 0.25])  # so that rounds begin a quarter into a step, and nothing is at the same moment
 
@@ -99,10 +99,10 @@ def test_the_mean_comes_to_rest_below_the_limit_of_its_momentum_and_runs_away_ab
 
 def test_momentum_of_the_mean_needs_a_cycle_of_four_turns():
     """Each on its way for one local step at most: what `auto` sees to."""
-    limits = [MeanCycle(fragments, 1, 0.5, 0.8).limit() for fragments in (1, 2, 3, LEAST_FRAGMENTS)]
+    limits = [MeanCycle(fragments, 1, 0.5, 0.8).limit() for fragments in (1, 2, 3, MIN_FRAGMENTS)]
     assert limits == sorted(limits)
     assert limits[0] < 0.1 < 2.5 < limits[-1]
-    assert all(MeanCycle(LEAST_FRAGMENTS * late, late, 0.5, 0.8).limit() > 2.5 for late in (2, 5, 10, 20))
+    assert all(MeanCycle(MIN_FRAGMENTS * late, late, 0.5, 0.8).limit() > 2.5 for late in (2, 5, 10, 20))
 
 
 def test_without_momentum_of_its_own_the_mean_is_synchronous_sgd():

@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from lasgd.algorithms import registry
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import End, Pace
+from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import LasgdError
 from lasgd.lab.emulation.drawn_faults import drawn
 from lasgd.lab.emulation.faults import parse
@@ -54,16 +54,16 @@ class Run:
         text = registry.find("lasgd", {"outer_momentum": momentum})
         models = [Point([0.0] * 4) for _ in range(n)]
         self.replicas = [
-            Replica(model, Tally(1, rank), fragments, keeps_mean=True) for rank, model in enumerate(models)
+            Replica(model, RankCounters(1, rank), fragments, keeps_mean=True) for rank, model in enumerate(models)
         ]
         self.works = [
             Pull(model, torch.full((4,), float(rank % 4), dtype=model.x.dtype), lr) for rank, model in enumerate(models)
         ]
-        self.pace = Pace(founders, None, seconds=seconds, fragments=fragments)
+        self.run_state = RunState(founders, None, seconds=seconds, fragments=fragments)
         self.cluster = ElasticCluster(
             text,
             [Rank(replica, repeat(step_s), work) for replica, work in zip(self.replicas, self.works, strict=True)],
-            [self.pace],
+            [self.run_state],
             Links(lambda n_bytes, share: 0.05 * share, models[0].x.nbytes, Network(n, math.inf)),
             faults=self.faults,
         )
@@ -79,13 +79,13 @@ class Run:
 
     def check(self):
         """What must hold whatever has happened."""
-        assert self.pace.end is End.SAMPLES
+        assert self.run_state.end is EndReason.SAMPLES
         assert len(self.cluster.happened) == len(self.faults.planned)
         assert self.not_happened == []
-        present = [rank.tally.rank for rank in self.cluster.present]
+        present = [rank.counters.rank for rank in self.cluster.present]
         assert len({tuple(self.works[rank].model.x.tolist()) for rank in present}) == 1
-        counted = self.pace.counted
-        assert sum(counted.values()) == self.pace.samples
+        counted = self.run_state.counted
+        assert sum(counted.values()) == self.run_state.samples
         for rank, samples in counted.items():
             assert samples <= self.steps[rank]
         return self
@@ -99,15 +99,15 @@ def test_without_faults_nothing_changes():
 
 def test_a_dead_rank_costs_its_steps_since_the_last_round_and_nothing_else():
     run = Run("kill=2@10s").check()
-    assert [rank.tally.rank for rank in run.cluster.present] == [0, 1, 3]
-    assert 0 <= run.steps[2] - run.pace.counted[2] <= 2
+    assert [rank.counters.rank for rank in run.cluster.present] == [0, 1, 3]
+    assert 0 <= run.steps[2] - run.run_state.counted[2] <= 2
     assert run.steps[2] in (99, 100)
     assert min(run.steps[rank] for rank in (0, 1, 3)) >= 300  # nobody has waited
 
 
 def test_rounds_go_on_after_the_time_in_which_a_dead_rank_is_noticed():
     alone, run = Run("none"), Run("kill=2@10s")
-    lost = alone.pace.round - run.pace.round
+    lost = alone.run_state.round - run.run_state.round
     assert 8 <= lost <= 16  # 1.2 s of rounds that follow each other every 0.1 s
 
 
@@ -116,14 +116,14 @@ def test_a_rank_that_hangs_loses_its_time_and_is_in_again():
     assert len(run.cluster.present) == 4
     assert run.steps[1] == pytest.approx(250, abs=2)
     assert run.steps[0] == run.steps[2] >= 300
-    assert run.pace.counted[1] == pytest.approx(250, abs=3)
+    assert run.run_state.counted[1] == pytest.approx(250, abs=3)
 
 
 def test_a_short_hang_only_makes_a_round_late():
     run = Run("hang=1@10s:500ms").check()
     assert run.steps[1] == pytest.approx(295, abs=2)
     assert run.steps[0] >= 300
-    assert run.pace.sicknesses == []
+    assert run.run_state.health_incidents == []
 
 
 @pytest.mark.timeout(30)  # where it fails, the run never ends
@@ -131,7 +131,7 @@ def test_a_short_hang_only_makes_a_round_late():
 def test_ranks_that_were_all_away_at_once_go_on_together(faults):
     run = Run(faults, founders=2).check()
     assert run.steps[1] == pytest.approx(260, abs=3)
-    assert run.pace.counted[1] == pytest.approx(260, abs=3)
+    assert run.run_state.counted[1] == pytest.approx(260, abs=3)
 
 
 @pytest.mark.parametrize(
@@ -149,7 +149,7 @@ def test_a_rank_that_dies_in_its_first_step_is_not_waited_for():
 def test_ranks_that_are_cut_off_train_on_alone_and_all_of_it_counts():
     run = Run("cut=0,1|2,3@10s:5s").check()
     assert min(run.steps) >= 300
-    assert sum(run.pace.counted.values()) >= 4 * 299
+    assert sum(run.run_state.counted.values()) >= 4 * 299
 
 
 def test_what_a_rank_has_learnt_alone_is_merged():
@@ -161,16 +161,16 @@ def test_what_a_rank_has_learnt_alone_is_merged():
 
 def test_a_joiner_takes_the_mean_sits_out_a_cycle_and_counts():
     run = Run("join=@10s", fragments=2).check()
-    assert [rank.tally.rank for rank in run.cluster.present] == [0, 1, 2, 3, 4]
+    assert [rank.counters.rank for rank in run.cluster.present] == [0, 1, 2, 3, 4]
     assert 190 <= run.steps[4] <= 200
-    assert run.pace.counted[4] >= run.steps[4] - 2
+    assert run.run_state.counted[4] >= run.steps[4] - 2
     assert run.works[4].first_point > 1.0  # it begins where the others are, not at 0
     assert min(run.steps[:4]) >= 300
 
 
 def test_a_rank_that_becomes_nan_takes_the_others_mean():
     run = Run("nan=3@round50").check()
-    assert [(event.rank, event.found.name) for event in run.pace.sicknesses] == [(3, "NOT_FINITE")]
+    assert [(event.rank, event.found.name) for event in run.run_state.health_incidents] == [(3, "NOT_FINITE")]
     assert torch.isfinite(run.works[3].model.x).all()
 
 
@@ -188,7 +188,7 @@ def test_without_values_ranks_come_and_go_in_the_same_way():
             faults=faults,
         )
     )
-    steps = [rank.tally.local_steps for rank in run.ranks]
+    steps = [rank.counters.local_steps for rank in run.ranks]
     assert steps[1] in (99, 100)
     assert steps[0] == steps[3] >= 300
     assert steps[2] == pytest.approx(250, abs=2)

@@ -12,24 +12,24 @@ from torch import Tensor
 from lasgd.algorithms import registry
 from lasgd.lab.simulator.spread import consensus_distance, mean_replica
 from lasgd.recipe.evaluation import SavedMean, SavedMeans
-from lasgd.runtime.engine.mean_collector import KeptMean, MeanKeeper
+from lasgd.runtime.engine.mean_collector import MeanCollector, MeanSnapshot
 from quadratics import Run
 
 TARGETS = [[-2.0, 1.0], [0.5, 3.0], [4.5, -1.0], [1.0, 1.0]]
 WAIT_FOR_ALL = ["local_sgd", "sync_sgd", "post_local_sgd", "diloco"]
-WRITING = [name for name in registry.names() if registry.find(name).writes_messages]
+WRITING = [name for name in registry.names() if registry.find(name).uses_p2p]
 
 
-class Watched(MeanKeeper):
+class Watched(MeanCollector):
     """Keeps what is delivered, with all replicas at that moment."""
 
     def __init__(self) -> None:
         super().__init__(2, torch.float64)
-        self.kept: list[tuple[KeptMean, Tensor]] = []
+        self.kept: list[tuple[MeanSnapshot, Tensor]] = []
         self.run: Run | None = None
         self.deliver_evaluations(self._keep)
 
-    def _keep(self, mean: KeptMean) -> None:
+    def _keep(self, mean: MeanSnapshot) -> None:
         assert self.run is not None
         self.kept.append((mean, self.run.xs.clone()))
 

@@ -32,7 +32,7 @@ def plan(algorithm="lasgd", ranks=4, compute=None, network=None, steps=60, **cha
 
 
 def steps_of(outcome: Simulated) -> list[int]:
-    return [rank.tally.local_steps for rank in outcome.ranks]
+    return [rank.counters.local_steps for rank in outcome.ranks]
 
 
 # What is reported
@@ -151,8 +151,8 @@ def test_whatever_the_cluster_time_and_steps_are_accounted_for(algorithm, ranks,
     assert 0 <= outcome.waited_share < 1
     for rank in outcome.ranks:
         assert rank.left_s is not None and rank.compute_s >= 0
-        assert rank.compute_s + rank.tally.waited_s == pytest.approx(rank.tally.boundary_s)
-        assert rank.tally.boundary_s <= rank.left_s
+        assert rank.compute_s + rank.counters.waited_s == pytest.approx(rank.counters.boundary_s)
+        assert rank.counters.boundary_s <= rank.left_s
 
 
 # Repeating
@@ -162,7 +162,7 @@ def told(given: Simulation) -> bytes:
     """All that happens in a run, and all that is counted, as text: floats in full."""
     events: list = []
     outcome = simulated(given, lambda *event: events.append(event))
-    counts = [(dataclasses.asdict(rank.tally), rank.bytes_sent, rank.left_s) for rank in outcome.ranks]
+    counts = [(dataclasses.asdict(rank.counters), rank.bytes_sent, rank.left_s) for rank in outcome.ranks]
     assert events or given.algorithm.name == "independent"
     return json.dumps([events, counts, outcome.virtual_s, outcome.rounds, outcome.fragments], default=list).encode()
 

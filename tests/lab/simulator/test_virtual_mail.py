@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 
 from lasgd.algorithms import agreement
 from lasgd.algorithms.registry import Algorithm
-from lasgd.core.counters import Tally
-from lasgd.core.requests import Box, ExchangeEnded, Gradient, Message, NextExchange, Receive, Send, Stop, Update
-from lasgd.core.run_state import Pace
+from lasgd.core.counters import RankCounters
+from lasgd.core.requests import Channel, ExchangeEnded, Gradient, Message, NextExchange, Receive, Send, Stop, Update
+from lasgd.core.run_state import RunState
 from lasgd.errors import ProtocolError
 from lasgd.lab.simulator.clock import Clock
 from lasgd.lab.simulator.cluster import Cluster, Links
@@ -36,7 +36,7 @@ def posted(network: Network, letters: list[tuple[float, int, int, int]]) -> list
     for number, (when, source, target, n_bytes) in enumerate(letters):
 
         def send(moment, source=source, target=target, n_bytes=n_bytes, number=number) -> None:
-            post.send(target, Box.COMPUTE, Message(source, None, 1.0, number), n_bytes)
+            post.send(target, Channel.COMPUTE, Message(source, None, 1.0, number), n_bytes)
 
         clock.at(when, ScheduledCall(send))
     clock.run()
@@ -107,11 +107,11 @@ def run(
     compute: Callable, exchange: Callable | None, n: int = 2, samples: int = 10**6, network=None, step_s=1.0
 ) -> tuple[Cluster, list[tuple]]:
     vector, trace = Vector(9), []
-    ranks = [Rank(TimingReplica(vector, Tally(1, rank)), repeat(step_s)) for rank in range(n)]
+    ranks = [Rank(TimingReplica(vector, RankCounters(1, rank)), repeat(step_s)) for rank in range(n)]
     cluster = Cluster(
-        Algorithm("writes", compute, agreement.communicate, exchange, writes_messages=True),
+        Algorithm("writes", compute, agreement.communicate, exchange, uses_p2p=True),
         ranks,
-        [Pace(n, samples)],
+        [RunState(n, samples)],
         Links(lambda n_bytes, share: 0.0, vector.nbytes, network or Network(n, 100.0)),
         lambda *event: trace.append(event),
     )
@@ -122,17 +122,17 @@ def run(
 def test_a_receive_is_answered_by_sender_or_by_whoever_is_first():
     seen = []
 
-    def compute(replica, pace):
-        rank = replica.tally.rank
+    def compute(replica, run_state):
+        rank = replica.counters.rank
         yield Gradient()
         yield Update()
         if rank:
-            yield Send(0, Box.COMPUTE, note=rank)
-            yield Send(0, Box.COMPUTE, note=rank + 10)
+            yield Send(0, Channel.COMPUTE, note=rank)
+            yield Send(0, Channel.COMPUTE, note=rank + 10)
         else:
             for peer in (2, None, None, None):
                 seen.append((yield Receive(peer)).note)
-        while pace.end is None:
+        while run_state.end is None:
             yield Gradient()
             yield Update()
 
@@ -143,11 +143,11 @@ def test_a_receive_is_answered_by_sender_or_by_whoever_is_first():
 def test_values_are_those_of_the_moment_of_sending_and_the_receivers_own():
     own = torch.tensor([1.0, 2.0])
 
-    def compute(replica, pace):
+    def compute(replica, run_state):
         yield Gradient()
         yield Update()
-        if replica.tally.rank == 0:
-            yield Send(1, Box.COMPUTE, own, weight=0.5)
+        if replica.counters.rank == 0:
+            yield Send(1, Channel.COMPUTE, own, weight=0.5)
             own.zero_()
         else:
             message = yield Receive(0)
@@ -162,13 +162,13 @@ def test_values_are_those_of_the_moment_of_sending_and_the_receivers_own():
 def test_the_end_sets_free_who_waits_for_a_message_if_it_wants_to_be():
     stopped = []
 
-    def compute(replica, pace):
+    def compute(replica, run_state):
         yield Gradient()
         yield Update()
-        if replica.tally.rank:
+        if replica.counters.rank:
             stopped.append((yield Receive(0, until_end=True)))
         else:
-            while pace.end is None:
+            while run_state.end is None:
                 yield Gradient()
                 yield Update()
 
@@ -176,24 +176,24 @@ def test_the_end_sets_free_who_waits_for_a_message_if_it_wants_to_be():
     assert isinstance(stopped[0], Stop)
     assert cluster.ended_s == pytest.approx(29.0)
     assert (1, "wait", 1.0, cluster.ended_s) in trace
-    assert cluster.ranks[1].tally.waited_s == pytest.approx(28.0)
+    assert cluster.ranks[1].counters.waited_s == pytest.approx(28.0)
 
 
 def test_exchanges_are_due_from_one_due_time_to_the_next_and_end_with_the_run():
     due: list[float] = []
     ends = []
 
-    def compute(replica, pace):
-        while pace.end is None:
+    def compute(replica, run_state):
+        while run_state.end is None:
             yield Gradient()
             yield Update()
         ends.append((yield ExchangeEnded()))
 
-    def exchange(replica, pace):
+    def exchange(replica, run_state):
         while not isinstance((yield NextExchange(2.5)), Stop):
-            if replica.tally.rank == 0:
+            if replica.counters.rank == 0:
                 due.append(now())
-                yield Send(1, Box.EXCHANGE, Size(300, 300))
+                yield Send(1, Channel.EXCHANGE, Size(300, 300))
             else:
                 yield Receive(0, until_end=True)
 
@@ -217,22 +217,22 @@ def test_exchanges_are_due_from_one_due_time_to_the_next_and_end_with_the_run():
 
 
 def test_ranks_that_wait_for_messages_that_nobody_sends_are_named():
-    def compute(replica, pace):
+    def compute(replica, run_state):
         yield Gradient()
         yield Update()
-        yield Receive(None if replica.tally.rank else 1)
+        yield Receive(None if replica.counters.rank else 1)
 
     with pytest.raises(ProtocolError, match=r"rank 0 waits for a message from rank 1\. rank 1 waits .* from anybody"):
         run(compute, None, samples=2)
 
 
 def test_an_algorithm_that_was_given_no_network_for_messages_cannot_write_any():
-    def compute(replica, pace):
-        yield Send(0, Box.COMPUTE)
+    def compute(replica, run_state):
+        yield Send(0, Channel.COMPUTE)
 
-    replica = TimingReplica(Vector(1), Tally(1))
+    replica = TimingReplica(Vector(1), RankCounters(1))
     links = Links(lambda n_bytes, share: 0.0, 4)
-    cluster = Cluster(Algorithm("writes", compute, None), [Rank(replica, repeat(1.0))], [Pace(1, 5)], links)
+    cluster = Cluster(Algorithm("writes", compute, None), [Rank(replica, repeat(1.0))], [RunState(1, 5)], links)
     with pytest.raises(ProtocolError, match="rank 0: nobody can answer Send"):
         cluster.run()
 

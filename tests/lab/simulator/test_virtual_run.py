@@ -330,7 +330,7 @@ def test_what_is_simulated_is_what_the_settings_say():
 def test_ranks_can_join_where_links_are_unequal_or_share_a_backbone(network):
     chosen = settings(model_bytes="10kB", no_gradients=True, network=network, faults="join=@300ms", samples=8 * 3 * 50)
     found = simulated(virtual_setup.simulation_of(chosen, virtual_setup.opened(chosen), 0.1))
-    assert found.ranks[3].tally.local_steps > 0
+    assert found.ranks[3].counters.local_steps > 0
 
 
 # Several cores

@@ -16,7 +16,7 @@ from lasgd.recipe.data import batches as data_module
 from lasgd.recipe.data.batches import Batch, ImageData, open_data, training_batches, validation_batches
 from lasgd.recipe.data.images import Fit, Listing, list_images
 
-EXAMPLES = Path(os.environ.get("LASGD_TEST_DATA", Path(__file__).parents[3] / "shared" / "data"))
+EXAMPLES = Path(os.environ.get("LASGD_TEST_DATA", Path(__file__).parents[4] / "shared" / "data"))
 
 
 def picture(width: int, height: int, seed: int, mode: str = "RGB") -> Image.Image:
@@ -278,7 +278,7 @@ def test_a_small_jpeg_has_the_pixels_that_pillow_gives(monkeypatch, mode, times,
 @pytest.mark.parametrize(("size", "passes", "shown"), [(128, 29, 0.35), (128, 30, 0.08), (32, 5, None)])
 def test_in_a_short_run_random_parts_are_larger(tmp_path, size, passes, shown):
     data = open_data(str(make_folder(tmp_path, size=(size, size), train=2, val=1))).for_run(passes)
-    assert augment.LEAST_AREAS.get(data.augmentation) == shown
+    assert augment.MIN_AREAS.get(data.augmentation) == shown
 
 
 @pytest.mark.parametrize(("train", "augmentation"), [((140, 70), "auto"), ((70, 70), "crop")])
@@ -381,7 +381,7 @@ def test_an_unreadable_training_image_is_named_and_replaced_by_the_next(tmp_path
 
 @pytest.mark.parametrize(
     ("limit", "reason"),
-    [("MOST_PIXELS", "has 400 x 300 pixels. Scale it down: at most 0.1 million"), ("MOST_BYTES", "is larger than")],
+    [("MAX_PIXELS", "has 400 x 300 pixels. Scale it down: at most 0.1 million"), ("MAX_BYTES", "is larger than")],
 )
 def test_an_image_that_would_take_too_much_memory_is_skipped_and_says_why(folder, monkeypatch, limit, reason):
     data = open_data(str(folder))

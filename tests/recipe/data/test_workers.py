@@ -110,7 +110,7 @@ def test_a_worker_that_is_killed_is_replaced_and_no_result_is_lost(source):
 
 
 def test_a_worker_that_is_stuck_is_replaced_too(monkeypatch):
-    monkeypatch.setattr(workers, "SILENT_S", 5.0)
+    monkeypatch.setattr(workers, "HEARTBEAT_TIMEOUT_S", 5.0)
     notes: list[str] = []
     with InOrder(Squares(), range(10), workers=1, ahead=1, note=notes.append) as results:
         seen = [next(results)]

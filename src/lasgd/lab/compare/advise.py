@@ -44,7 +44,7 @@ SAME_TIME = {
 }
 """Algorithms that take the same time per sample as another one, and that one."""
 
-MOST_WRITING_RANKS = 128
+MAX_WRITING_RANKS = 128
 """On more ranks than this, algorithms whose ranks send messages to each other are left out."""
 
 
@@ -104,11 +104,11 @@ def advise(
     found: list[Advice] = []
     for name in registry.names() if algorithms is None else algorithms:
         algorithm = registry.find(name)
-        is_slow_to_simulate = algorithm.writes_messages and cluster.ranks > MOST_WRITING_RANKS
+        is_slow_to_simulate = algorithm.uses_p2p and cluster.ranks > MAX_WRITING_RANKS
         if not algorithm.agrees or name in SAME_TIME or is_slow_to_simulate:
             continue
         progress(f"simulating {name}")
-        if algorithm.writes_messages:
+        if algorithm.uses_p2p:
             found.append(_best_of_writing(estimator, algorithm))
             continue
         if algorithm.communicate is not None or algorithm.averages_gradients:
@@ -179,10 +179,10 @@ def _closing(advices: Sequence[Advice], ranks: int) -> list[str]:
             lines.append(f"{_named(first)} takes less time per sample, but {_more_samples(first.worth)}.")
     else:
         lines = [f"Try first: {_named(first)}.", *_remarks(first, waiting, advices[1:])]
-    if ranks > MOST_WRITING_RANKS:
-        left_out = ", ".join(name for name in registry.names() if registry.find(name).writes_messages)
+    if ranks > MAX_WRITING_RANKS:
+        left_out = ", ".join(name for name in registry.names() if registry.find(name).uses_p2p)
         lines.append(
-            f"Not simulated, because messages between more than {MOST_WRITING_RANKS} ranks take too long: {left_out}."
+            f"Not simulated, because messages between more than {MAX_WRITING_RANKS} ranks take too long: {left_out}."
         )
     lines.append(" ".join(f"{name} takes the same time as {other}." for name, other in SAME_TIME.items()))
     lines.append(
@@ -227,7 +227,7 @@ def _named(advice: Advice) -> str:
 
 def rounds_to_hear_of_all(algorithm: Algorithm, ranks: int) -> float:
     """The number of exchanges after which a rank has heard from all others, directly or through other ranks."""
-    if not algorithm.writes_messages or ranks == 1:
+    if not algorithm.uses_p2p or ranks == 1:
         return 1.0
     settings: Any = algorithm.settings
     if hasattr(settings, "alpha"):  # EASGD: at every exchange the centre moves by this share of the distance
@@ -282,7 +282,7 @@ def _worth(estimator: Estimator, algorithm: Algorithm) -> float | None:
 
 
 def _reason(estimator: Estimator, found: Estimate, apart: float) -> str:
-    if found.algorithm.writes_messages:
+    if found.algorithm.uses_p2p:
         return _reason_of_writing(found, apart)
     if found.waits.rounds:
         steps = round(found.steps_per_round)

@@ -25,7 +25,7 @@ from lasgd.run_folder.records import environment, read_json, write_json_atomical
 
 FILE = "chaos.json"
 
-MOST_S = 600.0
+MAX_S = 600.0
 """Seconds that a run may take beyond its budget of time: ranks have to start, and the model is evaluated."""
 
 
@@ -48,7 +48,7 @@ def try_out(settings: Settings, bars: Bars, out: Path) -> Trial:
     Raises LasgdError if one of the runs fails.
     """
     assert settings.seconds is not None
-    interrupts, limit_s = Interrupts(), settings.seconds + MOST_S
+    interrupts, limit_s = Interrupts(), settings.seconds + MAX_S
     with claimed(out), interrupts.caught():
         run = _run(settings, out / "faulty", interrupts, limit_s)
         if run is None:

@@ -18,7 +18,7 @@ from lasgd.core.codec import wire as wire_named
 from lasgd.core.counters import RECENT_STEPS
 from lasgd.core.delay import Delay
 from lasgd.core.header import Column
-from lasgd.core.momentum import LEAST_FRAGMENTS
+from lasgd.core.momentum import MIN_FRAGMENTS
 from lasgd.core.wire_choice import WireChoice
 from lasgd.lab.compare.measured import Measured
 from lasgd.lab.simulator.compute_models import CHUNK, ComputeModel
@@ -32,16 +32,16 @@ LATE_BY_A_ROUND = frozenset({"overlap_local_sgd", "parameter_server"})
 """Algorithms whose averages are one round old when they are merged, which their counts of staleness do not show."""
 
 # Limits that keep a simulation short, about half a second:
-_MOST_STEPS_PER_ROUND = 1000
+_MAX_STEPS_PER_ROUND = 1000
 _EVENTS = 40_000  # local steps of all ranks together
 _DRAWS = 600_000  # step times that are drawn for all ranks together; they are repeated after that
 _STEADY_ROUNDS = 12  # rounds, if all steps of a rank take the same time, so that every round is like the first
 _LASGD_ROUNDS = 200  # the same for algorithms that never wait: their rounds end at different places in a step
-_MOST_ROUNDS = 3000
-_LEAST_ROUNDS = 5
+_MAX_ROUNDS = 3000
+_MIN_ROUNDS = 5
 # The same for algorithms whose ranks send messages to each other:
 _WRITING_STEPS, _STEADY_WRITING_STEPS = 400, 40  # most simulated steps
-_LEAST_WRITING_STEPS = 10
+_MIN_WRITING_STEPS = 10
 _WRITTEN_ROUNDS = 10  # least number of exchanges, if they take place in the background
 _HEADERS = 500  # about the most rounds that may pass while a rank waits for a server
 _JOINED_ROUND_STEPS = 25  # simulated steps that a round takes at least, if each stands for several
@@ -54,7 +54,7 @@ class KeptTimes:
         self.model = model
         self._drawing = [model.durations(rank) for rank in range(ranks)]
         self._drawn: list[list[float]] = [[] for _ in range(ranks)]
-        self._most = max(_MOST_STEPS_PER_ROUND, _DRAWS // ranks)
+        self._most = max(_MAX_STEPS_PER_ROUND, _DRAWS // ranks)
 
     def first(self, rank: int, steps: int) -> list[float]:
         """The first step times of `rank`."""
@@ -161,7 +161,7 @@ class Estimate:
         lost_s = self.waits.for_network_s
         step_s = (self.round_s - lost_s) / self.steps_per_round
         steps = max(1, math.ceil(lost_s * (1 / ABOUT_EQUAL - 1) / step_s * (1 - 1e-9)))
-        return steps if steps <= _MOST_STEPS_PER_ROUND else None
+        return steps if steps <= _MAX_STEPS_PER_ROUND else None
 
 
 @dataclass(frozen=True)
@@ -199,18 +199,18 @@ class Estimator:
 
     def estimate(self, algorithm: Algorithm, steps_per_round: int) -> Estimate:
         """Simulates `algorithm` for as many steps as its rounds need."""
-        if algorithm.writes_messages:
+        if algorithm.uses_p2p:
             return self._estimate_writing(algorithm, steps_per_round)
         fragments, wire = self._settled() if algorithm.takes_fragments else (1, "fp32")
         never_waits = algorithm.communicate is not None
         round_steps = max(1.0, self.round_steps(fragments, wire)) if never_waits else steps_per_round
-        rounds = (_LASGD_ROUNDS if never_waits else _STEADY_ROUNDS) if self.is_steady else _MOST_ROUNDS
+        rounds = (_LASGD_ROUNDS if never_waits else _STEADY_ROUNDS) if self.is_steady else _MAX_ROUNDS
         affordable = _EVENTS / (self.cluster.ranks * round_steps)
         joined = 1
-        if affordable < min(rounds, 2 * _LEAST_ROUNDS):
+        if affordable < min(rounds, 2 * _MIN_ROUNDS):
             joined = max(1, int(round_steps / _JOINED_ROUND_STEPS)) if never_waits else steps_per_round
             affordable *= joined
-        rounds = max(_LEAST_ROUNDS, min(rounds, int(affordable)))
+        rounds = max(_MIN_ROUNDS, min(rounds, int(affordable)))
         steps = max(1, round(rounds * round_steps / joined))
         return self._simulated(algorithm, steps_per_round, steps=steps, joined=joined, fragments=fragments, wire=wire)
 
@@ -222,7 +222,7 @@ class Estimator:
     def _estimate_writing(self, algorithm: Algorithm, steps_per_round: int) -> Estimate:
         passing = max(1.0, self.round_steps(1) / steps_per_round)
         most = _STEADY_WRITING_STEPS if self.is_steady else _WRITING_STEPS
-        steps = max(_LEAST_WRITING_STEPS, min(most, int(_EVENTS / 4 / (self.cluster.ranks**2 * passing))))
+        steps = max(_MIN_WRITING_STEPS, min(most, int(_EVENTS / 4 / (self.cluster.ranks**2 * passing))))
         found = self._simulated(algorithm, steps_per_round, steps=steps, joined=steps_per_round)
         if not found.never_waits:
             return found
@@ -256,18 +256,18 @@ class Estimator:
         waits, replicas = Waits(self.cluster.ranks), replicas_of(simulation)
         for replica in replicas:
             # Else a header passes every IDLE_S until the first local step is over, which may wait for hours.
-            replica.tally.recent_s[0] = joined * self.step_s
-        cluster, paces = cluster_of(simulation, replicas, record=waits)
+            replica.counters.recent_s[0] = joined * self.step_s
+        cluster, run_states = cluster_of(simulation, replicas, record=waits)
         cluster.run()
         waits.close()
-        run = outcome(cluster, paces)
+        run = outcome(cluster, run_states)
         # The limit is computed from the same steps, so that chance has no part in the ratio.
-        alone_per_s = sum(rank.tally.samples / rank.compute_s for rank in run.ranks)
-        agreed = paces[0].round or run.rounds  # without those of the exact average at the end
+        alone_per_s = sum(rank.counters.samples / rank.compute_s for rank in run.ranks)
+        agreed = run_states[0].round or run.rounds  # without those of the exact average at the end
         bytes_sent = statistics.fmean(rank.bytes_sent for rank in run.ranks) - self._exact_bytes(run.rounds - agreed)
-        median_steps = statistics.median_low(rank.tally.local_steps for rank in run.ranks)
-        if algorithm.writes_messages:
-            agreed = statistics.fmean(rank.tally.exchanges for rank in run.ranks)
+        median_steps = statistics.median_low(rank.counters.local_steps for rank in run.ranks)
+        if algorithm.uses_p2p:
+            agreed = statistics.fmean(rank.counters.exchanges for rank in run.ranks)
         between = median_steps * joined / agreed if agreed else math.inf
         return Estimate(
             algorithm,
@@ -304,10 +304,10 @@ class Estimator:
         """The number of fragments and the wire format that a real run with default settings reaches, by its rules."""
         most = self.cluster.vector.elements
         if not self._all_reduce_s(1):
-            return min(LEAST_FRAGMENTS, most), "fp32"
-        delay, choice, fragments = Delay(LEAST_FRAGMENTS), WireChoice(), LEAST_FRAGMENTS
+            return min(MIN_FRAGMENTS, most), "fp32"
+        delay, choice, fragments = Delay(MIN_FRAGMENTS), WireChoice(), MIN_FRAGMENTS
         for _ in range(20 * RECENT_STEPS):
             fragments = delay.fragments(fragments, fragments, self.round_steps(fragments, choice.wire))
             if delay.steps and choice.take(delay.steps):
-                delay = Delay(LEAST_FRAGMENTS)
+                delay = Delay(MIN_FRAGMENTS)
         return min(fragments, most), choice.wire

@@ -22,11 +22,11 @@ from pathlib import Path
 from typing import Any
 
 from lasgd.algorithms import registry
-from lasgd.core.codec import Wire, piece_bytes
+from lasgd.core.codec import Codec, piece_bytes
 from lasgd.core.codec import wire as wire_named
 from lasgd.core.delay import Delay
 from lasgd.core.header import HEADER_COLUMNS
-from lasgd.core.momentum import LEAST_FRAGMENTS
+from lasgd.core.momentum import MIN_FRAGMENTS
 from lasgd.errors import ConfigurationError, DataError
 from lasgd.lab.emulation import conditions
 from lasgd.lab.emulation.frames import payload_share
@@ -41,7 +41,7 @@ from lasgd.run_folder.timeline import read_chrome_trace
 from lasgd.transport.cost import ring_all_reduce_s, ring_bytes_sent
 
 _KEPT_STEPS = 2000  # of each rank, the latest ones
-_LONGEST_HEADER = 100_000_000  # bytes that the safetensors format allows
+_MAX_HEADER = 100_000_000  # bytes that the safetensors format allows
 _FLOATING_POINT = frozenset({"F64", "F32", "F16", "BF16"})
 
 
@@ -181,7 +181,7 @@ def _vector_of(path: Path) -> Vector:
     """Reads the file's header only: 8 bytes with its length, and JSON (huggingface.co/docs/safetensors)."""
     try:
         with open(path, "rb") as file:
-            header = json.loads(file.read(min(int.from_bytes(file.read(8), "little"), _LONGEST_HEADER)))
+            header = json.loads(file.read(min(int.from_bytes(file.read(8), "little"), _MAX_HEADER)))
         tensors = [entry for name, entry in header.items() if name != "__metadata__"]
         real = [entry for entry in tensors if entry["dtype"] in _FLOATING_POINT]
         elements = sum(math.prod(entry["shape"]) for entry in real)
@@ -215,7 +215,7 @@ def _network(
     return network, source
 
 
-def _wire(run: RunRecord) -> Wire | None:
+def _wire(run: RunRecord) -> Codec | None:
     return wire_named(run.wire or run.settings.get("wire", "fp32"))
 
 
@@ -234,7 +234,7 @@ def _why_unknown(run: RunRecord, rounds: Sequence[float]) -> str | None:
     algorithm = registry.find(run.algorithm) if run.algorithm in registry.names() else None
     if algorithm is not None and algorithm.averages_gradients and run.settings.get("ddp", True):
         return "averaged gradients in several buckets a step, while it computed"
-    if algorithm is not None and algorithm.writes_messages:
+    if algorithm is not None and algorithm.uses_p2p:
         return "sent its averages as messages between single ranks"
     return None
 
@@ -245,7 +245,7 @@ def _first_bytes(run: RunRecord, vector: Vector) -> tuple[int, float]:
     if own is None:
         asked = {name: run.settings[name] for name in ("momentum", "outer_momentum") if name in run.settings}
         own = Settings(algorithm=run.algorithm, ranks=run.world_size, **asked).algorithm_settings()
-    fragments = LEAST_FRAGMENTS if own.get("outer_momentum") else 1
+    fragments = MIN_FRAGMENTS if own.get("outer_momentum") else 1
     if run.settings.get("wire") == "auto":
         return fragments, vector.nbytes / fragments  # it begins in fp32
     return fragments, _travelling_bytes(run, vector, fragments)
@@ -271,7 +271,7 @@ def _estimated(
     if fragments > 1 and run.settings.get("fragments") == "auto":
         first_fragments, first_bytes = _first_bytes(run, vector)
         first_bytes += _header_bytes(n)
-        least_rounds = max(Delay.LEAST_ROUNDS, first_fragments)  # before anything changes
+        least_rounds = max(Delay.MIN_ROUNDS, first_fragments)  # before anything changes
         if first_bytes >= Delay.CLEAR_CHANGE * n_bytes and len(rounds) > least_rounds + fragments:
             s_per_byte = (min(rounds[1:least_rounds]) - late_s) / (first_bytes - n_bytes)
             fixed_s = late_s - s_per_byte * n_bytes

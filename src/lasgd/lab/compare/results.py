@@ -68,10 +68,10 @@ def results(plan: Plan, folders: Folders) -> dict[str, Any]:
     targets = {condition: _target(plan, condition, found) for condition in conditions}
     own = next((entry for entry in entries.values() if entry.is_yardstick), yardstick())
     yardsticks = {cell: folders.read(cell) for cell in dict.fromkeys(Cell(own, c.condition, c.seed) for c in found)}
-    pace = {(cell.condition, cell.seed): figures(folder)["steps_per_s"] for cell, folder in yardsticks.items()}
+    run_state = {(cell.condition, cell.seed): figures(folder)["steps_per_s"] for cell, folder in yardsticks.items()}
     return {
         "runs": [
-            _run(plan, cell, folder, targets[cell.condition], pace[cell.condition, cell.seed])
+            _run(plan, cell, folder, targets[cell.condition], run_state[cell.condition, cell.seed])
             for cell, folder in found.items()
         ],
         "target": {"given": plan.target, "rule": _rule(plan), "top1": targets},
@@ -126,7 +126,7 @@ def _target(plan: Plan, condition: str, found: Mapping[Cell, Folder]) -> float |
     return None if reached is None else TARGET_SHARE * reached
 
 
-def _run(plan: Plan, cell: Cell, found: Folder, target: float | None, pace: float | None) -> dict[str, Any]:
+def _run(plan: Plan, cell: Cell, found: Folder, target: float | None, run_state: float | None) -> dict[str, Any]:
     known = figures(found)
     error = known.pop("error")
     if plan.is_tuned(cell.entry) and cell.lr is None:
@@ -138,7 +138,7 @@ def _run(plan: Plan, cell: Cell, found: Folder, target: float | None, pace: floa
         "seed": cell.seed,
         "lr": cell.lr if cell.lr is not None else cell.entry.own.get("lr", plan.shared.lr),
         **known,
-        "retention": rate / pace if rate and pace else None,
+        "retention": rate / run_state if rate and run_state else None,
         **to_target(found.metrics, target if known["status"] == "finished" else None),
         "folder": cell.folder.as_posix(),
         "error": error,

@@ -6,8 +6,8 @@ as long as in data centres.
 """
 
 ORDINARY_BYTES = 1500
-LONGEST_BYTES = 9000
-LONGEST_S = 3.6e-3
+MAX_BYTES = 9000
+MAX_S = 3.6e-3
 """The longest time that a frame may take; on slow links long frames would take much longer."""
 
 _TCP_BYTES, _ETHERNET_BYTES = 52, 14  # headers: 20 bytes of IP and 32 of TCP with time stamps; 14 around the packet
@@ -15,7 +15,7 @@ _TCP_BYTES, _ETHERNET_BYTES = 52, 14  # headers: 20 bytes of IP and 32 of TCP wi
 
 def mtu_bytes(bandwidth_bytes_per_s: float) -> int:
     """The longest IP packet: 1500 bytes on slow links, up to 9000 bytes from 20 mbit/s on."""
-    return round(min(LONGEST_BYTES, max(ORDINARY_BYTES, LONGEST_S * bandwidth_bytes_per_s)))
+    return round(min(MAX_BYTES, max(ORDINARY_BYTES, MAX_S * bandwidth_bytes_per_s)))
 
 
 def frame_bytes(bandwidth_bytes_per_s: float) -> int:

@@ -20,7 +20,7 @@ from typing import Protocol
 import torch
 from torch import nn
 
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.errors import ConfigurationError, LasgdError, counted
 from lasgd.lab.emulation.faults import Fault, Faults
 from lasgd.lab.emulation.links import ShapedNetwork
@@ -186,11 +186,11 @@ class TriedRank:
         self._out, self._steps = out, StepLog(out, rank)
 
     @torch.no_grad()
-    def at_boundary(self, model: nn.Module, round_: int, tally: Tally) -> None:
+    def at_boundary(self, model: nn.Module, round_: int, counters: RankCounters) -> None:
         """Notes the step that has been taken, and brings about what is due after `round_` rounds."""
-        self._steps.add(tally.samples, round_)
-        for fault in [fault for fault in self._waiting if fault.at.has_come(round_, tally.elapsed_s)]:
+        self._steps.add(counters.samples, round_)
+        for fault in [fault for fault in self._waiting if fault.at.has_come(round_, counters.elapsed_s)]:
             self._waiting.remove(fault)
             for parameter in model.parameters():
                 parameter.fill_(float("nan"))
-            note_fault(self._out, FaultRecord(fault=str(fault), happened_s=round(tally.elapsed_s, 3), round=round_))
+            note_fault(self._out, FaultRecord(fault=str(fault), happened_s=round(counters.elapsed_s, 3), round=round_))

@@ -13,17 +13,17 @@ from torch import Tensor
 
 from lasgd.errors import PeerError
 from lasgd.lab.emulation.link_cost import EmulatedLink
-from lasgd.lab.emulation.padded_mail import PaddedMail
-from lasgd.transport.base import Group, GroupWithLane, GroupWithMail, GroupWithPieces, Lane
+from lasgd.lab.emulation.padded_mail import PaddedP2PTransport
+from lasgd.transport.base import GradientGroup, SupportsAllToAll, SupportsGradientGroup, SupportsP2P, Transport
 from lasgd.transport.gloo import megabytes
 
 
-class PaddedGroup:
+class PaddedTransport:
     """Passes every call on to another group, and then sleeps until the call would have ended on the emulated link."""
 
     def __init__(
         self,
-        group: Group,
+        group: Transport,
         link: EmulatedLink,
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
@@ -116,17 +116,17 @@ class PaddedGroup:
         while (left_s := end_s - self.clock()) > 0:
             self._sleep(left_s)
 
-    def wait_lane(self, timeout_s: float) -> PaddedLane:
+    def wait_gradient_group(self, timeout_s: float) -> PaddedGradientGroup:
         """Opens the wrapped group's lane, on the same emulated link."""
-        if not isinstance(self._group, GroupWithLane):
+        if not isinstance(self._group, SupportsGradientGroup):
             raise TypeError(f"{type(self._group).__name__} has no lane")
-        return PaddedLane(self._group.wait_lane(timeout_s), self)
+        return PaddedGradientGroup(self._group.wait_gradient_group(timeout_s), self)
 
-    def wait_mail(self, timeout_s: float) -> PaddedMail:
+    def wait_p2p(self, timeout_s: float) -> PaddedP2PTransport:
         """Opens the wrapped group's boxes, on the same emulated link."""
-        if not isinstance(self._group, GroupWithMail):
+        if not isinstance(self._group, SupportsP2P):
             raise TypeError(f"{type(self._group).__name__} has no mail")
-        return PaddedMail(self._group.wait_mail(timeout_s), self.rank, self.link)
+        return PaddedP2PTransport(self._group.wait_p2p(timeout_s), self.rank, self.link)
 
     def wait_exchange(self, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
         """Tells every member's value to all members, without a delay: these are kilobytes at the start of a run."""
@@ -136,8 +136,8 @@ class PaddedGroup:
         """Leaves the wrapped group."""
         self._group.leave(reason)
 
-    def _with_pieces(self) -> GroupWithPieces:
-        if not isinstance(self._group, GroupWithPieces):
+    def _with_pieces(self) -> SupportsAllToAll:
+        if not isinstance(self._group, SupportsAllToAll):
             raise TypeError(f"{type(self._group).__name__} moves no pieces")
         return self._group
 
@@ -153,42 +153,42 @@ class StartedPadded:
     timeout_s: float
 
 
-class PaddedLane:
+class PaddedGradientGroup:
     """Passes all-reduces on to another lane, and makes them follow each other on the emulated link.
 
     Each begins when all members have joined it and the one before has ended, and takes its emulated time from then on.
     """
 
-    def __init__(self, lane: Lane, group: PaddedGroup):
-        self._lane, self._group = lane, group
+    def __init__(self, gradient_group: GradientGroup, group: PaddedTransport):
+        self._gradient_group, self._group = gradient_group, group
         self._free_s = 0.0  # when the link has carried all that was sent before
 
     @property
     def process_group(self) -> dist.ProcessGroup:
         """The wrapped lane's process group. Its own collectives are not padded; see `wait_broadcast_rest`."""
-        return self._lane.process_group
+        return self._gradient_group.process_group
 
     @property
     def backend(self) -> dist.ProcessGroupGloo:
         """The Gloo group that carries `process_group`."""
-        return self._lane.backend
+        return self._gradient_group.backend
 
     def set_timeout(self, timeout_s: float) -> None:
         """Limits later collectives of `process_group`."""
-        self._lane.set_timeout(timeout_s)
+        self._gradient_group.set_timeout(timeout_s)
 
     def start_all_reduce(self, tensor: Tensor, timeout_s: float, is_payload: bool = True) -> StartedPadded:
         """Begins to replace the tensor by its sum over the members, in place."""
         begin_s = self._group.clock()
-        marker = self._lane.start_all_reduce(torch.zeros(1), timeout_s, is_payload=False)
-        inner = self._lane.start_all_reduce(tensor, timeout_s, is_payload)
+        marker = self._gradient_group.start_all_reduce(torch.zeros(1), timeout_s, is_payload=False)
+        inner = self._gradient_group.start_all_reduce(tensor, timeout_s, is_payload)
         return StartedPadded(marker, inner, tensor.nbytes, begin_s, timeout_s)
 
     def wait_all_reduce(self, started: StartedPadded) -> None:
         """Waits until the sum would be complete on the emulated link."""
-        self._lane.wait_all_reduce(started.marker)
+        self._gradient_group.wait_all_reduce(started.marker)
         joined_s = self._group.clock()
-        self._lane.wait_all_reduce(started.inner)
+        self._gradient_group.wait_all_reduce(started.inner)
         self._free_s = max(self._free_s, joined_s) + self._group.link.all_reduce_s(started.n_bytes, 0)
         what = f"all-reduce of gradients of {started.n_bytes / 1e6:.3g} MB"
         self._group.wait_end(what, self._group.clock(), self._free_s, started.begin_s, started.timeout_s)
@@ -199,12 +199,12 @@ class PaddedLane:
 
     def failure(self, error: Exception, what: str, after_s: float) -> PeerError:
         """Closes the wrapped lane after an `error` of `process_group`, and returns the PeerError that explains it."""
-        return self._lane.failure(error, what, after_s)
+        return self._gradient_group.failure(error, what, after_s)
 
     def check_peers(self) -> None:
         """Raises PeerError if another rank has reported a failure."""
-        self._lane.check_peers()
+        self._gradient_group.check_peers()
 
     def leave(self) -> None:
         """Closes the wrapped lane."""
-        self._lane.leave()
+        self._gradient_group.leave()

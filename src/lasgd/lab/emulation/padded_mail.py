@@ -10,13 +10,13 @@ from dataclasses import replace
 from torch import Tensor
 
 from lasgd.lab.emulation.link_cost import EmulatedLink
-from lasgd.transport.base import Letter, Mail
+from lasgd.transport.base import P2PMessage, P2PTransport
 
 HEAD_BYTES = 64
 """Bytes that a letter has beside its values."""
 
 
-class PaddedMail:
+class PaddedP2PTransport:
     """Passes letters on to another mail, and hands them out as late as they would arrive on emulated links.
 
     Letters pass the sender's link one after another, and then the receiver's link in the same way. A letter sent at t
@@ -25,16 +25,16 @@ class PaddedMail:
     hosts this is as exact as their clocks. Letters from a rank to itself take no time.
     """
 
-    def __init__(self, mail: Mail, rank: int, link: EmulatedLink, clock: Callable[[], float] = time.time):
-        self._mail, self._rank, self._link, self._clock = mail, rank, link, clock
+    def __init__(self, p2p: P2PTransport, rank: int, link: EmulatedLink, clock: Callable[[], float] = time.time):
+        self._p2p, self._rank, self._link, self._clock = p2p, rank, link, clock
         self._up_free_s = self._down_free_s = 0.0  # when the last letter has passed this rank's link, out and in
         self._sending, self._taking_in = threading.Lock(), threading.Lock()
-        self._waiting: dict[int, list[Letter]] = {}  # by box, in the order in which they came in
+        self._waiting: dict[int, list[P2PMessage]] = {}  # by box, in the order in which they came in
 
     @property
     def bytes_sent(self) -> int:
         """Bytes of the letters that this rank has sent, as the wrapped mail counts them."""
-        return self._mail.bytes_sent
+        return self._p2p.bytes_sent
 
     def send(self, peer: int, box: int, values: Tensor | None, weight: float, note: int, due_s: float = 0.0) -> None:
         """Sends a letter at once, marked with the time at which it leaves the emulated link."""
@@ -43,14 +43,14 @@ class PaddedMail:
                 begin_s = max(self._clock(), self._up_free_s)
                 self._up_free_s = begin_s + self._link.message_s(_bytes(values))
                 due_s = self._up_free_s + self._link.latency_s
-        self._mail.send(peer, box, values, weight, note, due_s)
+        self._p2p.send(peer, box, values, weight, note, due_s)
 
-    def wait_receive(self, box: int, peer: int | None, timeout_s: float) -> Letter | None:
+    def wait_receive(self, box: int, peer: int | None, timeout_s: float) -> P2PMessage | None:
         """Takes the next letter out of this rank's box, once it has passed this rank's emulated link."""
         waiting = self._waiting.setdefault(box, [])
         deadline_s = self._clock() + timeout_s
         while True:
-            while (letter := self._mail.wait_receive(box, None, 0.0)) is not None:
+            while (letter := self._p2p.wait_receive(box, None, 0.0)) is not None:
                 waiting.append(self._taken_in(letter))
             from_peer = (letter for letter in waiting if peer in (None, letter.source))
             first = min(from_peer, key=lambda letter: letter.due_s, default=None)
@@ -61,11 +61,11 @@ class PaddedMail:
             until_s = deadline_s if first is None else min(deadline_s, first.due_s)
             if now_s >= deadline_s:
                 return None
-            letter = self._mail.wait_receive(box, None, max(0.0, until_s - now_s))
+            letter = self._p2p.wait_receive(box, None, max(0.0, until_s - now_s))
             if letter is not None:
                 waiting.append(self._taken_in(letter))
 
-    def _taken_in(self, letter: Letter) -> Letter:
+    def _taken_in(self, letter: P2PMessage) -> P2PMessage:
         """The letter, marked with the time at which it has passed this rank's link, after those before it."""
         if letter.source == self._rank:
             return replace(letter, due_s=0.0)
@@ -77,7 +77,7 @@ class PaddedMail:
 
     def leave(self) -> None:
         """Closes the wrapped mail."""
-        self._mail.leave()
+        self._p2p.leave()
 
 
 def _bytes(values: Tensor | None) -> int:

@@ -110,7 +110,7 @@ def to_target(source: Source, condition: str) -> Table:
     return Table.of([row for _, row in sorted(rows, key=lambda found: found[0])], left=["algorithm"])
 
 
-def pace(source: Source) -> Table:
+def run_state(source: Source) -> Table:
     """Retention and waiting, with a row for each entry and condition."""
     rows = [
         {

@@ -78,7 +78,7 @@ def html(source: Source) -> str:
         machine=_machine_line(source),
         looks=of_entry,
         conditions=[_condition(source, condition, of_entry) for condition in source.conditions],
-        pace=tables.pace(source),
+        run_state=tables.run_state(source),
         pace_says=PACE,
         bars=[
             charts.bars(source, of_entry, lambda run: run.figures["retention"], name="retention"),
@@ -121,7 +121,7 @@ def markdown(source: Source) -> str:
         parts += ["**Before you rely on these figures:**", "\n".join(f"- {warning}" for warning in found)]
     for condition in source.conditions:
         parts += [f"## {condition}", meaning(condition), tables.to_target(source, condition).markdown()]
-    parts += ["## Pace and waiting", PACE, tables.pace(source).markdown()]
+    parts += ["## Pace and waiting", PACE, tables.run_state(source).markdown()]
     parts += ["## Staleness and bytes", TRAFFIC, tables.traffic(source).markdown()]
     if source.grid:
         parts += ["## Learning rates", grid_says(source), tables.grid(source).markdown()]

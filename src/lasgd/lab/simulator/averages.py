@@ -8,24 +8,24 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lasgd.core.codec import CodedMean, Wire, piece_bytes
+from lasgd.core.codec import Codec, QuantizedAllReduce, piece_bytes
 from lasgd.core.requests import AllReduceMean, Contribution, Mean
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 from lasgd.lab.simulator.process import Rank
 
 
 class Averages:
     """Does for all ranks at once what each of them does in a real run."""
 
-    def __init__(self, wire: Wire | None, ranks: Sequence[Rank], pace: Pace):
-        """`wire`: the format in which means travel when `pace.wire` is not fp32, unless they are asked for exactly."""
-        self._wire, self._n, self._pace = wire, len(ranks), pace
+    def __init__(self, wire: Codec | None, ranks: Sequence[Rank], run_state: RunState):
+        """`wire`: the format in which means travel when `run_state.wire` is not fp32, unless they are asked for exactly."""
+        self._wire, self._n, self._run_state = wire, len(ranks), run_state
         replicas = [rank.replica for rank in ranks if rank.work is not None]
-        self._coded: list[CodedMean] = []
+        self._coded: list[QuantizedAllReduce] = []
         if wire is not None and replicas:
             first = replicas[0].parameters()  # all ranks begin with rank 0's values
             self._coded = [
-                CodedMean(wire, index, len(replicas), latest=first.clone()) for index in range(len(replicas))
+                QuantizedAllReduce(wire, index, len(replicas), latest=first.clone()) for index in range(len(replicas))
             ]
         self._of_all = self._coded
 
@@ -39,7 +39,7 @@ class Averages:
     def travelling_bytes(self, request: AllReduceMean) -> int:
         """Bytes that an all-reduce of it moves; with a wire format, the codes of all pieces together."""
         values = request.sent.values
-        if self._wire is None or request.exact or self._pace.wire == "fp32":
+        if self._wire is None or request.exact or self._run_state.wire == "fp32":
             return values.nbytes
         return self._n * piece_bytes(self._wire, values.numel(), self._n)
 
@@ -51,7 +51,7 @@ class Averages:
         if not isinstance(values, Tensor):
             return Mean(values, header)
         is_coded = bool(self._coded) and not first.exact and values.numel() > 0
-        if is_coded and self._pace.wire != "fp32":
+        if is_coded and self._run_state.wire != "fp32":
             return Mean(self._coded_mean(contributions, weight), header, shared={})
         if not weight or not values.numel():
             return Mean(values if weight else None, header)

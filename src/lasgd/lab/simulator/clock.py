@@ -20,7 +20,7 @@ from lasgd.errors import ConfigurationError
 NEAR = 128
 """The number of moments that a window should hold: about as many as fit into the processor's nearest cache."""
 
-MOST_NEAR = 1024
+MAX_NEAR = 1024
 """When the present window holds more moments than this, windows are made narrower."""
 
 
@@ -73,7 +73,7 @@ class Clock:
         while not self.is_stopped:
             if not moments and not self._open_window():
                 return
-            if len(moments) > MOST_NEAR:
+            if len(moments) > MAX_NEAR:
                 self._divide()
             self.now_s = time_s = heappop(moments)
             actors = at.pop(time_s)
@@ -100,7 +100,7 @@ class Clock:
         for later in self._later.values():
             moments += later
         self._later, self._windows = {}, []
-        middle = MOST_NEAR // 2
+        middle = MAX_NEAR // 2
         self._width_s = (moments[middle] - moments[0]) / middle * NEAR
         self._window = int(moments[0] / self._width_s)
         self._moments.clear()

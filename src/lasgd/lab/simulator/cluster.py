@@ -18,7 +18,7 @@ same moment happen in the order in which they were foreseen, so the same input g
     ExchangeEnded    when the rank's `exchange` is over
     messages         see mailboxes.py
 
-All ranks share one agreement (`Pace`): its conclusions are equal on all ranks by construction, and it takes in each
+All ranks share one agreement (`RunState`): its conclusions are equal on all ranks by construction, and it takes in each
 round once. Ranks that agree on nothing have one each. Where ranks write to each other the local steps that would begin
 after the agreed end are not taken, and what `compute` does instead of them takes no time.
 """
@@ -36,7 +36,7 @@ import torch
 from torch import Tensor
 
 from lasgd.algorithms.registry import Algorithm, Text
-from lasgd.core.codec import Wire
+from lasgd.core.codec import Codec
 from lasgd.core.header import Column, header_row
 from lasgd.core.requests import (
     AllReduceMean,
@@ -49,7 +49,7 @@ from lasgd.core.requests import (
     NextRound,
     Update,
 )
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError, ProtocolError
 from lasgd.lab.simulator.averages import Averages
 from lasgd.lab.simulator.buckets import NO_OVERLAP, Buckets
@@ -66,13 +66,13 @@ AllReduceSeconds = Callable[[int, float], float]
 
 
 class Means(Protocol):
-    """Who keeps means of the replicas, for evaluation: lasgd.runtime.engine.mean_collector.MeanKeeper."""
+    """Who keeps means of the replicas, for evaluation: lasgd.runtime.engine.mean_collector.MeanCollector."""
 
-    def is_wanted(self, pace: Pace) -> bool:
+    def is_wanted(self, run_state: RunState) -> bool:
         """Somebody would use a mean of this moment."""
         ...
 
-    def take(self, begin: int, values: Tensor, pace: Pace) -> None:
+    def take(self, begin: int, values: Tensor, run_state: RunState) -> None:
         """One round's mean of the elements from `begin` on. Copies what it needs."""
         ...
 
@@ -88,7 +88,7 @@ class Links:
     """What carries the messages that ranks write to each other, for algorithms that have some."""
     buckets: Buckets = NO_OVERLAP
     """How gradients are cut for their all-reduce, which then overlaps with the backward pass."""
-    wire: Wire | None = None
+    wire: Codec | None = None
     """The format in which means travel while the ranks' pace says so, unless they are asked for exactly."""
 
 
@@ -102,13 +102,13 @@ class Cluster:
         self,
         algorithm: Algorithm,
         ranks: Sequence[Rank],
-        paces: Sequence[Pace],
+        run_states: Sequence[RunState],
         links: Links,
         record: Trace | None = None,
         recorded_ranks: int | None = None,
         means: Means | None = None,
     ):
-        """`paces` has one agreement, for all ranks, or one for each. Raises ConfigurationError without any rank.
+        """`run_states` has one agreement, for all ranks, or one for each. Raises ConfigurationError without any rank.
 
         `record` is told of the first `recorded_ranks` ranks only (None: of all).
         """
@@ -123,17 +123,17 @@ class Cluster:
         """`stop` came before the end."""
         self.rounds = 0
         self.ranks = ranks
-        self._algorithm, self._paces, self._links = algorithm, paces, links
+        self._algorithm, self._run_states, self._links = algorithm, run_states, links
         self._record, self._means = record, means
         self._recorded_ranks = len(ranks) if recorded_ranks is None else recorded_ranks
         self._processes: list[Process] = []  # of compute, by rank
         self._communicating: list[Process] = []  # of communicate, by rank; empty where there is none
         self._exchanging: list[Process] = []  # of exchange, by rank; empty where there is none
         self._mailboxes: Mailboxes | None = None
-        if algorithm.writes_messages:
+        if algorithm.uses_p2p:
             assert links.network is not None, "messages need a network"
             self._mailboxes = Mailboxes(self.clock, links.network, links.vector_bytes, driver=self)
-        self._averages = Averages(links.wire, ranks, paces[0])
+        self._averages = Averages(links.wire, ranks, run_states[0])
         self._joining: list[Process | None] = [None] * len(ranks)  # by rank
         self._n_joined = 0
         self._under_way: Arrival | None = None  # the latest all-reduce
@@ -170,7 +170,7 @@ class Cluster:
             raise ProtocolError(self._deadlock(waiting, receiving))
         self._forget_processes()
         for rank in self.ranks:
-            rank.replica.show_average()  # where the text has left one to be shown
+            rank.replica.apply_final_average()  # where the text has left one to be shown
 
     def stop(self) -> None:
         """Ends `run` at the present moment, without a last exact average. A signal handler may call it.
@@ -198,7 +198,7 @@ class Cluster:
 
     def _begin(self) -> None:
         for rank in self.ranks:
-            rank.tally.start_clock(0.0)
+            rank.counters.start_clock(0.0)
         computing = self._processes = self._processes_of(self._algorithm.compute, self._gradient_is_there)
         communicating = self._communicating = self._processes_of(self._algorithm.communicate, self.advance)
         exchanging = self._exchanging = self._processes_of(self._algorithm.exchange, self.advance)
@@ -214,16 +214,16 @@ class Cluster:
         return [] if text is None else [self._process(index, text, act) for index in range(len(self.ranks))]
 
     def _process(self, index: int, text: Text, act: Callable[[Process], None]) -> Process:
-        rank, pace = self.ranks[index], self._paces[index % len(self._paces)]
+        rank, run_state = self.ranks[index], self._run_states[index % len(self._run_states)]
         if self._algorithm.communicate is None:
-            pace = OwnPace(pace)
+            run_state = OwnPace(run_state)
         record = self._record if index < self._recorded_ranks else None
         return Process(
             index,
             rank,
-            pace,
+            run_state,
             is_compute=text is self._algorithm.compute,
-            text=text(rank.replica, pace),
+            text=text(rank.replica, run_state),
             act=act,
             record=record,
         )
@@ -248,9 +248,9 @@ class Cluster:
             request = send(answer)
             while True:
                 if type(request) is Gradient:
-                    if process.pace.end is None:
+                    if process.run_state.end is None:
                         break
-                    if not self._algorithm.writes_messages:
+                    if not self._algorithm.uses_p2p:
                         self._close(process)
                         return
                     self._leave(process)
@@ -293,7 +293,7 @@ class Cluster:
         if process.rank.left_s is not None:
             return  # of a step that was not taken
         if process.work is not None:
-            process.work.update(process.pace.progress)
+            process.work.update(process.run_state.progress)
         process.stopwatch.step_done(self.clock.now_s)
 
     def _wait_exchange_ended(self, process: Process) -> Waiting | None:
@@ -306,10 +306,10 @@ class Cluster:
 
     def _leave(self, process: Process) -> None:
         """Takes no more local steps."""
-        rank, tally = process.rank, process.tally
+        rank, counters = process.rank, process.counters
         if rank.left_s is None:
-            rank.left_s, rank.compute_s = self.clock.now_s, tally.boundary_s - tally.waited_s
-            tally.has_left = True
+            rank.left_s, rank.compute_s = self.clock.now_s, counters.boundary_s - counters.waited_s
+            counters.has_left = True
 
     def _close(self, process: Process) -> None:
         process.has_ended = True
@@ -317,7 +317,7 @@ class Cluster:
             self._leave(process)
         elif self._exchanging and process is self._exchanging[process.index]:
             self._exchange_has_ended(process)
-        self._note_end(process.pace)
+        self._note_end(process.run_state)
 
     def _exchange_has_ended(self, process: Process) -> None:
         computing = self._processes[process.index]
@@ -325,8 +325,8 @@ class Cluster:
             computing.waits_since_s = None
             self.advance(computing)
 
-    def _note_end(self, pace: Pace) -> None:
-        if self.ended_s is None and pace.end is not None:
+    def _note_end(self, run_state: RunState) -> None:
+        if self.ended_s is None and run_state.end is not None:
             self.ended_s = self.clock.now_s
             if self._mailboxes is not None:
                 self.clock.at(self.clock.now_s, ScheduledCall(self._end_waiting))
@@ -341,7 +341,7 @@ class Cluster:
         now_s = self.clock.now_s
         if process.arrived_s is not None:
             self.clock.at(max(process.arrived_s + request.not_before_s, now_s), process)
-        elif process.tally.local_steps or process.rank.left_s is not None:
+        elif process.counters.local_steps or process.rank.left_s is not None:
             self.clock.at(now_s + request.not_before_s, process)
         else:
             computing = self._processes[process.index]
@@ -350,14 +350,16 @@ class Cluster:
 
     def _join(self, process: Process, request: AllReduceMean) -> Waiting:
         index, now_s, replica, sent = process.index, self.clock.now_s, process.rank.replica, request.sent
-        row = header_row(process.tally, sent.weight, replica.health, round_s=process.round_s, parts=process.round_parts)
+        row = header_row(
+            process.counters, sent.weight, replica.health, round_s=process.round_s, parts=process.round_parts
+        )
         _ROW.pack_into(self._rows, process.seat * _ROW.size, *row)
         process.round_parts = len(replica.fragments)
         process.request, process.joined_s = request, now_s
         if request.exact and process.is_compute:
             self._leave(process)
         if sent.is_gradient:
-            computed_s = process.duration_s - process.rank.stall_s(process.tally.local_steps)
+            computed_s = process.duration_s - process.rank.stall_s(process.counters.local_steps)
             before_s = self._links.buckets.ready_before_end_s(sent.values.nbytes, computed_s)
             self._ready_s = max(self._ready_s, now_s - before_s)
         self._joining[index] = process
@@ -379,7 +381,7 @@ class Cluster:
         n_bytes = self._averages.travelling_bytes(joined[0].request)
         now_s = self.clock.now_s
         if joined[0].request.exact:
-            self._note_end(joined[0].pace)
+            self._note_end(joined[0].run_state)
         end_s = now_s + self._seconds(n_bytes)
         if joined[0].request.sent.is_gradient:
             last_bytes = self._links.buckets.last_bytes(n_bytes)
@@ -416,8 +418,8 @@ class Cluster:
             self.advance(process, mean)
         if is_travelling:
             return  # who reads it later knows the end later
-        self._note_end(joined[0].pace)
-        if not first.exact and (waits or self._algorithm.writes_messages):
+        self._note_end(joined[0].run_state)
+        if not first.exact and (waits or self._algorithm.uses_p2p):
             self._keep_replica()
 
     def _wait_arrival(self, process: Process) -> Mean | Waiting:
@@ -448,15 +450,15 @@ class Cluster:
     def _keep_mean(self, request: AllReduceMean, mean: Mean) -> None:
         """Keeps the mean of a round that no rank waited for: replicas were equal to it at no moment."""
         if self._means is not None and isinstance(mean.values, Tensor) and mean.values.numel():
-            self._means.take(request.sent.begin, mean.values, self._paces[0])
+            self._means.take(request.sent.begin, mean.values, self._run_states[0])
 
     def _keep_replica(self) -> None:
         """After a round: the replica, where all are equal now; else their mean."""
-        if self._means is None or not self._means.is_wanted(self._paces[0]):
+        if self._means is None or not self._means.is_wanted(self._run_states[0]):
             return
         replicas = [rank.replica for rank in self.ranks]
-        vector = mean_replica(replicas) if self._algorithm.writes_messages else replicas[0].parameters()
-        self._means.take(0, vector, self._paces[0])
+        vector = mean_replica(replicas) if self._algorithm.uses_p2p else replicas[0].parameters()
+        self._means.take(0, vector, self._run_states[0])
 
     def _deadlock(self, waiting_for_gradient: Sequence[int], receiving: Sequence[tuple[int, int | None]] = ()) -> str:
         joined = [process.index for process in self._joining if process is not None]

@@ -30,7 +30,7 @@ from torch import Tensor
 _X, _U, _R, _S, _M = range(5)
 _FROM, _TO, _PARTS = 1e-4, 4.0, 400
 """Range and number of the values of c that are tried. Above 2 (1 + mu) <= 4 SGD is unstable even without averaging."""
-_LEAST_SHRINKING = 1e-9
+_MIN_SHRINKING = 1e-9
 """A difference that shrinks less than this in a cycle counts as growing: eigenvalues are no more exact."""
 
 
@@ -61,7 +61,7 @@ class Cycle:
 
         Infinite where differences grow.
         """
-        if self.growth(c) > 1 - _LEAST_SHRINKING:
+        if self.growth(c) > 1 - _MIN_SHRINKING:
             return math.inf
         kick = torch.zeros(4, dtype=torch.float64)
         kick[_X], kick[_U] = -1.0, 1.0
@@ -141,7 +141,7 @@ def _spectral_radius(whole: Tensor) -> float:
 
 def _least_growing(growth: Callable[[float], float]) -> float:
     rates = torch.logspace(math.log10(_FROM), math.log10(_TO), _PARTS, dtype=torch.float64)
-    return next((c for c in rates.tolist() if growth(c) > 1 - _LEAST_SHRINKING), math.inf)
+    return next((c for c in rates.tolist() if growth(c) > 1 - _MIN_SHRINKING), math.inf)
 
 
 def variance_alone(c: float, momentum: float) -> float:

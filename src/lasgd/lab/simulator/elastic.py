@@ -2,13 +2,13 @@
 
 It does what real ranks do with a lighthouse (rendezvous/membership_service.py, runtime/membership/reconfiguration.py), by the same rules of core:
 
-    a rank falls silent    the round under way never ends. After SILENT_S the others go on without it
+    a rank falls silent    the round under way never ends. After HEARTBEAT_TIMEOUT_S the others go on without it
     it is back             it enters with the next epoch, sits out a cycle, and keeps what it has learnt alone
     a rank joins           it enters in the same way, takes the others' mean, and then begins to train
     the end is agreed      whoever is away then comes too late
 
 Two things are simpler than in reality: to form a new group takes no time, and a rank that is away for less than
-SILENT_S only makes the round later.
+HEARTBEAT_TIMEOUT_S only makes the round later.
 """
 
 from __future__ import annotations
@@ -21,32 +21,32 @@ import torch
 
 from lasgd.core.health import Health
 from lasgd.core.requests import AllReduceMean, Failure, NextRound
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError, LasgdError, PeerError
 from lasgd.lab.emulation.faults import Fault, Faults
 from lasgd.lab.simulator.cluster import Cluster
 from lasgd.lab.simulator.mailboxes import WAITING, Waiting
 from lasgd.lab.simulator.process import Arrival, Process, Rank, ScheduledCall
-from lasgd.rendezvous.membership_service import SILENT_S
+from lasgd.rendezvous.membership_service import HEARTBEAT_TIMEOUT_S
 from lasgd.run_folder.records import FaultRecord
-from lasgd.runtime.membership.reconfiguration import KEPT_STEPS
+from lasgd.runtime.membership.reconfiguration import MAX_STEPS_ALONE
 
 
 class ElasticCluster(Cluster):
     """Runs one algorithm on ranks upon which faults come. `ranks` has the founders first, and then those who will join.
 
-    The agreement, `paces[0]`, begins with the founders.
+    The agreement, `run_states[0]`, begins with the founders.
     """
 
     def __init__(self, *arguments: Any, faults: Faults, **options: Any):
         """Raises ConfigurationError for an algorithm whose members cannot change."""
         super().__init__(*arguments, **options)
-        if not self._algorithm.lets_members_change:
+        if not self._algorithm.supports_elastic:
             raise ConfigurationError(
                 f"--faults: the ranks of {self._algorithm.name} cannot come and go in virtual time. Only lasgd's can."
             )
-        self._pace = self._paces[0]
-        self._members: list[int] = list(self._pace.members)
+        self._run_state = self._run_states[0]
+        self._members: list[int] = list(self._run_state.members)
         self._dead: set[int] = set()
         self._away: dict[int, int] = {}  # the local steps that each had taken when it was lost
         self._entering: dict[int, Health] = {}  # with the next epoch
@@ -73,9 +73,9 @@ class ElasticCluster(Cluster):
     def run(self) -> None:
         """Until every rank has ended, or `stop`. Raises LasgdError if none was left to agree on the end."""
         super().run()
-        if not self._members and self._pace.end is None and not self.was_stopped:
+        if not self._members and self._run_state.end is None and not self.was_stopped:
             raise LasgdError(
-                f"virtual time {self.now_s:.6g} s, round {self._pace.round}: no rank is left, because --faults has "
+                f"virtual time {self.now_s:.6g} s, round {self._run_state.round}: no rank is left, because --faults has "
                 "killed all of them. Let one live, or let another join before the last one dies."
             )
 
@@ -89,7 +89,7 @@ class ElasticCluster(Cluster):
         self._befall_in_turn()
 
     def _befall_in_turn(self) -> None:
-        while self._late and self._pace.end is None and not self._has_to_wait(self._late[0]):
+        while self._late and self._run_state.end is None and not self._has_to_wait(self._late[0]):
             self._note(self._late.pop(0))
 
     def _has_to_wait(self, fault: Fault) -> bool:
@@ -99,7 +99,7 @@ class ElasticCluster(Cluster):
         why_not = self._happen(fault)
         happened_s = None if why_not else self.clock.now_s
         self.happened.append(
-            FaultRecord(fault=str(fault), happened_s=happened_s, round=self._pace.round, why_not=why_not)
+            FaultRecord(fault=str(fault), happened_s=happened_s, round=self._run_state.round, why_not=why_not)
         )
 
     def _happen(self, fault: Fault) -> str | None:
@@ -128,7 +128,7 @@ class ElasticCluster(Cluster):
     @torch.no_grad()
     def _poison(self, rank: int) -> None:
         layout = getattr(self.ranks[rank].replica, "layout", None)
-        for place in () if layout is None else layout.places:
+        for place in () if layout is None else layout.slots:
             place.tensor().fill_(float("nan"))
 
     def _kill(self, rank: int) -> None:
@@ -141,7 +141,7 @@ class ElasticCluster(Cluster):
         self._lose(rank)
 
     def _lose_for(self, ranks: Sequence[int], seconds: float) -> None:
-        if seconds < SILENT_S:
+        if seconds < HEARTBEAT_TIMEOUT_S:
             if self._under_way is not None:
                 self._delay(self._under_way, seconds)
             else:
@@ -151,8 +151,8 @@ class ElasticCluster(Cluster):
             return
         for rank in ranks:
             computing = self._processes[rank]
-            computing.pace = copy.copy(self._pace)  # it hears no more of what the others agree on
-            self._away[rank] = computing.tally.local_steps
+            computing.run_state = copy.copy(self._run_state)  # it hears no more of what the others agree on
+            self._away[rank] = computing.counters.local_steps
             self._lose(rank)
         self._after(seconds, lambda: self._return(ranks))
 
@@ -171,9 +171,9 @@ class ElasticCluster(Cluster):
             if rank in self._dead:
                 continue
             steps, process = self._away.pop(rank), self._processes[rank]
-            process.pace = self._pace
-            alone = process.tally.local_steps - steps
-            self._enter(rank, Health.RETURNING if alone <= KEPT_STEPS else Health.JOINING)
+            process.run_state = self._run_state
+            alone = process.counters.local_steps - steps
+            self._enter(rank, Health.RETURNING if alone <= MAX_STEPS_ALONE else Health.JOINING)
 
     # Epochs
 
@@ -181,7 +181,7 @@ class ElasticCluster(Cluster):
         self._entering.pop(rank, None)
         if rank in self._members and not self._is_broken:
             self._is_broken = True
-            self._after(SILENT_S, self._begin_epoch)
+            self._after(HEARTBEAT_TIMEOUT_S, self._begin_epoch)
 
     def _enter(self, rank: int, health: Health) -> None:
         self._entering[rank] = health
@@ -194,7 +194,7 @@ class ElasticCluster(Cluster):
 
     def _begin_epoch(self) -> None:
         """The members of the next epoch are those who are there. What the present one had under way has failed."""
-        going_on, entering = self._going_on(), {} if self._pace.end is not None else self._entering
+        going_on, entering = self._going_on(), {} if self._run_state.end is not None else self._entering
         failed = [process for process in self._joining if process is not None]
         if self._under_way is not None:
             failed = list(self._under_way.joined)
@@ -224,15 +224,15 @@ class ElasticCluster(Cluster):
 
     def _align(self, going_on: Sequence[int], entering: dict[int, Health]) -> None:
         """All go on from the same fragment and with the same agreement."""
-        if self._pace.end is None:
+        if self._run_state.end is None:
             turn = self.ranks[(going_on or self._members)[0]].replica.turn
             for rank in self._members:
                 replica = self.ranks[rank].replica
                 if going_on and rank in entering:
-                    replica.take_part_anew(turn, entering[rank])
+                    replica.rejoin(turn, entering[rank])
                 else:
-                    replica.go_on_from(turn)
-        self._pace.enter(tuple(self._members), has_newcomers=bool(entering))
+                    replica.resume_from(turn)
+        self._run_state.enter(tuple(self._members), has_newcomers=bool(entering))
         for rank in self._held.intersection(self._members):
             self._held.remove(rank)
             self._communicating[rank].arrived_s = self.clock.now_s
@@ -265,28 +265,28 @@ class ElasticCluster(Cluster):
         self._under_way = None
         super()._deliver(arrival)
         self._begin_training()
-        for fault in [fault for fault in self._by_round if fault.at.has_come(self._pace.round, 0.0)]:
+        for fault in [fault for fault in self._by_round if fault.at.has_come(self._run_state.round, 0.0)]:
             self._by_round.remove(fault)
             self._befall(fault)
         self._befall_in_turn()
-        if self._entering and not self._is_broken and self._pace.end is None:
+        if self._entering and not self._is_broken and self._run_state.end is None:
             self._begin_epoch()
 
     def _begin_training(self) -> None:
         """Joiners that have the others' model take their first local step."""
         for rank in [rank for rank in self._sits_out if rank in self._members]:
             replica = self.ranks[rank].replica
-            if not replica.is_sitting_out:
+            if not replica.is_recovering:
                 self._sits_out.remove(rank)
                 replica.merge()
-                self.ranks[rank].tally.start_clock(self.clock.now_s)
+                self.ranks[rank].counters.start_clock(self.clock.now_s)
                 self.advance(self._processes[rank])
 
-    def _note_end(self, pace: Pace) -> None:
-        super()._note_end(pace)
+    def _note_end(self, run_state: RunState) -> None:
+        super()._note_end(run_state)
         if self.ended_s is not None:
             for rank in self._away:
-                self._processes[rank].pace = self._pace  # so that it ends, too
+                self._processes[rank].run_state = self._run_state  # so that it ends, too
 
 
 def happened(faults: Faults, cluster: Cluster) -> list[FaultRecord]:

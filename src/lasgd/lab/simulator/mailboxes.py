@@ -48,7 +48,7 @@ class Mailboxes:
         self._boxes: tuple[Sequence[Process], ...] = ()
 
     def open(self, compute: Sequence[Process], exchange: Sequence[Process]) -> None:
-        """Says whose the boxes are, by rank, in the order of `Box`."""
+        """Says whose the boxes are, by rank, in the order of `Channel`."""
         self._boxes = (compute, exchange)
 
     def ask(self, process: Process, request: object) -> Answer | Waiting:
@@ -97,7 +97,7 @@ class Mailboxes:
         message = _taken(process.inbox, request.peer)
         if message is not None:
             return message
-        if request.until_end and process.pace.end is not None:
+        if request.until_end and process.run_state.end is not None:
             return Stop()
         process.receiving, process.waits_since_s = request, self._clock.now_s
         return WAITING
@@ -122,13 +122,13 @@ class Mailboxes:
     # Exchanges
 
     def _wait_due(self, process: Process, request: NextExchange) -> Stop | Waiting:
-        if process.pace.end is not None:
+        if process.run_state.end is not None:
             return Stop()
         due = process.due = ScheduledCall(self._due_of(process))
         compute = self._boxes[0][process.index]
         if process.due_s is not None:
             self._clock.at(max(self._clock.now_s, process.due_s + request.not_before_s), due)
-        elif process.tally.local_steps or compute.stopwatch.has_gradient:
+        elif process.counters.local_steps or compute.stopwatch.has_gradient:
             self._clock.at(self._clock.now_s, due)
         else:
             compute.first_gradient = [*(compute.first_gradient or ()), (due, 0.0)]

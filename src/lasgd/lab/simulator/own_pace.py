@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from lasgd.core.requests import Failure, Mean
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 
 
-class OwnPace(Pace):
+class OwnPace(RunState):
     """One rank's reading of an agreement, which draws each round's conclusions once for all ranks.
 
     A rank may be a round behind the others, no more: the next one cannot end without it.
     """
 
-    def __init__(self, shared: Pace):
+    def __init__(self, shared: RunState):
         self._shared = shared
         vars(self).update(vars(shared))
 

@@ -7,7 +7,7 @@ import random
 from collections import deque
 from collections.abc import Callable
 
-from lasgd.core.requests import Box, Message
+from lasgd.core.requests import Channel, Message
 from lasgd.lab.simulator.clock import Clock
 from lasgd.lab.simulator.flows import Flows
 from lasgd.lab.simulator.network_models import Each, Network
@@ -21,7 +21,7 @@ class Delivery:
 
     __slots__ = ("act", "box", "message", "n_bytes", "target")
 
-    def __init__(self, act: Callable[[Delivery], None], target: int, box: Box, message: Message, n_bytes: int):
+    def __init__(self, act: Callable[[Delivery], None], target: int, box: Channel, message: Message, n_bytes: int):
         self.act, self.target, self.box, self.message, self.n_bytes = act, target, box, message, n_bytes
 
 
@@ -44,7 +44,7 @@ class Post:
         self._behind: dict[tuple[int, int], deque[Delivery]] = {}  # by connection, while something crosses it
         self._next: _Look | None = None
 
-    def send(self, target: int, box: Box, message: Message, n_bytes: int) -> None:
+    def send(self, target: int, box: Channel, message: Message, n_bytes: int) -> None:
         """Sends `message` now; `deliver` is called when it has arrived."""
         delivery = Delivery(self._deliver, target, box, message, n_bytes)
         if message.source == target:

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol
 
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.core.requests import AllReduceMean, Answer, Mean, Message, Receive, Request
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 from lasgd.core.stopwatch import Stopwatch
 from lasgd.lab.simulator.clock import Actor
 
@@ -52,9 +52,9 @@ class Rank:
     """When it took its last local step."""
 
     @property
-    def tally(self) -> Tally:
+    def counters(self) -> RankCounters:
         """The rank's own counts."""
-        return self.replica.tally
+        return self.replica.counters
 
 
 class Process:
@@ -63,6 +63,7 @@ class Process:
     __slots__ = (
         "act",
         "arrived_s",
+        "counters",
         "due",
         "due_s",
         "duration_s",
@@ -75,17 +76,16 @@ class Process:
         "joined_s",
         "next_duration",
         "outcome",
-        "pace",
         "rank",
         "receiving",
         "record",
         "request",
         "round_parts",
         "round_s",
+        "run_state",
         "seat",
         "send",
         "stopwatch",
-        "tally",
         "waits_since_s",
         "work",
     )
@@ -94,7 +94,7 @@ class Process:
         self,
         index: int,
         rank: Rank,
-        pace: Pace,
+        run_state: RunState,
         is_compute: bool,
         text: Generator[Request, Answer, None],
         act: Callable[[Process], None],
@@ -102,10 +102,10 @@ class Process:
     ):
         self.act = act  # when its moment has come
         self.record = None if record is None else partial(record, index)
-        self.stopwatch = Stopwatch(rank.tally, self.record)
-        self.index, self.rank, self.pace, self.is_compute = index, rank, pace, is_compute
+        self.stopwatch = Stopwatch(rank.counters, self.record)
+        self.index, self.rank, self.run_state, self.is_compute = index, rank, run_state, is_compute
         self.seat = index  # its row in the header
-        self.send, self.next_duration, self.tally = text.send, rank.durations.__next__, rank.tally
+        self.send, self.next_duration, self.counters = text.send, rank.durations.__next__, rank.counters
         self.work = rank.work
         self.has_ended = False
         self.duration_s = 0.0  # of the step under way or just done

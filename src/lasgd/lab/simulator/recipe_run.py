@@ -17,9 +17,9 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import End
+from lasgd.core.run_state import EndReason
 from lasgd.errors import DivergenceError, LasgdError
 from lasgd.lab.emulation.injection import not_happened
 from lasgd.lab.simulator.elastic import happened
@@ -43,11 +43,11 @@ from lasgd.recipe.setup import make_optimizer, pick_device, seed_of_rank
 from lasgd.recording.rank_recorder import RankReport, rank_record
 from lasgd.run_folder.records import write_json_atomically, write_unfinished
 from lasgd.run_folder.timeline import Timeline
-from lasgd.runtime.engine.mean_collector import KeptMean, MeanKeeper
-from lasgd.runtime.lifecycle.hyperparameters import RankSteps
+from lasgd.runtime.engine.mean_collector import MeanCollector, MeanSnapshot
+from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
 
 SHOW_EVERY_S = 0.25
-LONGEST_GRADIENT_S = 3600.0
+MAX_GRADIENT_S = 3600.0
 RANKS_IN_TIMELINE = 64
 INTERVALS_IN_TIMELINE = 1_000_000  # of all ranks together
 
@@ -69,7 +69,9 @@ class RecipeWork:
         self.optimizer = make_optimizer(settings, model)
         if settings.shares_momentum:
             of_mean = settings.algorithm_settings()
-            RankSteps([self.optimizer], settings.world_size, of_mean["outer_momentum"], boost=of_mean["boost"])
+            HyperparameterOverride(
+                [self.optimizer], settings.world_size, of_mean["outer_momentum"], boost=of_mean["boost"]
+            )
         self.loss: Tensor | None = None
         """The loss of the latest batch."""
         self._rank, self._settings, self._batches, self._notes = rank, settings, batches, notes
@@ -86,7 +88,7 @@ class RecipeWork:
     def gradient(self) -> None:
         """Computes the gradient on the rank's next batch, or waits for the pool to finish it."""
         if self._computing is not None:
-            self.loss = self._computing.result(LONGEST_GRADIENT_S)
+            self.loss = self._computing.result(MAX_GRADIENT_S)
             return
         torch.set_rng_state(self._randomness)
         self.loss = self._compute(self._next_batch())
@@ -133,7 +135,7 @@ class SimulatedRun:
         self.subject = opened(settings)
         self.step_time: StepTime = step_time(settings, self.subject)
         self.simulation = simulation_of(settings, self.subject, self.step_time.seconds)
-        self.ranks = self.simulation.places
+        self.ranks = self.simulation.slots
         if settings.no_gradients:
             check_memory(self.ranks)
         else:
@@ -152,9 +154,9 @@ class SimulatedRun:
         replicas = replicas_of(self.simulation) if settings.no_gradients else self._replicas_with_gradients()
         means = None
         if isinstance(replicas[0], Replica):
-            means = MeanKeeper(replicas[0].layout.size, replicas[0].layout.dtype)
+            means = MeanCollector(replicas[0].layout.size, replicas[0].layout.dtype)
             means.deliver_evaluations(self._save_mean)
-        self.cluster, self.paces = cluster_of(
+        self.cluster, self.run_states = cluster_of(
             self.simulation,
             replicas,
             self._works,
@@ -187,7 +189,7 @@ class SimulatedRun:
         replicas = [
             Replica(
                 model,
-                Tally(settings.batch_size, rank),
+                RankCounters(settings.batch_size, rank),
                 self.simulation.first_fragments,
                 keeps_mean=self.simulation.keeps_mean,
             )
@@ -216,12 +218,12 @@ class SimulatedRun:
                 self._pool.shutdown(cancel_futures=True)
         self._end_s = time.monotonic()
         self.display.update(self._snapshot())
-        if self.paces[0].end is End.DIVERGED:
+        if self.run_states[0].end is EndReason.DIVERGED:
             raise DivergenceError(
-                f"virtual time {self.cluster.ended_s or 0:.6g} s, round {self.paces[0].round}: every rank holds NaN or "
+                f"virtual time {self.cluster.ended_s or 0:.6g} s, round {self.run_states[0].round}: every rank holds NaN or "
                 "Inf, so no mean is left to recover from. Lower the learning rate or lengthen the warm-up"
             )
-        return outcome(self.cluster, self.paces)
+        return outcome(self.cluster, self.run_states)
 
     def finish(self, simulated: Simulated) -> int:
         """Evaluates the model and writes the results. Returns the exit code.
@@ -247,7 +249,7 @@ class SimulatedRun:
             model=self._final_model,
             device=self.device,
             layout=self.cluster.present[0].replica.layout if self._works else None,
-            pace=self.paces[0],
+            run_state=self.run_states[0],
             fragments=simulated.fragments,
             means=self.saved_means,
             before=StartingPoint(),
@@ -271,14 +273,14 @@ class SimulatedRun:
     @property
     def _final_model(self) -> nn.Module | None:
         """The model of the first rank that was there at the end."""
-        return self._works[self.cluster.present[0].tally.rank].model if self._works else None
+        return self._works[self.cluster.present[0].counters.rank].model if self._works else None
 
     def _reports(self) -> list[RankReport]:
         reports = []
         for index, rank in enumerate(self.cluster.ranks):
-            pace = self.paces[index % len(self.paces)]
-            rounds = rank.tally.exchanges if self.simulation.algorithm.writes_messages else pace.round
-            record = rank_record(index, rank.tally, rounds, rank.compute_s, rank.bytes_sent)
+            run_state = self.run_states[index % len(self.run_states)]
+            rounds = rank.counters.exchanges if self.simulation.algorithm.uses_p2p else run_state.round
+            record = rank_record(index, rank.counters, rounds, rank.compute_s, rank.bytes_sent)
             reports.append(RankReport(record=record))
         reports[0].notes, reports[0].skipped_images = self.notes.troubles, list(self.notes.skipped_images)
         return reports
@@ -286,7 +288,7 @@ class SimulatedRun:
     def _record(self, rank: int, kind: str, begin_s: float, end_s: float) -> None:
         self.timelines[rank].add(kind, begin_s, end_s)
 
-    def _save_mean(self, mean: KeptMean) -> None:
+    def _save_mean(self, mean: MeanSnapshot) -> None:
         try:
             wall_s = mean.at_s - self._first_step_s
             self.saved_means.save(
@@ -316,23 +318,23 @@ class SimulatedRun:
             watching.join()
 
     def _snapshot(self) -> Snapshot:
-        pace, first = self.paces[0], self.cluster.ranks[0]
+        run_state, first = self.run_states[0], self.cluster.ranks[0]
         virtual_s = self.cluster.now_s if self.cluster.ended_s is None else self.cluster.ended_s
         wall_s = (self._end_s if self._end_s > self._first_step_s else time.monotonic()) - self._first_step_s
         loss = self._works[0].loss if self._works else None
         # Before the first round the ranks have not agreed on a number, so their own counts show that they are at work.
-        samples = pace.samples or sum(rank.tally.samples for rank in self.cluster.ranks)
+        samples = run_state.samples or sum(rank.counters.samples for rank in self.cluster.ranks)
         return Snapshot(
             samples=samples,
-            budget=pace.expected_samples,
+            budget=run_state.expected_samples,
             samples_per_s=samples / virtual_s if virtual_s and samples else None,
             loss=None if loss is None else loss.item(),
-            rounds=pace.round,
-            staleness_steps=first.tally.staleness.mean_steps if first.tally.staleness.merges else None,
-            waited_s=first.tally.waited_s,
+            rounds=run_state.round,
+            staleness_steps=first.counters.staleness.mean_steps if first.counters.staleness.merges else None,
+            waited_s=first.counters.waited_s,
             wall_s=wall_s,
             virtual_s=virtual_s,
-            left_s=wall_s * max(0, pace.expected_samples - samples) / samples if samples else None,
+            left_s=wall_s * max(0, run_state.expected_samples - samples) / samples if samples else None,
             world_size=self.ranks,
             fragments=len(first.replica.fragments),
             notes=tuple(self.notes.lines),

@@ -16,8 +16,8 @@ from typing import Any, Literal
 
 from lasgd.algorithms.registry import Algorithm
 from lasgd.core.codec import wire as wire_named
-from lasgd.core.counters import Tally
-from lasgd.core.run_state import Pace
+from lasgd.core.counters import RankCounters
+from lasgd.core.run_state import RunState
 from lasgd.lab.emulation.faults import Faults
 from lasgd.lab.simulator.buckets import NO_OVERLAP, Buckets
 from lasgd.lab.simulator.cluster import Cluster, Links, Means
@@ -54,7 +54,7 @@ class Simulation:
     """What befalls the ranks."""
 
     @property
-    def places(self) -> int:
+    def slots(self) -> int:
         """The `ranks` with which the run begins, and those that will join."""
         return self.ranks + sum(fault.kind == "join" for fault in self.faults.planned)
 
@@ -83,36 +83,36 @@ class Simulated:
     @property
     def samples_per_s(self) -> float:
         """Of all ranks together; ranks that agree on nothing end at different times, so each counts at its own pace."""
-        return sum(rank.tally.samples / (rank.left_s or self.virtual_s) for rank in self.ranks)
+        return sum(rank.counters.samples / (rank.left_s or self.virtual_s) for rank in self.ranks)
 
     @property
     def steps_per_s(self) -> float:
         """Local steps of all ranks together."""
-        return sum(rank.tally.local_steps / (rank.left_s or self.virtual_s) for rank in self.ranks)
+        return sum(rank.counters.local_steps / (rank.left_s or self.virtual_s) for rank in self.ranks)
 
     @property
     def waited_share(self) -> float:
         """Mean over the ranks of the time that they stood still."""
-        return sum(rank.tally.waited_s / (rank.left_s or self.virtual_s) for rank in self.ranks) / len(self.ranks)
+        return sum(rank.counters.waited_s / (rank.left_s or self.virtual_s) for rank in self.ranks) / len(self.ranks)
 
     @property
     def staleness_steps(self) -> float:
         """Local steps between snapshot and merge, mean over all merges of all ranks; 0 where none was stale."""
-        merges = sum(rank.tally.staleness.merges for rank in self.ranks)
-        return sum(rank.tally.staleness.total_steps for rank in self.ranks) / merges if merges else 0.0
+        merges = sum(rank.counters.staleness.merges for rank in self.ranks)
+        return sum(rank.counters.staleness.total_steps for rank in self.ranks) / merges if merges else 0.0
 
 
 def simulated(simulation: Simulation, record: Trace | None = None) -> Simulated:
     """Runs it without gradients. Raises ConfigurationError, and ProtocolError for ranks that wait for ever."""
-    cluster, paces = cluster_of(simulation, replicas_of(simulation), record=record)
+    cluster, run_states = cluster_of(simulation, replicas_of(simulation), record=record)
     cluster.run()
-    return outcome(cluster, paces)
+    return outcome(cluster, run_states)
 
 
 def replicas_of(simulation: Simulation) -> list[TimingReplica]:
     """A replica without values for every rank."""
     vector, batch_size, fragments = simulation.vector, simulation.batch_size, simulation.first_fragments
-    return [TimingReplica(vector, Tally(batch_size, rank), fragments) for rank in range(simulation.places)]
+    return [TimingReplica(vector, RankCounters(batch_size, rank), fragments) for rank in range(simulation.slots)]
 
 
 def cluster_of(
@@ -123,19 +123,19 @@ def cluster_of(
     record: Trace | None = None,
     recorded_ranks: int | None = None,
     means: Means | None = None,
-) -> tuple[Cluster, list[Pace]]:
+) -> tuple[Cluster, list[RunState]]:
     """The cluster that will run it on `replicas`, and its agreements: one, or one of each rank."""
     algorithm, network = simulation.algorithm, simulation.network
     wire = algorithm.wire(simulation.wire)
-    paces = [
-        Pace(
+    run_states = [
+        RunState(
             simulation.ranks,
             samples=simulation.samples,
             seconds=simulation.seconds,
             steps_per_round=simulation.steps_per_round,
             fragments=algorithm.fragments(simulation.fragments),
             evaluations=simulation.evaluations,
-            least_fragments=algorithm.least_fragments,
+            min_fragments=algorithm.min_fragments,
             wire=wire,
         )
         for _ in range(1 if algorithm.agrees else simulation.ranks)
@@ -153,9 +153,11 @@ def cluster_of(
     cluster = kind(
         algorithm,
         ranks,
-        paces,
+        run_states,
         Links(
-            lambda n_bytes, share: network.all_reduce_s(n_bytes, paces[0].members, simulation.all_reduce, share=share),
+            lambda n_bytes, share: network.all_reduce_s(
+                n_bytes, run_states[0].members, simulation.all_reduce, share=share
+            ),
             simulation.vector.nbytes,
             network,
             buckets=Buckets() if algorithm.averages_gradients else NO_OVERLAP,
@@ -165,15 +167,15 @@ def cluster_of(
         recorded_ranks=recorded_ranks,
         means=means,
     )
-    return cluster, paces
+    return cluster, run_states
 
 
-def outcome(cluster: Cluster, paces: Sequence[Pace]) -> Simulated:
+def outcome(cluster: Cluster, run_states: Sequence[RunState]) -> Simulated:
     """Returns the figures of a cluster that has run."""
-    own = sum(rank.tally.samples for rank in cluster.ranks)  # where ranks agree on nothing, nobody knows the sum
+    own = sum(rank.counters.samples for rank in cluster.ranks)  # where ranks agree on nothing, nobody knows the sum
     return Simulated(
-        virtual_s=max(rank.left_s or 0.0 for rank in cluster.ranks) if len(paces) > 1 else cluster.ended_s or 0.0,
-        samples=own if len(paces) > 1 else paces[0].samples,
+        virtual_s=max(rank.left_s or 0.0 for rank in cluster.ranks) if len(run_states) > 1 else cluster.ended_s or 0.0,
+        samples=own if len(run_states) > 1 else run_states[0].samples,
         rounds=cluster.rounds,
         fragments=len(cluster.ranks[0].replica.fragments),
         ranks=cluster.ranks,

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.core.health import Health
 from lasgd.core.requests import Contribution, Failure, Mean
 
@@ -53,41 +53,41 @@ class SizedFragment:
 class TimingReplica:
     """One rank's replica in a run without gradients. Ranks with the same cut share its fragments."""
 
-    def __init__(self, vector: Vector, tally: Tally, fragments: int = 1):
-        self.tally = tally
+    def __init__(self, vector: Vector, counters: RankCounters, fragments: int = 1):
+        self.counters = counters
         self._vector = vector
         self._is_frozen = False
         self._sent_step = 0
         self._arrived: list[int] = []
         self._awaited = 0  # fragments whose mean this rank takes before it counts
-        self._sickness = Health.WELL
+        self._sickness = Health.HEALTHY
         self._cut(fragments)
         self._turn = -1
 
     @property
-    def is_sitting_out(self) -> bool:
+    def is_recovering(self) -> bool:
         """This rank has missed rounds, and takes the others' mean for one cycle of fragments."""
         return self._awaited > 0
 
     @property
     def health(self) -> Health:
-        """Why this rank is sitting out; WELL if it is not."""
-        return self._sickness if self._awaited else Health.WELL
+        """Why this rank is sitting out; HEALTHY if it is not."""
+        return self._sickness if self._awaited else Health.HEALTHY
 
     @property
     def turn(self) -> tuple[int, int]:
         """The number of fragments that was asked for, and the fragment of the latest round."""
         return self._asked_fragments, self._turn
 
-    def go_on_from(self, turn: tuple[int, int]) -> None:
+    def resume_from(self, turn: tuple[int, int]) -> None:
         """Takes the fragments' next turn to be what it is on the other members."""
         fragments, self._turn = turn
         if fragments != self._asked_fragments:
             self._recut(fragments)
 
-    def take_part_anew(self, turn: tuple[int, int], health: Health) -> None:
+    def rejoin(self, turn: tuple[int, int], health: Health) -> None:
         """Goes on from another member's `turn`, and sits out a cycle first."""
-        self.go_on_from(turn)
+        self.resume_from(turn)
         self._sickness, self._awaited = health, len(self.fragments)
 
     def next_fragment(self, fragments: int) -> SizedFragment:
@@ -101,7 +101,7 @@ class TimingReplica:
 
     def snapshot(self, fragment: SizedFragment) -> Contribution:
         """Notes the local step at which the snapshot is taken."""
-        self._sent_step = self.tally.local_steps
+        self._sent_step = self.counters.local_steps
         return fragment.sent
 
     def correct(
@@ -138,7 +138,7 @@ class TimingReplica:
     def adopt(self, fragment: SizedFragment, outcome: Mean | Failure) -> None:
         """Does nothing, since there are no values."""
 
-    def show_average(self) -> None:
+    def apply_final_average(self) -> None:
         """Drops the corrections that have not been merged: the exact average replaces them."""
         self._arrived.clear()
 
@@ -147,7 +147,7 @@ class TimingReplica:
         arrived = self._arrived
         if not arrived or self._is_frozen or self._awaited:
             return
-        steps, snapshot_step, staleness = self.tally.local_steps, self._snapshot_step, self.tally.staleness
+        steps, snapshot_step, staleness = self.counters.local_steps, self._snapshot_step, self.counters.staleness
         for index in sorted(arrived):  # the order in which `Replica` shows them
             staleness.add(steps - snapshot_step[index])
         arrived.clear()

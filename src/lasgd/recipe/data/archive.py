@@ -24,7 +24,7 @@ from pathlib import Path
 from lasgd.errors import ConfigurationError, DataError
 
 LOCK_TIMEOUT_S = 600.0
-MOST_GROWTH, ALWAYS_FINE = 50, 100 * 10**6
+MAX_GROWTH, ALWAYS_FINE = 50, 100 * 10**6
 """An archive may grow by this factor when it is unpacked, or to this many bytes. Images hardly shrink when packed."""
 
 
@@ -113,7 +113,7 @@ def _extract(archive: Path, folder: Path) -> None:
 def _safe_and_small(archive: Path) -> Callable[[tarfile.TarInfo, str], tarfile.TarInfo | None]:
     """A filter for members: raises DataError before one is written that makes the whole too large."""
     packed = archive.stat().st_size
-    most = max(MOST_GROWTH * packed, ALWAYS_FINE)
+    most = max(MAX_GROWTH * packed, ALWAYS_FINE)
 
     def checked(member: tarfile.TarInfo, path: str) -> tarfile.TarInfo | None:
         if member.offset_data + member.size > most:

@@ -24,7 +24,7 @@ from torch import Tensor
 from torch.nn import functional
 
 Augmentation = Literal["shift", "shift and flip", "crop and flip", "large crop and flip"]
-LEAST_AREAS = {"crop and flip": 0.08, "large crop and flip": 0.35}
+MIN_AREAS = {"crop and flip": 0.08, "large crop and flip": 0.35}
 
 
 @lru_cache
@@ -33,8 +33,8 @@ def augmenter(kind: Augmentation, size: int) -> Callable[[Sequence[np.ndarray]],
 
     It imports kornia, which takes long: call it before worker processes are forked, and they need not import it again.
     """
-    if kind in LEAST_AREAS:
-        return lambda images: torch.cat([_part(image, size, LEAST_AREAS[kind]) for image in images])
+    if kind in MIN_AREAS:
+        return lambda images: torch.cat([_part(image, size, MIN_AREAS[kind]) for image in images])
     from kornia import augmentation as kornia
 
     flip = kornia.RandomHorizontalFlip(p=0.5)

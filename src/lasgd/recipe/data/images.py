@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 
 EXTENSIONS = (b".jpg", b".jpeg", b".png", b".bmp", b".webp", b".ppm", b".pgm", b".tif", b".tiff")
 
-MOST_PIXELS = 90 * 10**6
+MAX_PIXELS = 90 * 10**6
 """Of an image as it is decoded: they take up to 12 bytes each meanwhile. JPEG files may have more, because they are
 decoded at a smaller size."""
-MOST_BYTES = 2**30  # of a file, which is read as a whole
+MAX_BYTES = 2**30  # of a file, which is read as a whole
 
 Label = int
 Pixels = np.ndarray  # (H, W, C) uint8
@@ -92,9 +92,9 @@ class Fit:
         short = {"square": self.size, "whole": 2 * self.size, "centre": round(self.size * 256 / 224)}[self.shape]
         if min(image.size) > short:
             image.draft(self.mode, (short, short))  # lets the JPEG decoder decode at a smaller size, which is quicker
-        if image.width * image.height > MOST_PIXELS:
+        if image.width * image.height > MAX_PIXELS:
             raise DataError(
-                f"has {image.width:,} x {image.height:,} pixels. Scale it down: at most {MOST_PIXELS / 1e6:g} million "
+                f"has {image.width:,} x {image.height:,} pixels. Scale it down: at most {MAX_PIXELS / 1e6:g} million "
                 "are decoded"
             )
         image = _with_mode(image, self.mode)
@@ -171,8 +171,8 @@ class ImageFiles:
     def reading(self, index: int) -> Iterator[bytes]:
         """Gives the bytes of one file. Every error within the block becomes a DataError that names the file."""
         try:
-            if self.size(index) > MOST_BYTES:
-                raise DataError(f"is larger than {MOST_BYTES // 2**30} GiB, which no image should be")
+            if self.size(index) > MAX_BYTES:
+                raise DataError(f"is larger than {MAX_BYTES // 2**30} GiB, which no image should be")
             yield self.read(index)
         except Exception as error:  # decoders raise errors of many types for damaged files
             raise DataError(f"{self.name(index)}: {_reason(error)}") from error

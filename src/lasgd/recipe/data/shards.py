@@ -27,7 +27,7 @@ from lasgd.run_folder.records import replacing
 SPLITS = ("train", "val")
 INDEX = 2
 """The version of the index; another one is made anew."""
-MOST_CLASSES = 100_000
+MAX_CLASSES = 100_000
 """The model has an output for every number up to the largest, so a number that names a thing in WordNet will not do."""
 
 
@@ -141,8 +141,8 @@ def _images_in(path: Path) -> Iterator[tuple[bytes, int, int, int]]:
 
 
 def _label(text: bytes, name: str) -> int:
-    if not text.strip().isdigit() or int(text) >= MOST_CLASSES:
-        raise DataError(f"{name}: expected the number of a class, from 0 to {MOST_CLASSES - 1:,}, found {text[:20]!r}")
+    if not text.strip().isdigit() or int(text) >= MAX_CLASSES:
+        raise DataError(f"{name}: expected the number of a class, from 0 to {MAX_CLASSES - 1:,}, found {text[:20]!r}")
     return int(text)
 
 

@@ -26,9 +26,9 @@ from lasgd.processes.rank_process import die_with_parent
 Result = TypeVar("Result")
 Result_co = TypeVar("Result_co", covariant=True)
 
-MOST_DEATHS = 3
+MAX_DEATHS = 3
 """Workers that may die over one result before the run gives up."""
-SILENT_S = 300.0
+HEARTBEAT_TIMEOUT_S = 300.0
 """A worker that takes longer for one result is stuck, and is treated like one that has died."""
 GRACE_S = 5.0
 """Seconds that a worker has to end by itself."""
@@ -143,12 +143,12 @@ class _Worker(Generic[Result]):
         deaths = 0
         while True:
             try:
-                if not self._pipe.poll(SILENT_S):
+                if not self._pipe.poll(HEARTBEAT_TIMEOUT_S):
                     self._process.kill()  # which ends the pipe, too
                     self._process.join(GRACE_S)
                     if self._process.exitcode is None:
                         return DataError(
-                            f"a worker process has read images for {SILENT_S:g} s, and the system cannot end it. Does "
+                            f"a worker process has read images for {HEARTBEAT_TIMEOUT_S:g} s, and the system cannot end it. Does "
                             "their disk still answer?"
                         )
                 result = self._pipe.recv()
@@ -159,7 +159,7 @@ class _Worker(Generic[Result]):
                     raise  # no death, but a fault on this side, such as too many open files
                 end = f"was ended by {signal.Signals(-code).name}" if code < 0 else f"failed with exit code {code}"
                 deaths += 1
-                if deaths == MOST_DEATHS:
+                if deaths == MAX_DEATHS:
                     return DataError(
                         f"{deaths} worker processes in a row died while they read the same images; the last one {end}. "
                         "The usual causes are too little memory or too little room in /dev/shm; try fewer --workers "

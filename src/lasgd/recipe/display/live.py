@@ -20,7 +20,7 @@ from rich.text import Text
 from lasgd.core.health import Health
 from lasgd.processes.terminal import Terminal
 from lasgd.recipe.display.progress_view import NOTES_SHOWN, Picture, Snapshot, duration, number, plain_line
-from lasgd.recipe.stability_margin import LEAST_ROOM, Room, room_of
+from lasgd.recipe.stability_margin import MIN_ROOM, StabilityMargin, room_of
 
 OVERRUN_LIMIT = 0.02
 """The largest share of padded steps that may take longer than their padding, if rates are to mean anything."""
@@ -193,7 +193,7 @@ def warnings(run: Mapping[str, Any]) -> list[str]:
             "of this run mean nothing. Use a longer step=, a smaller model or fewer ranks."
         )
     room = room_of(run)
-    if room is not None and min(room) < LEAST_ROOM:
+    if room is not None and min(room) < MIN_ROOM:
         found.append(_little_room(room, run["settings"]))
     if run.get("replicas_identical") is False and run["algorithm"] != "independent":
         found.append("the replicas differ at the end. This is a bug in lasgd, please report it.")
@@ -210,7 +210,7 @@ def warnings(run: Mapping[str, Any]) -> list[str]:
     return found + _first(run.get("notes") or (), "notes")
 
 
-def _little_room(room: Room, settings: Mapping[str, Any]) -> str:
+def _little_room(room: StabilityMargin, settings: Mapping[str, Any]) -> str:
     share = f"{min(room):.0%}" if min(room) >= 0.01 else "less than 1%"
     remedies = [] if settings.get("fragments") == "auto" else ["--fragments auto"]
     if room.of_mean < room.of_ranks:

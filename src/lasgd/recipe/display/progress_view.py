@@ -13,7 +13,7 @@ from rich.text import Text
 
 NOTES_SHOWN = 4
 CURVE_LINES = 4
-MOST_RANKS, LEAST_RANKS = 32, 4
+MAX_RANKS, MIN_RANKS = 32, 4
 """Ranks that have a line of their own in a tall terminal, and in any other."""
 
 
@@ -88,11 +88,11 @@ class Picture:
         notes = _notes(now.notes)
         # Heading, bar, figures, the ranks' heads and the line that says how many are left out.
         free = options.size.height - 6 - len(notes) - bool(self.status)
-        if len(now.losses) > 1 and free >= CURVE_LINES + LEAST_RANKS:
+        if len(now.losses) > 1 and free >= CURVE_LINES + MIN_RANKS:
             free -= CURVE_LINES
             yield from curve(now.losses, options.max_width, CURVE_LINES, options.ascii_only)
         if now.ranks:
-            yield from _ranks(now.ranks, now.wall_s, most=max(LEAST_RANKS, min(MOST_RANKS, free)))
+            yield from _ranks(now.ranks, now.wall_s, most=max(MIN_RANKS, min(MAX_RANKS, free)))
         yield from notes
         if self.status:
             yield Text(f"{self.status} ...", style="dim")

@@ -8,12 +8,12 @@ from pathlib import Path
 
 from lasgd.recipe.display.live import Display
 from lasgd.recipe.display.progress_view import duration, snapshot_of
-from lasgd.run_folder.status import SILENT_S, Seen, look
+from lasgd.run_folder.status import HEARTBEAT_TIMEOUT_S, RunStatus, look
 
 LOOK_EVERY_S = 1.0
 
 
-def show(display: Display, seen: Seen, notes: Sequence[str] = ()) -> None:
+def show(display: Display, seen: RunStatus, notes: Sequence[str] = ()) -> None:
     """Brings the display up to date. `notes`: problems that did not end the run, oldest first."""
     if not seen.lines or "ranks" not in seen.lines[-1]:
         display.status("waiting for the first local step")
@@ -24,13 +24,13 @@ def show(display: Display, seen: Seen, notes: Sequence[str] = ()) -> None:
     display.update(snapshot_of(latest, losses, notes))
     if all(state == "left" for state in latest["ranks"]["state"]):
         display.status("the ranks are done; waiting for the results")
-    elif seen.silent_s > SILENT_S:
+    elif seen.silent_s > HEARTBEAT_TIMEOUT_S:
         display.status("nothing has been heard of this run", f"for {duration(seen.silent_s)}")
     else:
         display.status("")
 
 
-class Onlooker:
+class RunWatcher:
     """Looks at a run folder once a second."""
 
     def __init__(self, out: Path, display: Display, notes: Sequence[str]):

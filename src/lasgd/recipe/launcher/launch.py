@@ -24,9 +24,9 @@ from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.supervisor import Ended, Supervisor
 from lasgd.processes.visible import visible
 from lasgd.recipe.display.live import Display, print_summary
-from lasgd.recipe.display.run_watcher import Onlooker
+from lasgd.recipe.display.run_watcher import RunWatcher
 from lasgd.recipe.launcher.local_ranks import LocalRanks, log_of
-from lasgd.recipe.launcher.rendezvous_endpoint import open_meeting_point
+from lasgd.recipe.launcher.rendezvous_endpoint import open_rendezvous_endpoint
 from lasgd.recipe.launcher.restarts import Replacements
 from lasgd.recipe.settings import Settings
 from lasgd.recording.shared_folder import LEFT, SharedFolder
@@ -69,7 +69,7 @@ def launch(
 
     with contextlib.ExitStack() as stack:
         network, emulation = _open_network(settings, join, stack)
-        point = open_meeting_point(settings, network, join, stack)
+        point = open_rendezvous_endpoint(settings, network, join, stack)
         resuming = () if resume is None else ("--resume", str(resume))
         tracking = ("--trackers", *trackers) if trackers else ()
         argv = (sys.executable, *command, str(out), *resuming, "--link-emulation", emulation, *tracking)
@@ -84,7 +84,7 @@ def launch(
                 replacements = Replacements(ranks, point.lighthouse, local.command, places, settings.restarts)
                 ranks.outlives, ranks.hands_on_terminate = replacements.outlives, join is not None
                 display = stack.enter_context(Display(str(out)))
-                ranks.on_look.append(Onlooker(out, display, replacements.notes).look)
+                ranks.on_look.append(RunWatcher(out, display, replacements.notes).look)
             if settings.faults:
                 start_rank = None if replacements is None else replacements.start
                 ranks.on_look.append(Injector(settings.faults, out, ranks, network, start_rank).look)

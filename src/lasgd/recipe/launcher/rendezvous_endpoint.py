@@ -15,11 +15,11 @@ from lasgd.network.store_client import StoreClient
 from lasgd.network.store_server import StoreServer
 from lasgd.recipe.settings import Settings
 from lasgd.rendezvous.group import next_number
-from lasgd.rendezvous.membership_service import Roster
+from lasgd.rendezvous.membership_service import MembershipService
 
 
 @dataclass(frozen=True)
-class MeetingPoint:
+class RendezvousEndpoint:
     """What this machine's ranks need to find the others."""
 
     environment: Mapping[str, str]
@@ -33,16 +33,16 @@ class MeetingPoint:
         return [next_number(self.lighthouse) for _ in range(ranks)]
 
 
-def open_meeting_point(
+def open_rendezvous_endpoint(
     settings: Settings, network: ShapedNetwork | None, join: str | None, stack: contextlib.ExitStack
-) -> MeetingPoint:
+) -> RendezvousEndpoint:
     """Hosts a store until `stack` is closed, for which only these ranks have the secret; or goes to the one at `join`.
 
     Raises ConfigurationError for `join` without a secret.
     """
     if join is None:
         host, secret = "127.0.0.1" if network is None else network.host_address, Secret.fresh()
-        services = [Roster(settings.world_size, is_new=True)] if settings.elastic else []
+        services = [MembershipService(settings.world_size, is_new=True)] if settings.elastic else []
         address = stack.enter_context(StoreServer(host, 0, secret, services)).address
         # Ranks that are all on this machine reach each other there, whatever the host's name resolves to.
         environment = {"GLOO_SOCKET_IFNAME": "lo0" if sys.platform == "darwin" else "lo"}
@@ -54,9 +54,9 @@ def open_meeting_point(
             )
     environment |= secret.environment()
     if not settings.elastic:
-        return MeetingPoint(environment | {"LASGD_STORE": address} | _place_of_rank_0(network))
+        return RendezvousEndpoint(environment | {"LASGD_STORE": address} | _place_of_rank_0(network))
     lighthouse = stack.enter_context(contextlib.closing(StoreClient(address, secret)))
-    return MeetingPoint(environment | {"LASGD_LIGHTHOUSE": address}, lighthouse)
+    return RendezvousEndpoint(environment | {"LASGD_LIGHTHOUSE": address}, lighthouse)
 
 
 def _place_of_rank_0(network: ShapedNetwork | None) -> dict[str, str]:

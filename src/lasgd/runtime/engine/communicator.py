@@ -1,6 +1,6 @@
 """The background thread: runs an algorithm's `communicate`, and carries out the rounds that its `compute` asks for.
 
-It owns the group, the round's flat buffer and the agreement (`Pace`).
+It owns the group, the round's flat buffer and the agreement (`RunState`).
 """
 
 from __future__ import annotations
@@ -11,26 +11,26 @@ from collections.abc import Callable, Generator
 from typing import Any
 
 from lasgd.core.requests import AllReduceMean, Answer, Begin, Failure, Join, Mean, NextRound, Request, Stop
-from lasgd.core.run_state import End, Pace
+from lasgd.core.run_state import EndReason, RunState
 from lasgd.core.stopwatch import Stopwatch
 from lasgd.errors import DivergenceError, PeerError, ProtocolError
 from lasgd.runtime.engine.rounds import Rounds
-from lasgd.runtime.lifecycle.component import Answers, BackgroundPart
-from lasgd.runtime.lifecycle.phase import Course
+from lasgd.runtime.lifecycle.component import Answers, BackgroundComponent
+from lasgd.runtime.lifecycle.phase import Lifecycle
 
-LOOK_S = 1.0
+POLL_INTERVAL_S = 1.0
 """While one of the two threads waits for the other, how often it looks whether that one, and the peers, are there."""
 
 
-class Communicator(BackgroundPart):
+class Communicator(BackgroundComponent):
     """One rank's communicator."""
 
     def __init__(
         self,
         text: Generator[Request, Answer, None] | None,
         rounds: Rounds,
-        pace: Pace,
-        course: Course,
+        run_state: RunState,
+        lifecycle: Lifecycle,
         stopwatch: Stopwatch,
         *,
         serves_after: bool,
@@ -41,10 +41,10 @@ class Communicator(BackgroundPart):
         `serves_after`: when that has ended, `compute` still has something to ask for.
         `check_peers`: raises PeerError if another rank is in trouble, while nobody asks for a round that would tell.
         """
-        super().__init__("communicator", text, course)
+        super().__init__("communicator", text, lifecycle)
         self.end_agreed_s: float | None = None
         """time.monotonic() of the round in which the end was agreed."""
-        self._rounds, self._pace, self._stopwatch = rounds, pace, stopwatch
+        self._rounds, self._run_state, self._stopwatch = rounds, run_state, stopwatch
         self._serves_after, self._check_peers = serves_after, check_peers
         self._is_awake = False
         self._asked: queue.SimpleQueue[tuple[AllReduceMean, bool] | None] = queue.SimpleQueue()
@@ -90,17 +90,17 @@ class Communicator(BackgroundPart):
         """
         if not self._answers.empty():
             return self._answers.get()
-        begin_s, counts = time.monotonic(), self._pace.end is None  # after the end there is nothing left to do
+        begin_s, counts = time.monotonic(), self._run_state.end is None  # after the end there is nothing left to do
         while True:
             try:
-                answer = self._answers.get(timeout=LOOK_S)
+                answer = self._answers.get(timeout=POLL_INTERVAL_S)
                 break
             except queue.Empty:
                 if self.ended.is_set() and self._answers.empty():
                     return Failure(
-                        self._course.failure or ProtocolError(f"{self._course.where}: the communicator has ended")
+                        self._lifecycle.failure or ProtocolError(f"{self._lifecycle.where}: the communicator has ended")
                     )
-        if counts and self._course.failure is None:
+        if counts and self._lifecycle.failure is None:
             self._stopwatch.waited(begin_s, time.monotonic())
         return answer
 
@@ -116,7 +116,7 @@ class Communicator(BackgroundPart):
             self._note_end()
             self._raise_if_diverged()
             self._rounds.wait_all_done()
-            self._course.move("average")
+            self._lifecycle.move("average")
 
     def _answer(self, request: Any) -> Answer:
         self._note_end()
@@ -124,13 +124,13 @@ class Communicator(BackgroundPart):
             return self._wait_due(request.not_before_s)
         if isinstance(request, AllReduceMean):
             return self._rounds.wait_mean(request, keeps_mean=True)
-        raise ProtocolError(f"{self._course.where}: the communicator cannot answer {type(request).__name__}")
+        raise ProtocolError(f"{self._lifecycle.where}: the communicator cannot answer {type(request).__name__}")
 
     def _wait_due(self, not_before_s: float) -> Stop | None:
         if not self._is_awake:
             self._wait_begun()
             self._is_awake = True
-        if self._course.failure is None:
+        if self._lifecycle.failure is None:
             self._closing.wait(max(0.0, self._rounds.due_s(not_before_s) - time.monotonic()))
         if self._is_at_work():
             self._rounds.wait_members()
@@ -147,25 +147,25 @@ class Communicator(BackgroundPart):
     def _wait_asked(self) -> tuple[AllReduceMean, bool] | None:
         while True:
             try:
-                return self._asked.get(timeout=LOOK_S)
+                return self._asked.get(timeout=POLL_INTERVAL_S)
             except queue.Empty:
-                if self._check_peers is not None and self._course.failure is None:
+                if self._check_peers is not None and self._lifecycle.failure is None:
                     try:
                         self._check_peers()
                     except PeerError as error:
-                        self._course.fail_by_peer(error)
+                        self._lifecycle.fail_by_peer(error)
 
     def _note_end(self) -> None:
-        if self._pace.end is None or self.end_agreed_s is not None:
+        if self._run_state.end is None or self.end_agreed_s is not None:
             return
         self.end_agreed_s = time.monotonic()
-        self._course.move("agree_end")
+        self._lifecycle.move("agree_end")
         self._raise_if_diverged()
 
     def _raise_if_diverged(self) -> None:
-        if self._pace.end is End.DIVERGED:
+        if self._run_state.end is EndReason.DIVERGED:
             raise DivergenceError(
-                f"{self._course.where}: every rank holds NaN or Inf, so no mean is left to recover from. "
+                f"{self._lifecycle.where}: every rank holds NaN or Inf, so no mean is left to recover from. "
                 "Lower the learning rate, lengthen the warm-up or clip gradients; a checkpoint is of use only if it "
                 "was saved before that"
             )

@@ -35,11 +35,11 @@ from lasgd.core.requests import AllReduceMean, Contribution, Failure, Mean
 from lasgd.core.stopwatch import Record, Stopwatch
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.runtime.engine.communicator import Communicator
-from lasgd.runtime.lifecycle.component import Answers, Part
+from lasgd.runtime.lifecycle.component import Answers, Component
 from lasgd.runtime.lifecycle.optimizer_hooks import ModelHook
-from lasgd.runtime.lifecycle.phase import Course
+from lasgd.runtime.lifecycle.phase import Lifecycle
 from lasgd.runtime.membership.broadcast import wait_broadcast
-from lasgd.transport.base import Group, Lane
+from lasgd.transport.base import GradientGroup, Transport
 from lasgd.transport.gloo import give_up
 
 
@@ -50,7 +50,7 @@ class MeanGradients(Replica):
     def gradient(self) -> Contribution:
         """Contributes only its weight, which is 0 if a gradient is NaN or Inf; then it is so on every rank."""
         window = self._only_window()
-        parameters = [*window.live(Section.EXACT), *window.live(Section.COARSE)]
+        parameters = [*window.live(Section.EXACT), *window.live(Section.LOW_PRECISION)]
         gradients = [parameter.grad for parameter in parameters if parameter.grad is not None and parameter.numel()]
         return Contribution(_NOTHING, weight=float(_is_finite(gradients)), is_gradient=True)
 
@@ -89,9 +89,9 @@ class Bucket:
 class Reducer(threading.Thread):
     """The thread that waits for the buckets' all-reduces, in their order. It starts with the first bucket."""
 
-    def __init__(self, lane: Lane, course: Course, record: Record):
+    def __init__(self, gradient_group: GradientGroup, lifecycle: Lifecycle, record: Record):
         super().__init__(name="lasgd-reducer", daemon=True)
-        self._lane, self._course, self._record = lane, course, record
+        self._gradient_group, self._lifecycle, self._record = gradient_group, lifecycle, record
         self._handed: queue.SimpleQueue[Bucket | None] = queue.SimpleQueue()
         self._ended = threading.Event()
 
@@ -111,7 +111,7 @@ class Reducer(threading.Thread):
         """The thread's body."""
         while (bucket := self._handed.get()) is not None:
             begin_s = time.monotonic()
-            if self._course.failure is None:
+            if self._lifecycle.failure is None:
                 self._guard(lambda bucket=bucket: self._wait_reduced(bucket))
             bucket.settle()
             self._guard(lambda begin_s=begin_s: self._record("round", begin_s, time.monotonic()))
@@ -123,14 +123,14 @@ class Reducer(threading.Thread):
         try:
             action()
         except PeerError as error:
-            self._course.fail_by_peer(error)
+            self._lifecycle.fail_by_peer(error)
         except BaseException as error:
-            self._course.fail(error, "the reducer")
+            self._lifecycle.fail(error, "the reducer")
 
     def _wait_reduced(self, bucket: Bucket) -> None:
         if isinstance(bucket.started, PeerError):
             raise bucket.started
-        self._lane.wait_all_reduce(bucket.started)
+        self._gradient_group.wait_all_reduce(bucket.started)
 
     def _settle_rest(self) -> None:
         while True:
@@ -142,7 +142,7 @@ class Reducer(threading.Thread):
                 bucket.settle()
 
 
-class Passes(Part):
+class ModelWrapper(Component):
     """The forward and backward passes of a model that is not wrapped."""
 
     def __init__(self, model: nn.Module):
@@ -153,19 +153,19 @@ class Passes(Part):
         self.waited_s = 0.0
         """Seconds in which the training thread has stood still for the network, within forward and backward passes."""
 
-    def wait_equal_buffers(self, group: Group, timeout_s: float) -> None:
+    def wait_equal_buffers(self, group: Transport, timeout_s: float) -> None:
         """Makes those buffers equal that averaging leaves unequal. Called at the end, on all ranks."""
 
 
-class ParallelPasses(Passes):
+class DDPModelWrapper(ModelWrapper):
     """The passes of a model within DDP. Used by the training thread, except for `Bucket.settle`."""
 
     def __init__(
         self,
         model: nn.Module,
-        lane: Lane,
+        gradient_group: GradientGroup,
         communicator: Communicator,
-        course: Course,
+        lifecycle: Lifecycle,
         stopwatch: Stopwatch,
         record: Record,
         world_size: int,
@@ -173,10 +173,10 @@ class ParallelPasses(Passes):
     ):
         """To be made on all ranks, with equal models. `timeout_s`: for the first local step, and for all others."""
         super().__init__(model)
-        self._model, self._lane, self._communicator = model, lane, communicator
-        self._course, self._stopwatch = course, stopwatch
-        self._reducer = Reducer(lane, course, record)
-        course.on_failure = lane.leave  # whoever waits for its collectives hears of it
+        self._model, self._gradient_group, self._communicator = model, gradient_group, communicator
+        self._lifecycle, self._stopwatch = lifecycle, stopwatch
+        self._reducer = Reducer(gradient_group, lifecycle, record)
+        lifecycle.on_failure = gradient_group.leave  # whoever waits for its collectives hears of it
         self._late: AllReduceMean | None = None  # what the ranks say of themselves, which goes out after the update
         self._world_size = world_size
         self._present_timeout_s, self._timeout_s = timeout_s
@@ -184,7 +184,7 @@ class ParallelPasses(Passes):
         self._is_reduced = False
         self._forward_begin_s: float | None = None  # while DDP is at work before the model's own forward pass
         self._is_closed = False
-        self.module = self._ddp = _Ddp(model, lane, self._forward)
+        self.module = self._ddp = _Ddp(model, gradient_group, self._forward)
         # The method carries no annotations because DDP compares them with classes, and here they would be strings.
         self._ddp.register_comm_hook(None, self._reduce)
         first = next(parameter for parameter in model.parameters() if parameter.requires_grad)
@@ -220,7 +220,7 @@ class ParallelPasses(Passes):
 
         Raises ConfigurationError if the gradient is not the ranks' mean.
         """
-        self._course.raise_failure()  # the gradients mean nothing then
+        self._lifecycle.raise_failure()  # the gradients mean nothing then
         if not self._is_reduced:
             raise ConfigurationError(
                 "this local step's gradients have not been averaged. With ddp=True call averaging.model(x) instead of "
@@ -229,14 +229,14 @@ class ParallelPasses(Passes):
             )
         if self._present_timeout_s != self._timeout_s:
             self._present_timeout_s = self._timeout_s
-            self._lane.set_timeout(self._timeout_s)
+            self._gradient_group.set_timeout(self._timeout_s)
         *earlier, last = self._waits  # the last is that of the backward pass
         for begin_s, end_s in earlier:
             self._stopwatch.waited(begin_s, end_s, before="update")
         self._stopwatch.waited(*last, before="compute")
         self._waits, self._is_reduced = [], False
 
-    def wait_equal_buffers(self, group: Group, timeout_s: float) -> None:
+    def wait_equal_buffers(self, group: Transport, timeout_s: float) -> None:
         """Gives all ranks rank 0's buffers: each forward pass has changed them since DDP's latest broadcast."""
         wait_broadcast(group, self._model.buffers(), timeout_s)
 
@@ -270,16 +270,16 @@ class ParallelPasses(Passes):
         except RuntimeError as error:
             if self._forward_begin_s is None or "Expected to have finished reduction" in str(error):
                 raise  # the model's own, or DDP's about the model
-            if self._course.failure is not None:
-                raise self._course.failure from error
-            failure = self._lane.failure(error, "DDP's broadcast", time.monotonic() - begin_s)
-            raise PeerError(f"{self._course.where}: {failure}") from error
+            if self._lifecycle.failure is not None:
+                raise self._lifecycle.failure from error
+            failure = self._gradient_group.failure(error, "DDP's broadcast", time.monotonic() - begin_s)
+            raise PeerError(f"{self._lifecycle.where}: {failure}") from error
 
     def _model_begins(self, *_: Any) -> None:
         begin_s, self._forward_begin_s = self._forward_begin_s, None
         if begin_s is None or not self._ddp.will_sync_module_buffers():
             return
-        self._lane.wait_broadcast_rest(sum(buffer.nbytes for buffer in self._ddp.modules_buffers))
+        self._gradient_group.wait_broadcast_rest(sum(buffer.nbytes for buffer in self._ddp.modules_buffers))
         self._note_wait(begin_s, time.monotonic())
 
     def _gradient_grows(self, _: Tensor) -> None:
@@ -291,7 +291,7 @@ class ParallelPasses(Passes):
         future = torch.futures.Future(devices=[tensor.device] if tensor.is_cuda else [])
         ready_s = time.monotonic()
         try:
-            started = self._lane.start_all_reduce(tensor, self._present_timeout_s)
+            started = self._gradient_group.start_all_reduce(tensor, self._present_timeout_s)
         except PeerError as error:
             started = error
         is_last = bucket.is_last()
@@ -311,9 +311,11 @@ class ParallelPasses(Passes):
 class _Ddp(DistributedDataParallel):
     """PyTorch's DDP over a lane; `forward` is called around every forward pass."""
 
-    def __init__(self, model: nn.Module, lane: Lane, forward: Callable[..., Any]):
-        super().__init__(model, process_group=lane.process_group, init_sync=False)  # attach has broadcast the model
-        self._look_after, self._backend = forward, lane.backend
+    def __init__(self, model: nn.Module, gradient_group: GradientGroup, forward: Callable[..., Any]):
+        super().__init__(
+            model, process_group=gradient_group.process_group, init_sync=False
+        )  # attach has broadcast the model
+        self._look_after, self._backend = forward, gradient_group.backend
 
     def given_up(self) -> list[Any]:
         """Gives back all references to the process group, for `give_up`. The wrapper never calls DDP again."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 
-class Silence:
+class IdleTimer:
     """Begins anew whenever `sign` changes, a number that counts what has come."""
 
     def __init__(self, limit_s: float, sign: int):

@@ -10,12 +10,12 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from lasgd.core.run_state import Pace
-from lasgd.runtime.engine.idle_timer import Silence
+from lasgd.core.run_state import RunState
+from lasgd.runtime.engine.idle_timer import IdleTimer
 
 
 @dataclass(frozen=True)
-class KeptMean:
+class MeanSnapshot:
     """The mean of the whole vector, put together from one cycle of rounds."""
 
     vector: Tensor  # (D,) on the CPU, owned by the receiver
@@ -43,7 +43,7 @@ class Collection:
         return self._filled >= size
 
 
-class MeanKeeper:
+class MeanCollector:
     """Keeps the latest mean of all replicas. It takes no memory until somebody asks for a mean, then one vector."""
 
     def __init__(self, size: int, dtype: torch.dtype):
@@ -54,7 +54,7 @@ class MeanKeeper:
         self._taken = 0
         self._evaluation = 0
         self._collecting: Collection | None = None
-        self._deliver: Callable[[KeptMean], None] | None = None
+        self._deliver: Callable[[MeanSnapshot], None] | None = None
 
     def keep(self) -> None:
         """Keeps the latest mean from now on. Any thread may call it."""
@@ -62,21 +62,21 @@ class MeanKeeper:
             if self._kept is None:
                 self._kept = Collection(self._size, self._dtype)
 
-    def deliver_evaluations(self, deliver: Callable[[KeptMean], None]) -> None:
+    def deliver_evaluations(self, deliver: Callable[[MeanSnapshot], None]) -> None:
         """Calls `deliver` with a mean for every evaluation, on the communicator's thread. Comes before the start."""
         self._deliver = deliver
 
-    def go_on_from(self, evaluation: int) -> None:
+    def resume_from(self, evaluation: int) -> None:
         """The evaluations up to this one were delivered before the run was resumed."""
         self._evaluation = evaluation
 
-    def is_wanted(self, pace: Pace) -> bool:
+    def is_wanted(self, run_state: RunState) -> bool:
         """Whether anybody would use a mean of this moment."""
         if self._kept is not None or self._collecting is not None:
             return True
-        return self._deliver is not None and pace.evaluation > self._evaluation
+        return self._deliver is not None and run_state.evaluation > self._evaluation
 
-    def take(self, begin: int, values: Tensor, pace: Pace) -> None:
+    def take(self, begin: int, values: Tensor, run_state: RunState) -> None:
         """Takes one round's mean of the elements from `begin` on; copies what it needs. Called by the communicator."""
         if self._kept is not None:
             with self._lock:
@@ -85,12 +85,12 @@ class MeanKeeper:
                     self._is_complete.set()
         if self._deliver is None:
             return
-        if self._collecting is None and pace.evaluation > self._evaluation:
-            self._evaluation = pace.evaluation
+        if self._collecting is None and run_state.evaluation > self._evaluation:
+            self._evaluation = run_state.evaluation
             self._collecting = Collection(self._size, self._dtype)
         if self._collecting is not None and self._collecting.take(begin, values):
             done, self._collecting = self._collecting, None
-            self._deliver(KeptMean(done.vector, pace.samples, time.monotonic(), self._evaluation))
+            self._deliver(MeanSnapshot(done.vector, run_state.samples, time.monotonic(), self._evaluation))
 
     def wait_vector(self, timeout_s: float, is_over: Callable[[], bool]) -> Tensor | None:
         """Returns a copy of the latest whole mean, (D,).
@@ -98,7 +98,7 @@ class MeanKeeper:
         None if no part of one arrives for `timeout_s`, or `is_over` says that none will.
         """
         self.keep()
-        silence = Silence(timeout_s, self._taken)
+        silence = IdleTimer(timeout_s, self._taken)
         while not self._is_complete.wait(0.05):
             if is_over() or silence.is_too_long(self._taken):
                 return None

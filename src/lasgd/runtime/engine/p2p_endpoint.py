@@ -5,24 +5,24 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from lasgd.core.requests import Box, Message, Receive, Send, Stop
-from lasgd.core.run_state import Pace
+from lasgd.core.requests import Channel, Message, Receive, Send, Stop
+from lasgd.core.run_state import RunState
 from lasgd.errors import PeerError
-from lasgd.transport.base import Mail
+from lasgd.transport.base import P2PTransport
 
-LOOK_S = 0.05
+POLL_INTERVAL_S = 0.05
 """While it waits for a message, how often it looks whether there is still something to wait for."""
 
 
-class Postbox:
+class P2PEndpoint:
     """Sends and receives messages for one of a rank's threads."""
 
     def __init__(
         self,
-        mail: Mail,
-        box: Box,
+        p2p: P2PTransport,
+        box: Channel,
         size: int,
-        pace: Pace,
+        run_state: RunState,
         is_over: Callable[[], bool],
         timeout_s: float,
         where: Callable[[], str],
@@ -30,12 +30,12 @@ class Postbox:
         """`size`: how many values a message has, if it has any. `is_over` says whether this rank has failed or is
         closed; `where` gives rank and round for messages.
         """
-        self._mail, self._box, self._size, self._pace = mail, box, size, pace
+        self._p2p, self._box, self._size, self._run_state = p2p, box, size, run_state
         self._is_over, self._timeout_s, self._where = is_over, timeout_s, where
 
     def send(self, request: Send) -> None:
         """Hands a message to the network."""
-        self._mail.send(request.peer, request.to, request.values, request.weight, request.note)
+        self._p2p.send(request.peer, request.to, request.values, request.weight, request.note)
 
     def wait_receive(self, request: Receive) -> Message | Stop:
         """Waits for a message. Raises PeerError if the named peer has been silent for `timeout_s`, or sends nonsense.
@@ -44,8 +44,8 @@ class Postbox:
         """
         begin_s = time.monotonic()
         while True:
-            is_last_look = self._is_over() or (request.until_end and self._pace.end is not None)
-            letter = self._mail.wait_receive(self._box, request.peer, 0.0 if is_last_look else LOOK_S)
+            is_last_look = self._is_over() or (request.until_end and self._run_state.end is not None)
+            letter = self._p2p.wait_receive(self._box, request.peer, 0.0 if is_last_look else POLL_INTERVAL_S)
             if letter is not None:
                 if letter.values is not None and letter.values.shape != (self._size,):
                     raise PeerError(

@@ -9,38 +9,38 @@ import time
 from collections.abc import Generator
 from typing import Any
 
-from lasgd.core.requests import Answer, Box, ExchangeEnded, Message, NextExchange, Receive, Request, Send, Stop
-from lasgd.core.run_state import Pace
+from lasgd.core.requests import Answer, Channel, ExchangeEnded, Message, NextExchange, Receive, Request, Send, Stop
+from lasgd.core.run_state import RunState
 from lasgd.core.stopwatch import Record, Stopwatch
 from lasgd.errors import PeerError, ProtocolError
-from lasgd.runtime.engine.p2p_endpoint import LOOK_S, Postbox
-from lasgd.runtime.lifecycle.component import Answers, BackgroundPart
-from lasgd.runtime.lifecycle.phase import Course, Phase
-from lasgd.transport.base import Mail
+from lasgd.runtime.engine.p2p_endpoint import POLL_INTERVAL_S, P2PEndpoint
+from lasgd.runtime.lifecycle.component import Answers, BackgroundComponent
+from lasgd.runtime.lifecycle.phase import Lifecycle, Phase
+from lasgd.transport.base import P2PTransport
 
 
-class Exchanger(BackgroundPart):
+class P2PWorker(BackgroundComponent):
     """One rank's mail."""
 
     def __init__(
         self,
         text: Generator[Request, Answer, None] | None,
-        mail: Mail,
+        p2p: P2PTransport,
         size: int,
-        pace: Pace,
-        course: Course,
+        run_state: RunState,
+        lifecycle: Lifecycle,
         stopwatch: Stopwatch,
         record: Record,
         timeout_s: float,
     ):
-        """Takes over `mail`, whose letters have no values or `size` of them.
+        """Takes over `p2p`, whose letters have no values or `size` of them.
 
         `text`: the algorithm's `exchange`, if it has one; `stopwatch`: the training thread's.
         """
-        super().__init__("exchanger", text, course)
-        self._mail, self._pace, self._stopwatch, self._record = mail, pace, stopwatch, record
+        super().__init__("exchanger", text, lifecycle)
+        self._p2p, self._run_state, self._stopwatch, self._record = p2p, run_state, stopwatch, record
         self._of_compute, self._of_exchange = (
-            Postbox(mail, box, size, pace, self._is_over, timeout_s, lambda: course.where) for box in Box
+            P2PEndpoint(p2p, box, size, run_state, self._is_over, timeout_s, lambda: lifecycle.where) for box in Channel
         )
         self._due_s: float | None = None
 
@@ -61,26 +61,26 @@ class Exchanger(BackgroundPart):
         """Gives the mail up when nobody reads it any more."""
         super().wait_closed(timeout_s)
         if not self.is_alive:
-            self._mail.leave()
+            self._p2p.leave()
 
     def _wait_message(self, request: Receive) -> Message | Stop:
-        begin_s, counts = time.monotonic(), self._pace.end is None
+        begin_s, counts = time.monotonic(), self._run_state.end is None
         try:
             answer = self._of_compute.wait_receive(request)
         except PeerError as error:
-            self._course.fail(error, "the training thread")
+            self._lifecycle.fail(error, "the training thread")
             raise
-        if counts and self._course.failure is None:
+        if counts and self._lifecycle.failure is None:
             self._stopwatch.waited(begin_s, time.monotonic())
         return answer
 
     def _wait_ended(self, request: ExchangeEnded) -> None:
         """Ends because the end is agreed, at which exchanges end, each within its time-out."""
-        while not self.ended.wait(LOOK_S):
-            self._course.raise_failure()
+        while not self.ended.wait(POLL_INTERVAL_S):
+            self._lifecycle.raise_failure()
 
     def _is_over(self) -> bool:
-        return self._course.failure is not None or self._course.now is Phase.CLOSED
+        return self._lifecycle.failure is not None or self._lifecycle.now is Phase.CLOSED
 
     # The thread
 
@@ -101,14 +101,14 @@ class Exchanger(BackgroundPart):
             return answer
         if isinstance(request, NextExchange):
             return self._wait_due(request.not_before_s)
-        raise ProtocolError(f"{self._course.where}: the exchanger cannot answer {type(request).__name__}")
+        raise ProtocolError(f"{self._lifecycle.where}: the exchanger cannot answer {type(request).__name__}")
 
     def _wait_due(self, not_before_s: float) -> Stop | None:
         now_s = time.monotonic()
         self._due_s = now_s if self._due_s is None else max(now_s, self._due_s + not_before_s)
-        while self._pace.end is None and not self._is_over() and not self._closing.is_set():
+        while self._run_state.end is None and not self._is_over() and not self._closing.is_set():
             left_s = self._due_s - time.monotonic()
             if left_s <= 0:
                 return None
-            self._closing.wait(min(left_s, LOOK_S))
+            self._closing.wait(min(left_s, POLL_INTERVAL_S))
         return Stop()

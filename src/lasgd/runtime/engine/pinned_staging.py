@@ -8,7 +8,7 @@ from torch import Tensor
 from lasgd.core.fences import HostFences
 
 
-class HostTwins:
+class PinnedStagingBuffers:
     """CPU copies of a round's codes, or the codes themselves if they are on the CPU already.
 
     To be used where the communicator's tensor operations run (`fences.communicating`).

@@ -13,30 +13,30 @@ from typing import Any
 
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Answer, Gradient, Request, Update
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 from lasgd.core.stopwatch import Stopwatch
 from lasgd.errors import ConfigurationError, ProtocolError
-from lasgd.runtime.engine.mean_collector import MeanKeeper
-from lasgd.runtime.lifecycle.component import Part
-from lasgd.runtime.lifecycle.phase import Course
+from lasgd.runtime.engine.mean_collector import MeanCollector
+from lasgd.runtime.lifecycle.component import Component
+from lasgd.runtime.lifecycle.phase import Lifecycle
 
 
-class Steps:
+class StepDriver:
     """Drives one rank's `compute`. Used by the training thread."""
 
     def __init__(
         self,
         text: Generator[Request, Answer, None],
-        parts: Sequence[Part],
+        parts: Sequence[Component],
         replica: Replica,
-        pace: Pace,
-        course: Course,
+        run_state: RunState,
+        lifecycle: Lifecycle,
         stopwatch: Stopwatch,
-        means: MeanKeeper,
+        means: MeanCollector,
     ):
         """`text` is the algorithm's `compute`. If two parts can answer a request, the earlier one does."""
-        self._text, self._parts, self._replica, self._pace = text, parts, replica, pace
-        self._course, self._stopwatch, self._means = course, stopwatch, means
+        self._text, self._parts, self._replica, self._run_state = text, parts, replica, run_state
+        self._lifecycle, self._stopwatch, self._means = lifecycle, stopwatch, means
         self._answers = {kind: answer for part in reversed(parts) for kind, answer in part.answers().items()}
         self._request: Any = None
         self._is_mean = False  # the replica is the mean of all, until the next update
@@ -54,7 +54,7 @@ class Steps:
         """To be called when a gradient is complete, before the optimizer steps."""
         if self._request is None and not self._replica.is_frozen:
             raise ConfigurationError(
-                f"{self._course.where}: a local step after the agreed end, which this algorithm cannot take back. "
+                f"{self._lifecycle.where}: a local step after the agreed end, which this algorithm cannot take back. "
                 "Leave the loop when averaging.finished"
             )
         if isinstance(self._request, Gradient):
@@ -65,13 +65,13 @@ class Steps:
                 part.gradient_done()
             self.advance()  # to the Update, or past the end, if it is agreed meanwhile: then x will be replaced
         if not isinstance(self._request, Update | None):
-            raise ProtocolError(f"{self._course.where}: {self._request!r} was asked for between gradient and update")
+            raise ProtocolError(f"{self._lifecycle.where}: {self._request!r} was asked for between gradient and update")
 
     def step_done(self, now_s: float, skipped: int) -> None:
         """To be called when the optimizer has stepped. `skipped`: how many earlier steps a GradScaler skipped."""
         self._replica.fences.trained()
         self._stopwatch.step_done(now_s)
-        self._replica.tally.samples -= skipped * self._replica.tally.batch_size
+        self._replica.counters.samples -= skipped * self._replica.counters.batch_size
         if self._request is not None:
             self.advance()
         if self._request is not None:
@@ -90,8 +90,8 @@ class Steps:
                 part.finish()
         if self._is_mean and isinstance(request, Gradient):
             self._is_mean = False
-            if self._means.is_wanted(self._pace):
-                self._means.take(0, self._replica.parameters(), self._pace)
+            if self._means.is_wanted(self._run_state):
+                self._means.take(0, self._replica.parameters(), self._run_state)
         self._request = request
 
     def close(self) -> None:
@@ -100,9 +100,9 @@ class Steps:
 
     def _answer(self, request: Any) -> Answer:
         if type(request) not in self._answers:
-            raise ProtocolError(f"{self._course.where}: the training thread cannot answer {type(request).__name__}")
+            raise ProtocolError(f"{self._lifecycle.where}: the training thread cannot answer {type(request).__name__}")
         answer = self._answers[type(request)](request)
-        self._course.raise_failure()
+        self._lifecycle.raise_failure()
         if isinstance(request, AllReduceMean):
             self._is_mean = not request.exact
         return answer

@@ -10,10 +10,10 @@ KNOWN_ROUNDS = 5
 RECENT_ROUNDS = 50
 TIMES = 10.0
 """A round may take so many times its median, and so many times its usual deviation more."""
-LEAST_S = 2.0
+MIN_S = 2.0
 
 
-class Patience:
+class AdaptiveTimeout:
     """Takes in how long rounds last, by kind: the number of fragments and the wire format, which decide their bytes."""
 
     def __init__(self, longest_s: float):
@@ -39,4 +39,4 @@ class Patience:
             return self._longest_s
         usual = statistics.median(self._recent)
         deviation = statistics.median(abs(seconds - usual) for seconds in self._recent)
-        return min(self._longest_s, max(LEAST_S, TIMES * (usual + deviation)))
+        return min(self._longest_s, max(MIN_S, TIMES * (usual + deviation)))

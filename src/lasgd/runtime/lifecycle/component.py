@@ -8,13 +8,13 @@ from collections.abc import Callable, Generator, Mapping
 from typing import Any
 
 from lasgd.core.requests import Answer, Request
-from lasgd.runtime.lifecycle.phase import Course
+from lasgd.runtime.lifecycle.phase import Lifecycle
 
 Answers = Mapping[type, Callable[[Any], Answer]]
 """By the type of a request: what carries it out, on the training thread, which waits for that."""
 
 
-class Part:
+class Component:
     """One of a rank's activities. All verbs are the training thread's; a part leaves out those that it needs not."""
 
     def answers(self) -> Answers:
@@ -46,16 +46,16 @@ class Part:
         """After `close`, and after the group has been left: gives back what the part holds."""
 
 
-class BackgroundPart(Part):
+class BackgroundComponent(Component):
     """A part with a thread of its own, which runs one of the algorithm's generators.
 
     What goes wrong there becomes the failure that the training thread meets at its next step boundary. The thread never
     dies quietly: `ended` is always set.
     """
 
-    def __init__(self, name: str, text: Generator[Request, Answer, None] | None, course: Course):
+    def __init__(self, name: str, text: Generator[Request, Answer, None] | None, lifecycle: Lifecycle):
         self.ended = threading.Event()
-        self._name, self._text, self._course = name, text, course
+        self._name, self._text, self._lifecycle = name, text, lifecycle
         self._thread = threading.Thread(target=self._guarded, name=f"lasgd-{name}", daemon=True)
         # A signal's handler may call `begin` in the middle of another `begin`: SimpleQueue.put is made for that, while
         # Event.set takes a lock that the handler might find taken, by the very thread that it interrupts.
@@ -93,7 +93,7 @@ class BackgroundPart(Part):
         try:
             self._run()
         except BaseException as error:
-            self._course.fail(error, f"the {self._name}")
+            self._lifecycle.fail(error, f"the {self._name}")
         finally:
             if self._text is not None:
                 self._text.close()
@@ -118,4 +118,4 @@ class BackgroundPart(Part):
         self._wake.get()
 
     def _is_at_work(self) -> bool:
-        return self._course.failure is None and not self._closing.is_set()
+        return self._lifecycle.failure is None and not self._closing.is_set()

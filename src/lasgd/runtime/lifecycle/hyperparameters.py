@@ -12,10 +12,10 @@ import torch
 from torch.optim import Optimizer
 
 from lasgd.core.momentum import Hyperparameters, Strength, hyperparameters_of_rank
-from lasgd.runtime.lifecycle.component import Part
+from lasgd.runtime.lifecycle.component import Component
 
 
-class RankSteps(Part):
+class HyperparameterOverride(Component):
     """Gives optimizers a rank's hyperparameters for the duration of each step.
 
     Between two steps `param_groups` hold the user's numbers, which schedulers, logs and checkpoints see.

@@ -15,7 +15,7 @@ import threading
 from collections.abc import Callable
 from enum import Enum
 
-from lasgd.core.run_state import Pace
+from lasgd.core.run_state import RunState
 from lasgd.errors import LasgdError, PeerError, ProtocolError
 
 
@@ -49,17 +49,17 @@ MOVES: dict[tuple[Phase, str], Phase] = {
 """Every legal move; whatever is not here raises."""
 
 
-class Course:
+class Lifecycle:
     """The present phase, and the failure that ended it, if one did. Any thread may move it."""
 
-    def __init__(self, rank: int, pace: Pace):
+    def __init__(self, rank: int, run_state: RunState):
         self.failure: LasgdError | None = None
         """What the training thread is to meet at its next step boundary; the first failure counts."""
         self.met_failure: LasgdError | None = None
         """The same, once the training thread has met it."""
         self.on_failure: Callable[[], None] = lambda: None
         """Called once, by the thread that fails: wakes whoever waits for what will not come now."""
-        self._rank, self._pace = rank, pace
+        self._rank, self._run_state = rank, run_state
         self._phase = Phase.READY
         self._lock = threading.RLock()
 
@@ -71,7 +71,7 @@ class Course:
     @property
     def where(self) -> str:
         """Rank and round, for error messages."""
-        return f"rank {self._rank} of {self._pace.world_size}: round {self._pace.round + 1}"
+        return f"rank {self._rank} of {self._run_state.world_size}: round {self._run_state.round + 1}"
 
     def move(self, event: str) -> Phase:
         """Makes a move and returns the new phase. An illegal move raises ProtocolError and changes nothing."""

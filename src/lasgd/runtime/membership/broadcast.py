@@ -7,12 +7,12 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor
 
-from lasgd.transport.base import Group
+from lasgd.transport.base import Transport
 
 _SMALL_BYTES = 2**20
 
 
-def wait_broadcast(group: Group, tensors: Iterable[Tensor], timeout_s: float, source: int | None = None) -> None:
+def wait_broadcast(group: Transport, tensors: Iterable[Tensor], timeout_s: float, source: int | None = None) -> None:
     """Gives every rank the first rank's values of `tensors`, bit for bit, in place; or those of rank `source`.
 
     Large ones travel without a copy.
@@ -32,7 +32,7 @@ def wait_broadcast(group: Group, tensors: Iterable[Tensor], timeout_s: float, so
     _wait_broadcast_small(group, small, timeout_s, source)
 
 
-def _wait_broadcast_large(group: Group, tensor: Tensor, timeout_s: float, source: int) -> None:
+def _wait_broadcast_large(group: Transport, tensor: Tensor, timeout_s: float, source: int) -> None:
     travels_itself = tensor.device.type == "cpu" and tensor.is_contiguous()
     whole = tensor if travels_itself else tensor.contiguous().cpu()
     group.wait_broadcast(whole.view(-1).view(torch.uint8), source, timeout_s)
@@ -41,7 +41,7 @@ def _wait_broadcast_large(group: Group, tensor: Tensor, timeout_s: float, source
 
 
 @torch.no_grad()
-def _wait_broadcast_small(group: Group, tensors: list[Tensor], timeout_s: float, source: int) -> None:
+def _wait_broadcast_small(group: Transport, tensors: list[Tensor], timeout_s: float, source: int) -> None:
     tensors = [t.detach() for t in tensors if t.numel()]
     if not tensors:
         return

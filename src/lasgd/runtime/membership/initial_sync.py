@@ -13,14 +13,14 @@ from torch import Tensor, nn
 from lasgd.core.layout import Layout, check_no_element_twice, described, memory_key, own_values
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.membership.broadcast import wait_broadcast
-from lasgd.transport.base import Group
+from lasgd.transport.base import Transport
 
 Description = list[tuple[str, list[int], str]]
 """Name, shape and dtype of each tensor of a model."""
 
 
 def wait_equal_start(
-    group: Group, settings: Mapping[str, Any], model: nn.Module, layout: Layout, timeout_s: float
+    group: Transport, settings: Mapping[str, Any], model: nn.Module, layout: Layout, timeout_s: float
 ) -> None:
     """Compares settings and models, and gives every rank rank 0's parameters and buffers.
 
@@ -39,7 +39,7 @@ def not_averaged(model: nn.Module, layout: Layout) -> list[Tensor]:
 
 
 def _others(model: nn.Module, layout: Layout) -> dict[str, Tensor]:
-    averaged = {memory_key(place.tensor()) for place in layout.places}
+    averaged = {memory_key(place.tensor()) for place in layout.slots}
     return {name: tensor for name, tensor in _state_once(model).items() if memory_key(tensor) not in averaged}
 
 
@@ -58,7 +58,7 @@ def _state_once(model: nn.Module) -> dict[str, Tensor]:
     return dict(state.values())
 
 
-def _wait_equal_settings(group: Group, settings: Mapping[str, Any], timeout_s: float) -> None:
+def _wait_equal_settings(group: Transport, settings: Mapping[str, Any], timeout_s: float) -> None:
     all_settings = [json.loads(text) for text in group.wait_exchange("settings", _encode(settings), timeout_s)]
     for rank, theirs in zip(group.members, all_settings, strict=True):
         # The algorithm's last: they may follow from another setting, which is the one to name.
@@ -71,7 +71,7 @@ def _wait_equal_settings(group: Group, settings: Mapping[str, Any], timeout_s: f
                 )
 
 
-def _wait_equal_models(group: Group, averaged: Description, others: Description, timeout_s: float) -> None:
+def _wait_equal_models(group: Transport, averaged: Description, others: Description, timeout_s: float) -> None:
     models = [json.loads(text) for text in group.wait_exchange("model", _encode([averaged, others]), timeout_s)]
     first, (first_averaged, first_others) = group.members[0], models[0]
     for rank, (averaged, others) in zip(group.members, models, strict=True):

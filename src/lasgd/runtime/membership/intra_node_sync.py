@@ -28,23 +28,23 @@ from torch import Tensor, nn
 from lasgd.core.health import Neighbours
 from lasgd.core.layout import Fragment, Layout
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import End, Pace
-from lasgd.runtime.lifecycle.component import Part
+from lasgd.core.run_state import EndReason, RunState
+from lasgd.runtime.lifecycle.component import Component
 from lasgd.runtime.membership.node import Node
-from lasgd.transport.base import Group
+from lasgd.transport.base import Transport
 
 BUFFER_BYTES = 25 * 2**20
 """Tensors travel together in buffers of about this size."""
 
-MOST_OF_A_STEP = 0.02
+MAX_OF_A_STEP = 0.02
 """The ranks of a node tell each other where they stand so seldom that it takes at most this share of their time ..."""
-MOST_STEPS = 4
+MAX_STEPS = 4
 """... but at least once in so many steps."""
 
-ENDS = (None, *End)
+ENDS = (None, *EndReason)
 
 
-class Said(IntEnum):
+class NodeStatusField(IntEnum):
     """The columns of what ranks of a node tell each other."""
 
     END = 0
@@ -68,24 +68,24 @@ class Recovery(IntEnum):
     READY = 2  # it has all of the mean, and shows it when the whole node has
 
 
-NEIGHBOURS = {frozenset({Recovery.NONE}): Neighbours.WELL, frozenset({Recovery.READY}): Neighbours.READY}
+NEIGHBOURS = {frozenset({Recovery.NONE}): Neighbours.HEALTHY, frozenset({Recovery.READY}): Neighbours.READY}
 """What follows if all ranks of the node say the same. If anything else, some are sick."""
 
 
 @dataclass
-class Agreed:
-    """What all ranks of a node know at the same step boundary: see `Pace`."""
+class NodeRunState:
+    """What all ranks of a node know at the same step boundary: see `RunState`."""
 
-    end: End | None = None
+    end: EndReason | None = None
     progress: float = 0.0
     checkpoint: int = 0
     durable_checkpoint: int = 0
     evaluation: int = 0
 
-    def go_on_from(self, pace: Pace) -> None:
+    def resume_from(self, run_state: RunState) -> None:
         """Takes over what was agreed before a checkpoint, of which all ranks know the same."""
-        self.progress, self.evaluation = pace.progress, pace.evaluation
-        self.checkpoint, self.durable_checkpoint = pace.checkpoint, pace.durable_checkpoint
+        self.progress, self.evaluation = run_state.progress, run_state.evaluation
+        self.checkpoint, self.durable_checkpoint = run_state.checkpoint, run_state.durable_checkpoint
 
 
 class Pauses:
@@ -108,23 +108,23 @@ class Pauses:
         if self._steps_before:
             step_s = (self._began_s - self._ended_s) / self._steps_before
             self._shares.append((now_s - self._began_s) / max(step_s, 1e-6))
-            self.steps = min(MOST_STEPS, max(1, math.ceil(statistics.median(self._shares) / MOST_OF_A_STEP)))
+            self.steps = min(MAX_STEPS, max(1, math.ceil(statistics.median(self._shares) / MAX_OF_A_STEP)))
         self._ended_s, self._steps_before = now_s, steps
 
 
-class SameStep(Part):
+class IntraNodeSync(Component):
     """One rank's side of it. Used by the training thread, which waits for the other ranks of the node."""
 
-    def __init__(self, node: Node, group: Group, replica: Replica, pace: Pace, timeout_s: float):
+    def __init__(self, node: Node, group: Transport, replica: Replica, run_state: RunState, timeout_s: float):
         """Takes over `group`, that of the ranks of this node."""
-        self.agreed = Agreed()
-        self._node, self._group, self._replica, self._pace = node, group, replica, pace
+        self.agreed = NodeRunState()
+        self._node, self._group, self._replica, self._run_state = node, group, replica, run_state
         self._timeout_s = timeout_s
         self._layouts = [Layout(part) for part in node.shares]
-        self._said = torch.zeros(group.world_size, len(Said), dtype=torch.float64)
+        self._said = torch.zeros(group.world_size, len(NodeStatusField), dtype=torch.float64)
         self._shown_from, self._shown_to = math.inf, 0.0
         self._has_recovered, self._forget = False, replica.on_recovery
-        replica.on_show, replica.neighbours = self._note_shown, Neighbours.WELL
+        replica.on_apply, replica.neighbours = self._note_shown, Neighbours.HEALTHY
         self._steps_left = 1  # until the ranks tell each other again
         self._pauses = Pauses()
 
@@ -149,34 +149,37 @@ class SameStep(Part):
         """
         replica = self._replica
         recovery = Recovery.NONE
-        if not replica.is_well:
-            recovery = Recovery.UNDER_WAY if replica.is_sitting_out else Recovery.READY
+        if not replica.is_healthy:
+            recovery = Recovery.UNDER_WAY if replica.is_recovering else Recovery.READY
         said = self._wait_said(
             {
-                Said.PROGRESS: self._pace.progress,
-                Said.CHECKPOINT: self._pace.checkpoint,
-                Said.DURABLE_CHECKPOINT: self._pace.durable_checkpoint,
-                Said.EVALUATION: self._pace.evaluation,
-                Said.WANTS_STOP: replica.tally.wants_stop,
-                Said.RECOVERY: recovery,
-                Said.HAS_RECOVERED: self._has_recovered,
-                Said.SHOWN_FROM: self._shown_from if self._shown_to else 0,
-                Said.SHOWN_TO: self._shown_to,
-                Said.STEPS: self._pauses.steps,
+                NodeStatusField.PROGRESS: self._run_state.progress,
+                NodeStatusField.CHECKPOINT: self._run_state.checkpoint,
+                NodeStatusField.DURABLE_CHECKPOINT: self._run_state.durable_checkpoint,
+                NodeStatusField.EVALUATION: self._run_state.evaluation,
+                NodeStatusField.WANTS_STOP: replica.counters.wants_stop,
+                NodeStatusField.RECOVERY: recovery,
+                NodeStatusField.HAS_RECOVERED: self._has_recovered,
+                NodeStatusField.SHOWN_FROM: self._shown_from if self._shown_to else 0,
+                NodeStatusField.SHOWN_TO: self._shown_to,
+                NodeStatusField.STEPS: self._pauses.steps,
             }
         )
         self._shown_from, self._shown_to, self._has_recovered = math.inf, 0.0, False
         first = said[0]
-        self.agreed.end = ENDS[int(first[Said.END])]
-        self.agreed.progress = float(first[Said.PROGRESS])
-        self.agreed.checkpoint, self.agreed.evaluation = int(first[Said.CHECKPOINT]), int(first[Said.EVALUATION])
-        self.agreed.durable_checkpoint = int(said[:, Said.DURABLE_CHECKPOINT].min())
-        replica.tally.wants_stop = bool(said[:, Said.WANTS_STOP].any())
-        replica.neighbours = NEIGHBOURS.get(frozenset(said[:, Said.RECOVERY].tolist()), Neighbours.SICK)
-        self._spread([(int(row[Said.SHOWN_FROM]), int(row[Said.SHOWN_TO])) for row in said])
-        if said[:, Said.HAS_RECOVERED].any():
+        self.agreed.end = ENDS[int(first[NodeStatusField.END])]
+        self.agreed.progress = float(first[NodeStatusField.PROGRESS])
+        self.agreed.checkpoint, self.agreed.evaluation = (
+            int(first[NodeStatusField.CHECKPOINT]),
+            int(first[NodeStatusField.EVALUATION]),
+        )
+        self.agreed.durable_checkpoint = int(said[:, NodeStatusField.DURABLE_CHECKPOINT].min())
+        replica.counters.wants_stop = bool(said[:, NodeStatusField.WANTS_STOP].any())
+        replica.neighbours = NEIGHBOURS.get(frozenset(said[:, NodeStatusField.RECOVERY].tolist()), Neighbours.UNHEALTHY)
+        self._spread([(int(row[NodeStatusField.SHOWN_FROM]), int(row[NodeStatusField.SHOWN_TO])) for row in said])
+        if said[:, NodeStatusField.HAS_RECOVERED].any():
             self._forget()
-        return int(said[:, Said.STEPS].max())
+        return int(said[:, NodeStatusField.STEPS].max())
 
     def complete(self, model: nn.Module, state: dict[str, Tensor]) -> None:
         """Where all have the whole model: takes each rank's share of `state`, a state dict of it. All ranks call it."""
@@ -187,7 +190,7 @@ class SameStep(Part):
     def wait_recorded(self) -> None:
         """After the last exact average, of which each rank has its share: gives the others of the node the same."""
         said = self._wait_said({})
-        if {ENDS[int(end)] for end in said[:, Said.END]} <= {End.SAMPLES, End.LEFT}:
+        if {ENDS[int(end)] for end in said[:, NodeStatusField.END]} <= {EndReason.SAMPLES, EndReason.LEFT}:
             self._spread([(0, layout.size) for layout in self._layouts])
             if len(self._layouts) == 1:  # of a sharded model, every rank has buffers of its own
                 self._send(0, [buffer for buffer in self._node.module.buffers() if buffer.is_floating_point()])
@@ -196,11 +199,11 @@ class SameStep(Part):
         """Leaves the others of the node."""
         self._group.leave()
 
-    def _wait_said(self, words: dict[Said, float]):
+    def _wait_said(self, words: dict[NodeStatusField, float]):
         table = self._said.numpy()
         table.fill(0.0)
         own = table[self._node.place]
-        own[Said.END] = ENDS.index(self._pace.end)
+        own[NodeStatusField.END] = ENDS.index(self._run_state.end)
         for column, value in words.items():
             own[column] = value
         self._group.wait_all_reduce(self._said, _NOTHING, self._timeout_s)

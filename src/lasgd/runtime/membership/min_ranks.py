@@ -6,11 +6,11 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
-LOOK_S = 0.5
+POLL_INTERVAL_S = 0.5
 """While a rank waits for others to join, how often it looks whether something has gone wrong."""
 
 
-class EnoughRanks:
+class MinRanksGuard:
     """Says so when ranks are too few, and holds the training up until they are not, if it is asked to."""
 
     def __init__(self, least: int, waits: bool, say: Callable[[str], None]):
@@ -39,6 +39,6 @@ class EnoughRanks:
         if not self._waits or self._are_there.is_set():
             return 0.0
         begin_s = time.monotonic()
-        while not (self._are_there.wait(LOOK_S) or is_over()):
+        while not (self._are_there.wait(POLL_INTERVAL_S) or is_over()):
             pass
         return time.monotonic() - begin_s

@@ -25,11 +25,11 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from lasgd.core.layout import memory_key, own_values
-from lasgd.errors import ConfigurationError, ranks_in_words
+from lasgd.errors import ConfigurationError, format_ranks
 from lasgd.processes.cores import ranks_on_these_cores, usable_cores
 from lasgd.rendezvous.torchrun import is_one_host, meet
-from lasgd.transport.base import Group
-from lasgd.transport.c10d import C10dGroup
+from lasgd.transport.base import Transport
+from lasgd.transport.c10d import GlooTransport
 from lasgd.transport.subgroup import Peers
 
 NOTHING = "nothing"
@@ -47,7 +47,7 @@ class Node:
     nodes: tuple[tuple[int, ...], ...]
     """The ranks of every node, ascending."""
     rank: int
-    shares: tuple[Share, ...]
+    shares: tuple[ModelShard, ...]
     """With DDP, the tensors that each rank of the node averages; with fully_shard, this rank's shard only."""
 
     @classmethod
@@ -83,7 +83,7 @@ class Node:
         shares = [tensors] if module is model else _divided(tensors, len(nodes[0]))
         if trainable := [tensor for tensor in tensors.values() if tensor.requires_grad]:
             shares = [_with_something(share, trainable[0]) for share in shares]
-        return cls(module, process_group, nodes, dist.get_rank(), tuple(map(Share, shares)))
+        return cls(module, process_group, nodes, dist.get_rank(), tuple(map(ModelShard, shares)))
 
     @property
     def ranks(self) -> tuple[int, ...]:
@@ -96,22 +96,22 @@ class Node:
         return self.ranks.index(self.rank)
 
     @property
-    def trained(self) -> list[Share]:
+    def trained(self) -> list[ModelShard]:
         """The shares of which something is trainable."""
         return [share for share in self.shares if NOTHING not in share._parameters]
 
     @property
-    def own_share(self) -> Share:
+    def local_shard(self) -> ModelShard:
         """What this rank averages with the other nodes."""
         return self.shares[self.place if len(self.shares) > 1 else 0]
 
-    def wait_groups(self, timeout_s: float) -> tuple[Group, Group]:
+    def wait_groups(self, timeout_s: float) -> tuple[Transport, Transport]:
         """Connects to the others of this node, and to those who have this rank's place in other nodes."""
         _, _, store, hosts_store = meet(timeout_s)
         node, place = self.nodes.index(self.ranks), self.place
-        within = C10dGroup(dist.PrefixStore(f"node/{node}", store), place, len(self.ranks), timeout_s, hosts_store)
+        within = GlooTransport(dist.PrefixStore(f"node/{node}", store), place, len(self.ranks), timeout_s, hosts_store)
         try:
-            between = C10dGroup(
+            between = GlooTransport(
                 dist.PrefixStore(f"place/{place}", store),
                 node,
                 len(self.nodes),
@@ -124,7 +124,7 @@ class Node:
         return within, Peers(between, tuple(ranks[place] for ranks in self.nodes))
 
 
-class Share(nn.Module):
+class ModelShard(nn.Module):
     """Some of a model's own tensors, under the names that they have there. It shares their memory."""
 
     def __init__(self, tensors: Mapping[str, Tensor]):
@@ -201,6 +201,6 @@ def _check(nodes: tuple[tuple[int, ...], ...]) -> None:
     if len(sizes) > 1:
         (few, least), *_, (many, most) = sorted(sizes.items())
         raise ConfigurationError(
-            f"nodes have different numbers of ranks: {ranks_in_words(least)} are {few}, {ranks_in_words(most)} are "
+            f"nodes have different numbers of ranks: {format_ranks(least)} are {few}, {format_ranks(most)} are "
             f"{many}. Each rank averages with those in its place in other nodes, so start as many on every node"
         )

@@ -4,7 +4,7 @@ All members go through `wait_changed` after the same round. They tell each other
 
     most of them         have finished the same round, and go on as if nothing had happened
     a returning rank     has missed rounds, because it stood still or was cut off. It takes the others' clock, sits out
-                         one cycle of fragments, and keeps what it has learnt meanwhile (Replica.take_part_anew)
+                         one cycle of fragments, and keeps what it has learnt meanwhile (Replica.rejoin)
     a joining rank       has never been in the run, or was away for too long. It does the same, and takes the mean
 
 The last exact average is a special case. A round of it that some members have missed is made up for by those who have
@@ -26,7 +26,7 @@ from lasgd.core.health import Health
 from lasgd.core.layout import Fragment
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Contribution, Failure, Mean
-from lasgd.core.run_state import End, Pace
+from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import PeerError
 from lasgd.rendezvous.group import NOBODY_LEFT, ElasticGroup
 from lasgd.runtime.membership.broadcast import wait_broadcast
@@ -34,7 +34,7 @@ from lasgd.runtime.membership.broadcast import wait_broadcast
 SETTLE_S = 10.0
 """Longest wait for what the members of a new epoch tell each other."""
 
-KEPT_STEPS = 300
+MAX_STEPS_ALONE = 300
 """A rank that has taken more local steps alone comes back with the others' mean, not with what it has learnt: after so
 many steps that is worth hardly anything, and after a thousand it does harm (docs/experiments.md)."""
 
@@ -49,17 +49,21 @@ class Membership:
         self,
         group: ElasticGroup,
         replica: Replica,
-        pace: Pace,
+        run_state: RunState,
         not_averaged: Sequence[Tensor],
-        hearers: Sequence[Callable[[Sequence[int]], None]],
+        membership_callbacks: Sequence[Callable[[Sequence[int]], None]],
         start_timeout_s: float,
     ):
         """`not_averaged`: the model's tensors that a newcomer gets from another member, within `start_timeout_s` each.
 
-        `hearers` are called with the members of each new epoch, before its first round.
+        `membership_callbacks` are called with the members of each new epoch, before its first round.
         """
-        self._group, self._replica, self._pace = group, replica, pace
-        self._not_averaged, self._hearers, self._start_timeout_s = not_averaged, hearers, start_timeout_s
+        self._group, self._replica, self._run_state = group, replica, run_state
+        self._not_averaged, self._membership_callbacks, self._start_timeout_s = (
+            not_averaged,
+            membership_callbacks,
+            start_timeout_s,
+        )
         self._lineage = group.epoch
         """The epoch of the latest finished round. Members with the same one and as many rounds agree on everything."""
         self._steps_at_round = 0
@@ -71,16 +75,16 @@ class Membership:
 
     def wait_between_rounds(self) -> None:
         """Enters the next epoch if it is due; or leaves, if this rank is to go and its work is in the mean."""
-        if self._pace.change_due and self._has_taught_all:
-            self._pace.end = End.GONE
+        if self._run_state.change_due and self._has_taught_all:
+            self._run_state.end = EndReason.GONE
             self._group.leave()
-        elif self._group.needs_epoch or self._pace.change_due:
+        elif self._group.needs_epoch or self._run_state.change_due:
             self.wait_changed()
 
     @property
     def _has_taught_all(self) -> bool:
         """This rank leaves, and every fragment has been averaged since its last local step."""
-        return self._replica.tally.is_leaving and self._rounds_after_last_step >= len(self._replica.fragments)
+        return self._replica.counters.is_leaving and self._rounds_after_last_step >= len(self._replica.fragments)
 
     def wait_mean(self, request: AllReduceMean, carry_out: CarryOut) -> Mean | Failure:
         """Takes part in a round by `carry_out`, which may raise PeerError.
@@ -89,17 +93,17 @@ class Membership:
         """
         if request.exact:
             return self._wait_exact(request, carry_out)
-        if self._pace.end is not None:
+        if self._run_state.end is not None:
             return Failure(PeerError("the others have agreed on the end in a round that this rank has missed"))
-        tally = self._replica.tally
-        has_left = tally.has_left
-        tally.wants_change = self._group.is_change_due or self._has_taught_all
+        counters = self._replica.counters
+        has_left = counters.has_left
+        counters.wants_change = self._group.is_change_due or self._has_taught_all
         try:
             mean = carry_out(request)
         except PeerError as error:
             return Failure(error)
         self._rounds_after_last_step += has_left
-        self._lineage, self._steps_at_round = self._group.epoch, self._replica.tally.local_steps
+        self._lineage, self._steps_at_round = self._group.epoch, self._replica.counters.local_steps
         return mean
 
     def _wait_exact(self, request: AllReduceMean, carry_out: CarryOut) -> Mean:
@@ -171,13 +175,13 @@ class Membership:
                     raise
 
     def _settle(self, lacks: int) -> None:
-        group, pace, replica = self._group, self._pace, self._replica
+        group, run_state, replica = self._group, self._run_state, self._replica
         own = {
             "rank": group.rank,
-            "state": [self._lineage, pace.round],
+            "state": [self._lineage, run_state.round],
             "health": replica.health,
             "turn": replica.turn,
-            "clock": pace.clock(),
+            "clock": run_state.clock(),
             "lacks": lacks,
         }
         words = [json.loads(text) for text in group.wait_exchange("roll call", json.dumps(own).encode(), SETTLE_S)]
@@ -187,16 +191,16 @@ class Membership:
         has_newcomers = any(word["state"] != reference["state"] or word["health"] >= Health.JOINING for word in words)
         if own["state"] != reference["state"]:
             was_in = bool(self._lineage) and replica.health is not Health.JOINING
-            alone = replica.tally.local_steps - self._steps_at_round
-            self._follow(reference, Health.RETURNING if was_in and alone <= KEPT_STEPS else Health.JOINING)
-        elif pace.end is None:
-            replica.go_on_from(tuple(reference["turn"]))
+            alone = replica.counters.local_steps - self._steps_at_round
+            self._follow(reference, Health.RETURNING if was_in and alone <= MAX_STEPS_ALONE else Health.JOINING)
+        elif run_state.end is None:
+            replica.resume_from(tuple(reference["turn"]))
         if newcomers := [word["rank"] for word in words if not word["state"][0]]:
             self._wait_completed(newcomers, source=reference["rank"])
         self._lineage, group.has_begun = reference["state"][0], True
-        self._pending = [word["lacks"] for word in words] if pace.end is not None else []
-        pace.enter(group.members, has_newcomers)
-        for hear in self._hearers:
+        self._pending = [word["lacks"] for word in words] if run_state.end is not None else []
+        run_state.enter(group.members, has_newcomers)
+        for hear in self._membership_callbacks:
             hear(group.members)
 
     def _wait_completed(self, newcomers: Sequence[int], source: int) -> None:
@@ -212,12 +216,12 @@ class Membership:
         wait_broadcast(group, [tensor for tensor, *sums in of_each if len(set(sums)) > 1], timeout_s, source)
 
     def _follow(self, reference: dict[str, Any], health: Health) -> None:
-        self._pace.set_clock(reference["clock"])
-        self._replica.take_part_anew(tuple(reference["turn"]), health)
-        tally = self._replica.tally
-        tally.saved_checkpoint = self._pace.checkpoint
+        self._run_state.set_clock(reference["clock"])
+        self._replica.rejoin(tuple(reference["turn"]), health)
+        counters = self._replica.counters
+        counters.saved_checkpoint = self._run_state.checkpoint
         if not self._lineage:
-            tally.earlier_s = self._pace.elapsed_s
+            counters.earlier_s = self._run_state.elapsed_s
 
 
 def _checksum(tensor: Tensor) -> int:

@@ -1,7 +1,7 @@
 """Notices a rank that has received another average than the others: bits have changed on the way or in memory.
 
 Every average ends with the same bytes on all ranks. Each rank puts a checksum of them into its next header
-(`News.RECEIVED`). TCP has checksums of its own, but of 16 bits only, and none for what happens within a machine.
+(`StatsColumn.RECEIVED`). TCP has checksums of its own, but of 16 bits only, and none for what happens within a machine.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from collections.abc import Callable, Sequence
 import numpy as np
 from torch import Tensor
 
-from lasgd.core.header import Column, News
-from lasgd.errors import ranks_in_words
+from lasgd.core.header import Column, StatsColumn
+from lasgd.errors import format_ranks
 
 FASTEST_BYTES_PER_S = 150e6
 """Averages that travel faster than this get no checksum, because it would take more than 2 % of a round. That is the
@@ -40,7 +40,7 @@ def checksum(received: Tensor) -> int:
     return (int(words) + int.from_bytes(raw[whole:].tobytes(), "little")) % PRIME
 
 
-class Received:
+class ChecksumVerifier:
     """Compares the checksums of all ranks. Used by the communicator."""
 
     def __init__(self) -> None:
@@ -52,7 +52,7 @@ class Received:
 
     def take(self, members: Sequence[int], table: np.ndarray) -> None:
         """Takes in what all `members` said in a round, (members, columns)."""
-        told = table[:, News.RECEIVED]
+        told = table[:, StatsColumn.RECEIVED]
         if (told == told[0]).all() or not told.all():  # a rank without a number has missed that round
             return
         [(usual, ranks), *_] = Counter(told.tolist()).most_common()
@@ -61,6 +61,6 @@ class Received:
             return
         what = "another average than the others" if ranks > 1 else "different averages"
         self._tell(
-            f"{ranks_in_words(others if ranks > 1 else members)} received {what}: bits have changed on the way or in "
+            f"{format_ranks(others if ranks > 1 else members)} received {what}: bits have changed on the way or in "
             "memory. The training goes on. If this comes back, test the memory and the network of that machine"
         )

@@ -1,6 +1,6 @@
 """Notices ranks that begin with the same batch, because together they learn no more than one of them.
 
-Each rank's header has a number that stands for its first batch (`News.FIRST_BATCH`). It is made from what
+Each rank's header has a number that stands for its first batch (`StatsColumn.FIRST_BATCH`). It is made from what
 `Averaging.batches` gives out, or else from the inputs of the model's first forward pass.
 """
 
@@ -14,29 +14,29 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from lasgd.core.counters import Tally
-from lasgd.core.header import News
-from lasgd.errors import ranks_in_words
+from lasgd.core.counters import RankCounters
+from lasgd.core.header import StatsColumn
+from lasgd.errors import format_ranks
 from lasgd.runtime.lifecycle.optimizer_hooks import ModelHook
 
 SAMPLED = 4096
 """Of each tensor, about as many elements are compared."""
 
 
-class FirstBatch:
+class DuplicateBatchDetector:
     """The batch that this rank begins with. Used by the training thread."""
 
-    def __init__(self, model: nn.Module, tally: Tally, begin: Callable[[], None]):
+    def __init__(self, model: nn.Module, counters: RankCounters, begin: Callable[[], None]):
         """`begin` is called before the first forward pass of the training."""
-        self._tally, self._begin = tally, begin
+        self._counters, self._begin = counters, begin
         self._is_awaited, self._is_compared = True, False
         self._handle = model.register_forward_pre_hook(ModelHook(self._see_inputs), with_kwargs=True)
 
     def see(self, batch: Any) -> None:
         """Takes the first batch, and nothing of later ones."""
         if self._is_awaited:
-            self._tally.first_batch = _number_for(batch)
-            self._is_awaited = not self._tally.first_batch  # without a tensor in it, the model's inputs will tell
+            self._counters.first_batch = _number_for(batch)
+            self._is_awaited = not self._counters.first_batch  # without a tensor in it, the model's inputs will tell
             if not self._is_awaited:
                 self.close()
 
@@ -47,12 +47,12 @@ class FirstBatch:
         """
         if self._is_compared:
             return
-        numbers = told[:, News.FIRST_BATCH].tolist()
+        numbers = told[:, StatsColumn.FIRST_BATCH].tolist()
         if any(numbers):
             self._is_compared = True
             if equal := [rank for rank, number in enumerate(numbers) if number and numbers.count(number) > 1]:
                 warnings.warn(
-                    f"{ranks_in_words(equal)} have begun with the same batch. If that goes on, they learn no more "
+                    f"{format_ranks(equal)} have begun with the same batch. If that goes on, they learn no more "
                     "together than one alone. Let every rank draw other data: shuffle=True without a generator of your "
                     "own, a DistributedSampler, or for an IterableDataset each world_size-th sample from "
                     "averaging.rank on",

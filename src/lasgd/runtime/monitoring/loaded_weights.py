@@ -8,11 +8,11 @@ from typing import Any
 from torch import nn
 
 from lasgd.core.replica import Replica
-from lasgd.runtime.lifecycle.component import Part
+from lasgd.runtime.lifecycle.component import Component
 from lasgd.runtime.lifecycle.optimizer_hooks import ModelHook
 
 
-class LoadedWeights(Part):
+class LoadedWeights(Component):
     """Warns if the model's `load_state_dict` is called between two local steps."""
 
     def __init__(self, model: nn.Module, replica: Replica):

@@ -18,15 +18,15 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from lasgd.core.counters import Tally
+from lasgd.core.counters import RankCounters
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.lifecycle.component import Part
+from lasgd.runtime.lifecycle.component import Component
 from lasgd.runtime.monitoring.stats import Stats
 
 EVERY_S = 1.0
 """Seconds between two entries."""
 
-MOST_WAITING = 100_000
+MAX_WAITING = 100_000
 """Logged numbers that may wait for the thread, while a disk or a tracker keeps it busy; then the oldest are dropped."""
 
 LAST_ENTRY_S = 30.0
@@ -59,7 +59,7 @@ class LogEntry:
     evaluations: Sequence[Evaluation] = ()
 
 
-class Output(Protocol):
+class MetricsSink(Protocol):
     """What takes the entries. Called by the logbook's thread; an error is noted, and the training goes on."""
 
     def add(self, entry: LogEntry) -> None:
@@ -71,23 +71,23 @@ class Output(Protocol):
         ...
 
 
-class Logbook(Part):
+class MetricsLogger(Component):
     """One rank's logbook."""
 
-    def __init__(self, tally: Tally, stats: Callable[[], Stats], samples: Callable[[], int]):
+    def __init__(self, counters: RankCounters, stats: Callable[[], Stats], samples: Callable[[], int]):
         """`samples`: how many all ranks together have processed."""
         self.note: Callable[[str], None] = logging.getLogger("lasgd").warning
         """Told once of every output that fails."""
-        self._tally, self._stats, self._samples = tally, stats, samples
-        self._outputs: list[Output] = []
+        self._counters, self._stats, self._samples = counters, stats, samples
+        self._outputs: list[MetricsSink] = []
         self._failed: set[int] = set()
-        self._logged: deque[tuple[dict[str, Any], Any]] = deque(maxlen=MOST_WAITING)
-        self._evaluations: deque[tuple[int, float, Mapping[str, Any], Any]] = deque(maxlen=MOST_WAITING)
+        self._logged: deque[tuple[dict[str, Any], Any]] = deque(maxlen=MAX_WAITING)
+        self._evaluations: deque[tuple[int, float, Mapping[str, Any], Any]] = deque(maxlen=MAX_WAITING)
         self._thread: threading.Thread | None = None
         self._closing = threading.Event()
         self._has_ended = False
 
-    def add_output(self, output: Output) -> None:
+    def add_sink(self, output: MetricsSink) -> None:
         """Sends all later entries to `output`, too. Comes before the start."""
         self._outputs.append(output)
 
@@ -108,7 +108,7 @@ class Logbook(Part):
             elif type(value) is not float:
                 numbers[name] = _number(name, value)
         if not numbers.keys().isdisjoint(EVALUATIONS):
-            self._evaluations.append((self._samples(), self._tally.elapsed_s, numbers, stream))
+            self._evaluations.append((self._samples(), self._counters.elapsed_s, numbers, stream))
         self._logged.append((numbers, stream))
         if self._thread is None:
             self._start_thread()
@@ -152,7 +152,7 @@ class Logbook(Part):
 
     def _write(self) -> None:
         logged = self._read_logged()
-        self._tally.loss = logged.get("loss", self._tally.loss)
+        self._counters.loss = logged.get("loss", self._counters.loss)
         if self._outputs:
             entry = LogEntry(self._stats(), logged, self._read_evaluations())
             for output in self._outputs:

@@ -9,14 +9,14 @@ from torch.optim import Optimizer
 
 from lasgd.core.replica import Replica
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.lifecycle.phase import Course
+from lasgd.runtime.lifecycle.phase import Lifecycle
 
 
 class LateParameters:
     """Used by the communicator."""
 
-    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], replica: Replica, course: Course):
-        self._model, self._optimizers, self._replica, self._course = model, optimizers, replica, course
+    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], replica: Replica, lifecycle: Lifecycle):
+        self._model, self._optimizers, self._replica, self._lifecycle = model, optimizers, replica, lifecycle
         self._known = {id(parameter): parameter for parameter in self._parameters()}
 
     def check(self) -> None:
@@ -25,13 +25,13 @@ class LateParameters:
         if count == len(self._known):
             return
         # What has been put in the place of an averaged parameter is averaged there.
-        held = self._known.keys() | {id(place.tensor()) for place in self._replica.layout.places}
+        held = self._known.keys() | {id(place.tensor()) for place in self._replica.layout.slots}
         for parameter in self._parameters():
             if parameter.requires_grad and id(parameter) not in held:
                 names = [repr(name) for name, own in tuple(self._model.named_parameters()) if own is parameter]
                 which = names[0] if names else f"of shape {tuple(parameter.shape)}"
                 raise ConfigurationError(
-                    f"{self._course.where}: the parameter {which} has been given to an optimizer since lasgd.attach "
+                    f"{self._lifecycle.where}: the parameter {which} has been given to an optimizer since lasgd.attach "
                     "was called, and would not be averaged. End this averaging, and attach anew after adding it"
                 )
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 import logging
 import os
 
-from lasgd.core.counters import Tally
-from lasgd.runtime.lifecycle.component import Part
+from lasgd.core.counters import RankCounters
+from lasgd.runtime.lifecycle.component import Component
 
 
-class Launcher(Part):
+class ParentWatchdog(Component):
     """The torchrun that has started this rank, if one has."""
 
-    def __init__(self, tally: Tally, rank: int):
-        self._tally, self._rank = tally, rank
+    def __init__(self, counters: RankCounters, rank: int):
+        self._counters, self._rank = counters, rank
         self._pid = os.getppid() if "TORCHELASTIC_RUN_ID" in os.environ else None
 
     def step_done(self) -> None:
@@ -21,7 +21,7 @@ class Launcher(Part):
         if self._pid is None or os.getppid() == self._pid:
             return
         self._pid = None
-        self._tally.wants_stop = True
+        self._counters.wants_stop = True
         logging.getLogger("lasgd").warning(
             f"rank {self._rank}: torchrun, which has started it, was killed; all ranks end their training early"
         )

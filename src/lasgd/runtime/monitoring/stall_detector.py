@@ -18,7 +18,7 @@ import numpy as np
 
 from lasgd.core.header import Column
 
-LEAST_S = 30.0
+MIN_S = 30.0
 """No rank stands still before so many seconds without a local step."""
 TIMES = 20.0
 """Nor before so many times the duration of its steps."""
@@ -32,7 +32,7 @@ _NOT_THE_USERS = (*map(sysconfig.get_path, ("purelib", "platlib", "stdlib")), st
 """How the names of files begin that hold torch, lasgd, Python and the like."""
 
 
-class Standstills:
+class StallDetector:
     """Which ranks stand still. The communicator takes in each round; any thread may read the plain attributes."""
 
     def __init__(self) -> None:
@@ -60,7 +60,7 @@ class Standstills:
         self._longest_s[has_moved] = np.maximum(self._longest_s, pause_s)[has_moved]
         self._latest_s[has_moved], self._steps = now_s, steps
         usual_s = np.where(step_s > 0, TIMES * step_s, FIRST_STEP_S)
-        limits_s = np.maximum(np.maximum(LEAST_S, usual_s), AS_BEFORE * self._longest_s)
+        limits_s = np.maximum(np.maximum(MIN_S, usual_s), AS_BEFORE * self._longest_s)
         self.limit_s = float(limits_s.max())
         is_standing = (now_s - self._latest_s > limits_s) & (table[:, Column.LEFT] == 0)
         if self.standing or is_standing.any():

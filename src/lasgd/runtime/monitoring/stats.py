@@ -15,11 +15,11 @@ from typing import Literal
 import numpy as np
 from torch import Tensor
 
-from lasgd.core.header import HEADER_COLUMNS, Column, News, full_row
+from lasgd.core.header import HEADER_COLUMNS, Column, StatsColumn, full_row
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import Pace
-from lasgd.runtime.monitoring.checksum import Received
-from lasgd.runtime.monitoring.stall_detector import Standstills
+from lasgd.core.run_state import RunState
+from lasgd.runtime.monitoring.checksum import ChecksumVerifier
+from lasgd.runtime.monitoring.stall_detector import StallDetector
 
 WINDOW_S = 10.0
 """Speeds are those of the latest 10 to 20 seconds; of less where the run is younger."""
@@ -113,7 +113,7 @@ _OF_RANK = tuple(field.name for field in fields(RankStats) if field.name not in 
 _NOTHING = np.zeros((0, HEADER_COLUMNS))
 
 
-class Hearsay:
+class PeerStats:
     """What all ranks said of themselves in the latest round, and in one some seconds earlier, for their speeds.
 
     The communicator takes in each round. Any thread may read: a table never changes once it is here.
@@ -122,7 +122,7 @@ class Hearsay:
     def __init__(self, members: Sequence[int]) -> None:
         self.round_limit_s: float | None = None
         """Seconds that the latest round was given."""
-        self.standstills, self.received = Standstills(), Received()
+        self.stall_detector, self.received = StallDetector(), ChecksumVerifier()
         self._seen: dict[int, np.ndarray] = {}  # the last row of every rank that was a member, should it return
         self.told: tuple[Sequence[int], np.ndarray, np.ndarray] = ((), _NOTHING, _NOTHING)
         """Who takes part, their table of 10 to 20 seconds ago, and the latest one, both (members, columns).
@@ -135,7 +135,7 @@ class Hearsay:
         before, _, latest = self.told
         self._seen.update(zip(before, latest, strict=True))
         new = np.zeros(HEADER_COLUMNS)
-        new[News.LOSS], new[Column.ELAPSED_S] = math.nan, latest[:, Column.ELAPSED_S].max(initial=0.0)
+        new[StatsColumn.LOSS], new[Column.ELAPSED_S] = math.nan, latest[:, Column.ELAPSED_S].max(initial=0.0)
         table = np.stack([self._seen.get(rank, new) for rank in members])
         self._marks = deque([(time.monotonic(), table)], maxlen=2)
         self.told = (members, table, table)
@@ -156,46 +156,46 @@ class Hearsay:
         if now_s - self._marks[-1][0] >= WINDOW_S:
             self._marks.append((now_s, latest))
         self.told = (self.told[0], self._marks[0][1], latest)
-        self.standstills.take(self.told[0], latest, now_s)
+        self.stall_detector.take(self.told[0], latest, now_s)
         self.received.take(self.told[0], latest)
 
 
-def stats(rank: int, replica: Replica, pace: Pace, hearsay: Hearsay, of_nodes: bool = False) -> Stats:
+def stats(rank: int, replica: Replica, run_state: RunState, peer_stats: PeerStats, of_nodes: bool = False) -> Stats:
     """Puts together what this rank knows. Any thread may call it. `of_nodes`: as in `Stats`."""
-    (members, earlier, latest), tally = hearsay.told, replica.tally
+    (members, earlier, latest), counters = peer_stats.told, replica.counters
     latest = latest.copy()
     rounds_s = [seconds for seconds in latest[:, Column.ROUND_S].tolist() if seconds]
     # What this rank knows of itself is newer than the latest round.
     if rank in members:
-        latest[members.index(rank)] = full_row(tally, weight=0.0, health=replica.health, round_s=0.0, parts=0)
-    if pace.end is not None:
+        latest[members.index(rank)] = full_row(counters, weight=0.0, health=replica.health, round_s=0.0, parts=0)
+    if run_state.end is not None:
         latest[:, Column.LEFT] = 1
     told = list(zip(earlier.tolist(), latest.tolist(), strict=True))
-    standing = hearsay.standstills.standing
+    standing = peer_stats.stall_detector.standing
     rows = [_rank(number, *row, standing.get(number, 0.0)) for number, row in zip(members, told, strict=False)]
     speeds = [_speed(*of_rank, Column.SAMPLES) for of_rank in told]
     known = [speed for speed in speeds if speed is not None]
     # A rank of which nothing is known yet is taken for as fast as the others.
     samples_per_s = len(rows) * sum(known) / len(known) if any(known) else None
-    elapsed_s = max(pace.elapsed_s, tally.elapsed_s)
+    elapsed_s = max(run_state.elapsed_s, counters.elapsed_s)
     losses = [row.loss for row in rows if row.loss is not None]
     left_s = None
-    if pace.budget_s is not None:
-        left_s = max(0.0, pace.budget_s - elapsed_s)
+    if run_state.budget_s is not None:
+        left_s = max(0.0, run_state.budget_s - elapsed_s)
     elif samples_per_s is not None:
-        left_s = max(0, pace.expected_samples - pace.samples) / samples_per_s
+        left_s = max(0, run_state.expected_samples - run_state.samples) / samples_per_s
     return Stats(
-        samples=pace.samples,
-        budget=pace.expected_samples,
-        progress=pace.progress,
+        samples=run_state.samples,
+        budget=run_state.expected_samples,
+        progress=run_state.progress,
         samples_per_s=samples_per_s,
-        rounds=pace.round,
+        rounds=run_state.round,
         round_s=min(rounds_s, default=None),  # the rank that joined last waited for nobody
-        round_limit_s=hearsay.round_limit_s,
+        round_limit_s=peer_stats.round_limit_s,
         fragments=len(replica.fragments),
-        wire=pace.wire,
+        wire=run_state.wire,
         elapsed_s=elapsed_s,
-        left_s=0.0 if pace.end is not None else left_s,
+        left_s=0.0 if run_state.end is not None else left_s,
         loss=sum(losses) / len(losses) if losses else None,
         rank=rank,
         ranks=rows,
@@ -204,16 +204,16 @@ def stats(rank: int, replica: Replica, pace: Pace, hearsay: Hearsay, of_nodes: b
 
 
 def _rank(rank: int, earlier: Sequence[float], latest: Sequence[float], still_s: float = 0.0) -> RankStats:
-    loss = latest[News.LOSS]
+    loss = latest[StatsColumn.LOSS]
     state: State = "standing still" if still_s else "training"
     return RankStats(
         rank=rank,
-        state="sitting out" if latest[Column.SICK] else "left" if latest[Column.LEFT] else state,
+        state="sitting out" if latest[Column.UNHEALTHY] else "left" if latest[Column.LEFT] else state,
         local_steps=int(latest[Column.LOCAL_STEPS]),
         steps_per_s=_speed(earlier, latest, Column.LOCAL_STEPS),
         samples=int(latest[Column.SAMPLES]),
-        staleness_steps=latest[News.STALENESS_STEPS],
-        waited_s=latest[News.WAITED_S],
+        staleness_steps=latest[StatsColumn.STALENESS_STEPS],
+        waited_s=latest[StatsColumn.WAITED_S],
         loss=loss if math.isfinite(loss) else None,
         still_s=still_s,
     )
