@@ -165,7 +165,7 @@ ALGORITHMS = {
 }
 """By label: the algorithm, and whether ranks step with hyperparameters of their own, as `lasgd.attach` lets them."""
 DEFAULTS = {"sgd": "momentum shared out", "adamw": "momentum shared out"}
-"""What the documents recommend: docs/choosing.md."""
+"""What the documents recommend: docs/how-to/choose-algorithm.md."""
 CLUSTERS = {
     "delay 1": (1.0, False),
     "delay 10": (10.0, False),

@@ -1,4 +1,4 @@
-"""How far ranks drift apart on a quadratic, and where that has no end: tables and figure of docs/theory.md.
+"""How far ranks drift apart on a quadratic, and where that has no end: tables and figure of docs/explanation/theory.md.
 
     python benchmarks/drift.py            a few seconds; nothing is timed
 

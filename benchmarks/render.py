@@ -22,7 +22,7 @@ from shared.learning_trials import known_records
 from shared.reporting import FOLDER, Result, format_value, read_results
 
 DOCS = FOLDER.parent / "docs"
-PAGES = tuple(sorted([*DOCS.glob("*.md"), *DOCS.glob("results/*.md")]))
+PAGES = tuple(sorted([*DOCS.glob("*.md"), *DOCS.glob("*/*.md")]))
 OF_THE_LATEST = " This is the card of the latest runs."
 _BLOCK = re.compile(r"(<!-- begin: (\w+) -->\n).*?(<!-- end: \2 -->)", re.DOTALL)
 

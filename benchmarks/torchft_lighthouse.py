@@ -5,7 +5,7 @@ Two members ask for a quorum. A stranger knows nothing but the Lighthouse's addr
     pip install --no-deps torchft==0.2.0
     python benchmarks/torchft_lighthouse.py
 
-The design note is docs/design/0017-why-not-torchfts-lighthouse.md.
+The design note is docs/design/0017-membership-service.md.
 """
 
 from __future__ import annotations

@@ -84,7 +84,7 @@ def attach(
         # here every replica is identical
 
     Where nodes have several ranks, wrap the model over those of one node, with DistributedDataParallel or fully_shard:
-    they then wait for each other in every step, and only nodes are averaged in the background (docs/nodes.md).
+    they then wait for each other in every step, and only nodes are averaged in the background (docs/how-to/multi-gpu.md).
 
     Ranks whose scripts are seeded alike draw different random numbers from then on: on every rank but 0, torch,
     `random` and NumPy's global generator are seeded anew, from the script's own seeds and the rank. When the run has
@@ -100,7 +100,7 @@ def attach(
         batch_size: Samples of one local step of this rank, of all its micro-batches together.
 
     Args: How the ranks average
-        algorithm: "lasgd", or another of docs/algorithms.md; "independent" never communicates.
+        algorithm: "lasgd", or another of docs/explanation/algorithms.md; "independent" never communicates.
         algorithm_settings: Settings that differ from the algorithm's defaults, such as {"outer_lr": 1.0} for "diloco".
         adapt_steps: Give your optimizer the hyperparameters that suit DistributedDataParallel. Each rank steps with a
             momentum and a learning rate that are worked out from them (lasgd.core.momentum), while `param_groups` keep
@@ -135,7 +135,7 @@ def attach(
         must_match: Settings of your own that must be equal on all ranks.
         group: The ranks that take part; by default those that torchrun's environment names.
         lighthouse: "HOST:PORT" of the run's lighthouse, if ranks may die, come back and join at any time: see
-            docs/elastic.md. By default what LASGD_LIGHTHOUSE says. A rank that joins gets the others' model first.
+            docs/how-to/elastic-training.md. By default what LASGD_LIGHTHOUSE says. A rank that joins gets the others' model first.
         min_ranks: An elastic run that has fewer ranks says so.
         wait_for_ranks: With fewer than `min_ranks`, take no further local steps until there are as many again.
 

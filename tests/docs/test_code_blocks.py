@@ -27,7 +27,7 @@ def test_every_block_is_of_a_kind_that_is_tested_or_only_to_be_read():
 
 
 def test_the_guide_to_writing_an_algorithm_is_among_them():
-    assert "docs/algorithms.md" in WITH_PYTHON
+    assert "docs/explanation/algorithms.md" in WITH_PYTHON
 
 
 @pytest.fixture

@@ -37,18 +37,22 @@ def diagram(moves: Mapping[tuple[Enum, str], Enum], first: Enum) -> str:
 
 
 def test_phases_and_what_a_residual_holds_are_drawn_as_the_tables_of_moves_have_them():
-    drawn = [block.text for block in blocks("docs/concurrency.md", "mermaid")]
+    drawn = [block.text for block in blocks("docs/explanation/concurrency.md", "mermaid")]
     expected = [diagram(fragment_record.MOVES, Holds.EMPTY), diagram(phase.MOVES, Phase.READY)]
-    assert drawn == expected, "put these into docs/concurrency.md:\n" + "\n".join(expected)
+    assert drawn == expected, "put these into docs/explanation/concurrency.md:\n" + "\n".join(expected)
 
 
 def test_the_header_is_described_column_by_column():
-    table = text_of("docs/algorithms.md").split("| column |")[1].split("\n\n")[0]
+    table = text_of("docs/explanation/algorithms.md").split("| column |")[1].split("\n\n")[0]
     assert re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE) == [column.name.lower() for column in Column]
 
 
 def test_the_architecture_page_lists_every_module_with_a_line():
-    [tree] = [block.text for block in blocks("docs/architecture.md", "text") if block.text.startswith("src/lasgd/")]
+    [tree] = [
+        block.text
+        for block in blocks("docs/explanation/architecture.md", "text")
+        if block.text.startswith("src/lasgd/")
+    ]
     shown, folder = set(), Path("src/lasgd")
     for line in tree.splitlines()[1:]:
         found = re.fullmatch(r"( +)([\w./]+) +(\S.*)", line)
@@ -78,7 +82,7 @@ def test_places_that_error_messages_point_to_exist():
     pointers = {
         found for path in SOURCES for found in re.findall(r"(docs/[\w/-]+\.md)(?:#([\w-]+))?", path.read_text("utf-8"))
     }
-    assert ("docs/footguns.md", "silent-rank") in pointers
+    assert ("docs/how-to/troubleshooting.md", "silent-rank") in pointers
     for document, anchor in pointers:
         assert (ROOT / document).is_file(), document
         assert not anchor or anchor in anchors(document), f"{document}#{anchor}"
@@ -90,7 +94,11 @@ def test_no_device_wide_synchronise_is_in_the_source():
 
 
 def test_a_resumed_run_may_differ_where_the_footguns_say_so():
-    listed = text_of("docs/footguns.md").partition("Only these may differ:")[2].partition("which a resumed run")[0]
+    listed = (
+        text_of("docs/how-to/troubleshooting.md")
+        .partition("Only these may differ:")[2]
+        .partition("which a resumed run")[0]
+    )
     assert set(re.findall(r"`(--[\w-]+)`", listed)) == {option(name) for name in MAY_DIFFER}
 
 
@@ -117,7 +125,7 @@ def test_the_licence_is_the_one_that_the_package_names():
     [("ResNet-50", 25_500_000, 0.1), ("a billion", 10**9, 0.5), ("seven billion", 7 * 10**9, 3.0)],
 )
 def test_nodes_keep_as_much_of_their_pace_as_advise_foretells(model, parameters, step_s):
-    row = next(line for line in text_of("docs/nodes.md").splitlines() if line.startswith(f"| {model}"))
+    row = next(line for line in text_of("docs/how-to/multi-gpu.md").splitlines() if line.startswith(f"| {model}"))
     for gbit_per_s, cell in zip((10, 25, 100), row.split("|")[2:5], strict=True):
         network = Network(8, gbit_per_s * 1e9 / 8)
         cluster = Measured(8, Constant(step_s), network, Vector(parameters), batch_size=256)
@@ -133,5 +141,5 @@ def test_imagenet_takes_as_many_minutes_as_advise_foretells(algorithm):
         cluster = Measured(4, Constant(0.1), Network(4, bytes_per_s), Vector(25_500_000), batch_size=2048)
         best = max(advice.samples_per_s for advice in advise(cluster, algorithms=(algorithm,)))
         minutes.append(round(90 * 1_281_167 / best / 60))
-    (row,) = [line for line in text_of("docs/imagenet.md").splitlines() if line.startswith(f"| `{algorithm}`")]
+    (row,) = [line for line in text_of("docs/how-to/imagenet.md").splitlines() if line.startswith(f"| `{algorithm}`")]
     assert [int(cell) for cell in row.split("|")[2:4]] == minutes

@@ -57,12 +57,12 @@ def test_a_reader_sees_the_readme_with_its_figure_and_finds_a_method_by_searchin
     page.keyboard.press("Control+k")
     page.get_by_role("combobox").fill("mean_weights")
     page.get_by_role("option").first.click()
-    page.wait_for_url("**/own_loop.html*")
+    page.wait_for_url("**/api.html*")
     assert page.locator("[id='lasgd.Averaging.mean_weights']").is_visible()
 
 
 def test_the_reference_explains_every_parameter_of_attach(site):
-    text = (site / "docs/reference/own_loop.html").read_text("utf-8")
+    text = (site / "docs/reference/api.html").read_text("utf-8")
     attach = text[text.index('id="lasgd.attach"') : text.index('id="lasgd.Averaging"')]
     explained = re.findall(r"<li class=\"doc-section-item field-body\">\s*<b><code>(\w+)</code></b>", attach)
     assert set(explained) == set(inspect.signature(lasgd.attach).parameters)
@@ -70,4 +70,4 @@ def test_the_reference_explains_every_parameter_of_attach(site):
 
 def test_options_and_diagrams_are_in_the_pages_and_need_no_script(site):
     assert "Number of samples in a local step" in (site / "docs/reference/commands.html").read_text("utf-8")
-    assert (site / "docs/concurrency.html").read_text("utf-8").count('<div class="diagram"><svg') == 2
+    assert (site / "docs/explanation/concurrency.html").read_text("utf-8").count('<div class="diagram"><svg') == 2

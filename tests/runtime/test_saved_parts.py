@@ -36,7 +36,7 @@ def saved(parts: list[Components]) -> list[Components]:
 
 
 def load(parts: Components, states: list[Components]) -> None:
-    """As docs/own-loop.md says."""
+    """As docs/tutorials/training-loop.md says."""
     for name, state in parts["averaging"].part_of(states).items():
         parts[name].load_state_dict(state)
 

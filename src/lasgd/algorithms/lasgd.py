@@ -18,7 +18,7 @@ local steps, its momentum and its boost.
 With beta = 0, the default here, only the optimizers have momentum, and it stays with its rank. With beta = 0.9 and
 optimizers without momentum, the mean moves as if each optimizer had momentum 0.9 at the same learning rate, but one
 rank's noise goes only a tenth of the way before it is averaged. `lasgd.attach` uses 0.8 for the mean and 0.5 for the
-optimizers, which together have the effect of 0.9 in one place (core/momentum.py, docs/theory.md). Source of the idea:
+optimizers, which together have the effect of 0.9 in one place (core/momentum.py, docs/explanation/theory.md). Source of the idea:
 J. Wang, V. Tantia, N. Ballas, M. Rabbat, "SlowMo" (2020), arXiv 1910.00643, for ranks that wait for the mean.
 
 From five ranks on, `lasgd.attach` replaces the momentum of SGD on the ranks with a boost (core/boost.py).

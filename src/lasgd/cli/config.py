@@ -25,7 +25,7 @@ ConfigFile = Annotated[Path | None, Parameter(group=FILES, help=_CONFIG)]
 """The option --config, which is the same for all commands."""
 
 _PRESET = (
-    "Settings by name: `imagenet` trains ResNet-50 as is usual today (docs/imagenet.md). Options and --config take "
+    "Settings by name: `imagenet` trains ResNet-50 as is usual today (docs/how-to/imagenet.md). Options and --config take "
     "precedence."
 )
 PresetName = Annotated[str | None, Parameter(group=FILES, help=_PRESET)]

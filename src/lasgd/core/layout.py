@@ -235,7 +235,7 @@ def _averaged_tensors(model: nn.Module):
                 raise ConfigurationError(
                     f"parameter {name!r} is a {type(tensor.data).__name__}, but lasgd averages plain tensors. Every "
                     "rank must hold the whole model, or fully_shard must shard it over the ranks of one node "
-                    "(docs/nodes.md)"
+                    "(docs/how-to/multi-gpu.md)"
                 )
             else:
                 parameters.append((name, owner, key, tensor))

@@ -45,7 +45,7 @@ LENGTHENING = 3 / 8
 
 MIN_FRAGMENTS = 4
 """The minimum number of fragments when the mean has momentum. With fewer, a cycle takes one to three local steps. Then
-momentum comes back before any gradient has answered it, and runs diverge even at small learning rates (docs/theory.md).
+momentum comes back before any gradient has answered it, and runs diverge even at small learning rates (docs/explanation/theory.md).
 """
 
 BOOSTED_FROM = 5

@@ -27,7 +27,7 @@ BUILT_IN_MODELS = ("cnn4", "resnet20", "resnet50", "resnet56")
 
 _ALGORITHM = (
     "How ranks share what they learn: ad_psgd, cocod_sgd, d_psgd, diloco, easgd, independent, lasgd, local_sgd, osgp, "
-    "overlap_local_sgd, parameter_server, post_local_sgd, sgp or sync_sgd (docs/algorithms.md)."
+    "overlap_local_sgd, parameter_server, post_local_sgd, sgp or sync_sgd (docs/explanation/algorithms.md)."
 )
 
 
@@ -101,11 +101,11 @@ class Settings(BaseModel):
     ranks: Annotated[int, Field(ge=1, le=1024)] | None = None
     """Number of ranks to start on this machine. Default: 4. Under torchrun it is the number that torchrun started."""
     nodes: Annotated[int, Field(ge=2, le=1024)] | None = None
-    """Number of nodes for which the ranks stand. Those of a node wait for each other in every step (docs/nodes.md)."""
+    """Number of nodes for which the ranks stand. Those of a node wait for each other in every step (docs/how-to/multi-gpu.md)."""
     within_node: Literal["auto", "sync", "async"] = "auto"
     """`sync`: ranks of a node wait for each other in every step; `auto`: with --nodes, or several GPUs a node."""
     elastic: bool = False
-    """Go on without ranks that are lost, and take in others at any time (docs/elastic.md)."""
+    """Go on without ranks that are lost, and take in others at any time (docs/how-to/elastic-training.md)."""
     max_restarts: Annotated[int, Field(ge=0)] | None = None
     """How many lost ranks an elastic run replaces by new ones on this machine. Default: 10."""
     min_ranks: Annotated[int, Field(ge=1)] = 1

@@ -2,7 +2,7 @@
 
 In a direction of curvature h, training is stable only up to some c = lr h. For synchronous SGD this limit is
 2 (1 + momentum). With late averages it is lower, because above it the ranks swing apart, or their mean swings ever
-further (lasgd.lab.simulator.drift, docs/theory.md). A run's room is its own limit divided by that of synchronous SGD: with a
+further (lasgd.lab.simulator.drift, docs/explanation/theory.md). A run's room is its own limit divided by that of synchronous SGD: with a
 room of 0.1, stable learning rates are ten times smaller. The curvatures of a network are not known here, so little room
 does not mean that a run has failed, only that a learning rate that suits synchronous SGD may not suit it.
 """

@@ -143,7 +143,7 @@ class GlooConnections:
         self._abort()
         return PeerError(
             f"{what} not finished after {after_s:.1f} s ({first_line(error)}). {self.failure_reports.account()} "
-            f"Raise timeout_s (now {timeout_s:g}) if the link is slow; see docs/footguns.md#silent-rank"
+            f"Raise timeout_s (now {timeout_s:g}) if the link is slow; see docs/how-to/troubleshooting.md#silent-rank"
         )
 
     def wait_done(self, work: dist.Work) -> None:

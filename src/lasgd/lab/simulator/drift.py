@@ -15,7 +15,7 @@ The mean of all ranks takes the same local steps. Corrections move it only by it
 
     correction   r <- r + beta (s - m') ; m' <- s               s is the present mean, m' the previous one
 
-docs/theory.md draws the conclusions.
+docs/explanation/theory.md draws the conclusions.
 """
 
 from __future__ import annotations

@@ -280,7 +280,7 @@ def list_classes(split: Path) -> list[str]:
     if not names:
         hint = ""
         if any(name.startswith("ILSVRC2012_val_") for name, _ in found):
-            hint = " ImageNet's validation images come unsorted; docs/imagenet.md has the lines that sort them."
+            hint = " ImageNet's validation images come unsorted; docs/how-to/imagenet.md has the lines that sort them."
         raise DataError(f"{split}: holds no class folders. Expected {split.name}/<class>/<image files>.{hint}")
     return sorted(names, key=os.fsencode)
 

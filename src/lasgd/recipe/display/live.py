@@ -221,7 +221,7 @@ def _little_room(room: StabilityMargin, settings: Mapping[str, Any]) -> str:
         remedies += ["--wire int8"] if settings.get("wire") in (None, "fp32") else []
     return (
         f"averages as late as in this run allow only {share} of the learning rate that synchronous SGD can use where "
-        f"the loss is steep; above that, {what} (docs/theory.md). Use {' or '.join([*remedies, 'a lower --lr'])}."
+        f"the loss is steep; above that, {what} (docs/explanation/theory.md). Use {' or '.join([*remedies, 'a lower --lr'])}."
     )
 
 

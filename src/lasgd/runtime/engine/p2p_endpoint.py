@@ -59,5 +59,5 @@ class P2PEndpoint:
                 raise PeerError(
                     f"{self._where()}: no message from rank {request.peer} within {self._timeout_s:g} s, whose process "
                     "still answers in rounds. Raise timeout_s if its local steps or its link are so slow; see "
-                    "docs/footguns.md#silent-rank"
+                    "docs/how-to/troubleshooting.md#silent-rank"
                 )
