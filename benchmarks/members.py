@@ -90,7 +90,7 @@ class Run:
 
     def __init__(self, folder: Path, ranks: int, parameters: int):
         self.folder, self.parameters = folder, parameters
-        self.secret = Secret.fresh()
+        self.secret = Secret.generate()
         self.server = StoreServer("127.0.0.1", 0, self.secret, [MembershipService(ranks)])
         self.started: dict[str, Any] = {}
         for rank in range(ranks):

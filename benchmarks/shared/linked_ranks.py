@@ -23,7 +23,7 @@ def printed(script: Path, asked: Any, world_size: int, bandwidth_bytes_per_s: fl
     from lasgd.lab.emulation.links import ShapedNetwork
     from lasgd.network.secret import Secret
 
-    secret = Secret.fresh()
+    secret = Secret.generate()
 
     with ShapedNetwork(world_size, bandwidth_bytes_per_s) as network:
         ranks = [

@@ -25,7 +25,7 @@ def names(monkeypatch) -> None:
 
 def met(change=lambda listener: None) -> tuple[dict[str, Finding], dict[str, Finding]]:
     """What a visitor has found, and what the host that listens has found of it, by what it is about."""
-    secret = Secret.fresh()
+    secret = Secret.generate()
     with Listener(secret, 0) as listener:
         change(listener)
         visited = [lambda: list(visit(listener.address, secret)), lambda: listener.wait_visitor(LIMIT_S)]
@@ -57,14 +57,14 @@ def test_versions_and_clocks_that_differ_are_named(monkeypatch):
             late = json.dumps({"found": [], "time_s": time.time() - 10}).encode()
             return [late if verb == "get" else b"1"]
 
-    found = list(between_hosts._way_back(Answers(), "127.0.0.1:1", others, Secret.fresh()))  # type: ignore[arg-type]
+    found = list(between_hosts._way_back(Answers(), "127.0.0.1:1", others, Secret.generate()))  # type: ignore[arg-type]
     assert [(finding.about, finding.found) for finding in found] == [("clocks", "10 s apart")]
 
 
 def test_a_port_that_cannot_be_reached_is_named_with_what_to_open(monkeypatch):
     monkeypatch.setattr(between_hosts, "ANSWER_S", 0.3)
     closed = Host("there", "127.0.0.1:9", {})
-    [finding] = [f for f in between_hosts._look(closed, Secret.fresh()) if f.about == "ports"]
+    [finding] = [f for f in between_hosts._look(closed, Secret.generate()) if f.about == "ports"]
     assert finding.is_wrong and "127.0.0.1:9" in finding.found
     assert between_hosts.ports() in finding.remedy
 
@@ -81,16 +81,16 @@ def test_a_name_that_leads_elsewhere_is_noted_where_torchrun_might_use_it(monkey
 
 def test_nobody_there_and_another_secret_are_told_apart(monkeypatch):
     monkeypatch.setattr(between_hosts, "ANSWER_S", 1.0)
-    [finding] = visit("127.0.0.1:9", Secret.fresh())
+    [finding] = visit("127.0.0.1:9", Secret.generate())
     assert finding.is_wrong and "lasgd doctor --listen" in finding.remedy
-    with Listener(Secret.fresh(), 0) as listener:
-        [finding] = visit(listener.address, Secret.fresh())
+    with Listener(Secret.generate(), 0) as listener:
+        [finding] = visit(listener.address, Secret.generate())
         assert "holds the secret" in finding.remedy
         assert listener.wait_visitor(0.1) is None
 
 
 def test_a_port_in_use_and_a_host_that_talks_nonsense_are_refused():
-    secret = Secret.fresh()
+    secret = Secret.generate()
     with Listener(secret, 0) as listener:
         port = int(listener.address.rpartition(":")[2])
         with pytest.raises(ConfigurationError, match="cannot listen"):

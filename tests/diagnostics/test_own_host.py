@@ -33,7 +33,7 @@ def test_a_name_that_others_would_look_for_at_themselves_matters_only_on_several
 
 
 def test_a_host_without_a_way_out_is_reached_at_its_first_address_that_is_no_loopback(monkeypatch):
-    monkeypatch.setattr(own_host, "own_address", lambda towards, interface: "127.0.0.1")
+    monkeypatch.setattr(own_host, "local_address", lambda towards, interface: "127.0.0.1")
     monkeypatch.setattr(own_host, "interfaces", lambda: {"lo": ["127.0.0.1"], "eth0": ["10.0.0.1"]})
     assert own_host.address_for_others() == "10.0.0.1"
 

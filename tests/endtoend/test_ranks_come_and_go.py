@@ -78,7 +78,7 @@ class Run:
     def __init__(self, folder: Path, founders: int, lost: int = 0):
         """`lost`: further founders, which die at once."""
         self.folder, self.record = folder, folder / "run"
-        self.secret = Secret.fresh()
+        self.secret = Secret.generate()
         self.server = StoreServer("127.0.0.1", 0, self.secret, [MembershipService(founders + lost, is_new=True)])
         self.processes = {}
         for rank in range(founders):

@@ -9,7 +9,13 @@ import pytest
 
 from lasgd.errors import PeerError
 from lasgd.network import interfaces as interface
-from lasgd.network.interfaces import address_among, chosen_interface, interface_of, own_address, places_in_words
+from lasgd.network.interfaces import (
+    advertised_address,
+    configured_interface,
+    format_rank_addresses,
+    interface_of,
+    local_address,
+)
 
 
 def loopback() -> str:
@@ -17,58 +23,58 @@ def loopback() -> str:
 
 
 def test_the_address_is_that_of_the_named_interface_and_else_that_on_the_way_to_the_master():
-    assert own_address("", loopback()) == "127.0.0.1"
-    assert own_address("127.0.0.1") == "127.0.0.1"
+    assert local_address("", loopback()) == "127.0.0.1"
+    assert local_address("127.0.0.1") == "127.0.0.1"
     assert interface_of("127.0.0.1") == loopback()
     assert interface_of("192.0.2.1") == ""
 
 
 def test_an_interface_without_address_and_a_master_of_no_address_are_named():
     with pytest.raises(PeerError, match=r"interface 'wire9' \(GLOO_SOCKET_IFNAME\) has no address"):
-        own_address("127.0.0.1", "wire9")
+        local_address("127.0.0.1", "wire9")
     with pytest.raises(PeerError, match=r"cannot reach no-such-host\.invalid \(MASTER_ADDR\)"):
-        own_address("no-such-host.invalid")
+        local_address("no-such-host.invalid")
 
 
 def test_a_machine_without_psutil_or_network_still_has_an_address(monkeypatch):
     monkeypatch.setattr(interface, "find_spec", lambda name: None)
-    assert own_address("127.0.0.1", "wire9") == "127.0.0.1"  # Gloo looks for the interface itself
+    assert local_address("127.0.0.1", "wire9") == "127.0.0.1"  # Gloo looks for the interface itself
     assert interface_of("127.0.0.1") == ""
 
     def refuse(*_: object, **__: object) -> None:
         raise OSError(101, "Network is unreachable")
 
     monkeypatch.setattr(socket, "getaddrinfo", refuse)
-    assert own_address("") == "127.0.0.1"
+    assert local_address("") == "127.0.0.1"
 
 
 def test_of_several_interfaces_the_first_is_taken(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "eth1,eth2")
-    assert chosen_interface() == "eth1"
+    assert configured_interface() == "eth1"
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "")
-    assert chosen_interface() is None
+    assert configured_interface() is None
 
 
 def test_the_masters_host_is_reached_at_the_address_on_its_way_to_a_rank_elsewhere(monkeypatch):
     ways = {"10.0.0.2": "10.0.0.1"}
-    monkeypatch.setattr(interface, "own_address", lambda towards: ways[towards])
-    assert address_among("127.0.0.1", ["127.0.0.1", "127.0.0.1", "10.0.0.2", "10.0.0.3"]) == "10.0.0.1"
-    assert address_among("10.0.0.3", ["127.0.0.1", "127.0.0.1", "10.0.0.2", "10.0.0.3"]) == "10.0.0.3"
+    monkeypatch.setattr(interface, "local_address", lambda towards: ways[towards])
+    assert advertised_address("127.0.0.1", ["127.0.0.1", "127.0.0.1", "10.0.0.2", "10.0.0.3"]) == "10.0.0.1"
+    assert advertised_address("10.0.0.3", ["127.0.0.1", "127.0.0.1", "10.0.0.2", "10.0.0.3"]) == "10.0.0.3"
 
 
 def test_ranks_on_one_machine_use_its_loopback_which_nobody_else_can_reach():
-    assert address_among("10.0.0.1", ["10.0.0.1", "10.0.0.1"]) == "127.0.0.1"
-    assert address_among("::1", ["::1", "::1"]) == "::1"
+    assert advertised_address("10.0.0.1", ["10.0.0.1", "10.0.0.1"]) == "127.0.0.1"
+    assert advertised_address("::1", ["::1", "::1"]) == "::1"
 
 
 def test_what_is_not_an_address_is_refused():
     with pytest.raises(PeerError, match="'evil', which is no address"):
-        address_among("127.0.0.1", ["127.0.0.1", "evil"])
+        advertised_address("127.0.0.1", ["127.0.0.1", "evil"])
 
 
 def test_ranks_are_named_by_where_they_are_reached():
-    assert places_in_words(["10.0.0.1 (eth0)"] * 2 + ["10.0.0.2 (eth1)"]) == (
+    assert format_rank_addresses(["10.0.0.1 (eth0)"] * 2 + ["10.0.0.2 (eth1)"]) == (
         "ranks 0, 1 at 10.0.0.1 (eth0); rank 2 at 10.0.0.2 (eth1)"
     )
-    many = places_in_words([f"10.0.0.{host}" for host in range(100)])
+    many = format_rank_addresses([f"10.0.0.{host}" for host in range(100)])
     assert many.endswith("rank 7 at 10.0.0.7; and others at 92 more addresses")

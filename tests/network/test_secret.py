@@ -13,26 +13,26 @@ from lasgd.network.secret import Secret
 def test_it_comes_from_the_environment_or_from_a_file_or_from_nowhere(tmp_path):
     (tmp_path / "secret").write_text("in a file, 16 characters\n")
     in_file = {"LASGD_SECRET_FILE": str(tmp_path / "secret")}
-    assert Secret.given({}) is None
-    assert Secret.given(in_file) == Secret("in a file, 16 characters")
-    assert Secret.given(in_file | {"LASGD_SECRET": "in the environment"}) == Secret("in the environment")
-    fresh = Secret.fresh()
-    assert Secret.given(fresh.environment()) == fresh != Secret.fresh()
+    assert Secret.from_environment({}) is None
+    assert Secret.from_environment(in_file) == Secret("in a file, 16 characters")
+    assert Secret.from_environment(in_file | {"LASGD_SECRET": "in the environment"}) == Secret("in the environment")
+    fresh = Secret.generate()
+    assert Secret.from_environment(fresh.environment()) == fresh != Secret.generate()
 
 
 def test_a_users_secret_is_only_taken_from_a_file_that_nobody_else_can_read(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(tempfile, "gettempdir", lambda: str(tmp_path))
-    first = Secret.of_user()
-    assert first == Secret.of_user()
+    first = Secret.from_user_file()
+    assert first == Secret.from_user_file()
     (tmp_path / "cache" / "lasgd" / "secret").chmod(0o644)
-    second = Secret.of_user()
-    assert second == Secret.of_user() != first
+    second = Secret.from_user_file()
+    assert second == Secret.from_user_file() != first
     [other] = tmp_path.glob("lasgd-*/secret")
     other.unlink()
     other.symlink_to(tmp_path / "cache" / "lasgd" / "secret")
     with pytest.raises(ConfigurationError, match=r"no place for a secret .*others can read it.*symbolic"):
-        Secret.of_user()
+        Secret.from_user_file()
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def test_a_users_secret_is_only_taken_from_a_file_that_nobody_else_can_read(tmp_
 )
 def test_one_that_cannot_be_used_is_refused(environment, words):
     with pytest.raises(ConfigurationError, match=words) as refused:
-        Secret.given(environment)
+        Secret.from_environment(environment)
     assert "password" not in str(refused.value)
 
 

@@ -21,7 +21,7 @@ from lasgd.errors import ConfigurationError
 from lasgd.network import key_value_service as key_values
 from lasgd.network import store_server
 from lasgd.network.secret import Secret
-from lasgd.network.store_client import SharedStore, StoreClient, StoreRefused
+from lasgd.network.store_client import SharedStore, StoreClient, StoreRequestError
 from lasgd.network.store_server import HEAD, MAX_FRAME, StoreServer
 
 SECRET = Secret("correct horse battery staple")
@@ -230,7 +230,7 @@ def test_the_server_survives_requests_that_make_no_sense(server, client, frames,
 
 
 def test_what_is_too_large_is_refused_on_either_side(client, monkeypatch):
-    with pytest.raises(StoreRefused, match="16,777,217 bytes at once; the store takes 16,777,216"):
+    with pytest.raises(StoreRequestError, match="16,777,217 bytes at once; the store takes 16,777,216"):
         client.request("set", b"a", bytes(MAX_FRAME + 1), timeout_s=LIMIT_S)
     client.request("set", b"a", bytes(MAX_FRAME), timeout_s=LIMIT_S)
     assert client.request("get", b"0", b"a", timeout_s=LIMIT_S) == [bytes(MAX_FRAME)]
@@ -238,12 +238,12 @@ def test_what_is_too_large_is_refused_on_either_side(client, monkeypatch):
     monkeypatch.setattr(key_values, "MAX_BYTES", 100)
     client.request("set", b"a", bytes(90), timeout_s=LIMIT_S)
     client.request("set", b"a", bytes(91), timeout_s=LIMIT_S)
-    with pytest.raises(StoreRefused, match="refuses 'set': the store is full: 1 keys, 92 bytes"):
+    with pytest.raises(StoreRequestError, match="refuses 'set': the store is full: 1 keys, 92 bytes"):
         client.request("set", b"b", bytes(90), timeout_s=LIMIT_S)
     client.request("delete", b"a", timeout_s=LIMIT_S)
     client.request("set", b"b", bytes(90), timeout_s=LIMIT_S)
     monkeypatch.setattr(store_server, "MAX_UNANSWERED", 0)
-    with pytest.raises(StoreRefused, match="0 requests wait for answers already"):
+    with pytest.raises(StoreRequestError, match="0 requests wait for answers already"):
         client.request("count", timeout_s=LIMIT_S)
 
 
@@ -275,7 +275,7 @@ def test_a_service_answers_when_it_likes_and_its_errors_end_nothing(capfd):
         client = StoreClient(server.address, SECRET)
         for _ in range(3):
             assert client.request("echo", b"a", b"b", timeout_s=LIMIT_S) == [b"b", b"a"]
-        with pytest.raises(StoreRefused, match="refuses 'fail': OSError: planned"):
+        with pytest.raises(StoreRequestError, match="refuses 'fail': OSError: planned"):
             client.request("fail", timeout_s=LIMIT_S)
         client.close()
     assert capfd.readouterr().err.count("planned tick") >= 1

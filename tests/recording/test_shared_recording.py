@@ -18,7 +18,7 @@ from lasgd.run_folder.records import read_metrics, read_run
 @pytest.fixture
 def lighthouse(monkeypatch):
     """The address where two founders meet, each in a thread of this process."""
-    secret = Secret.fresh()
+    secret = Secret.generate()
     for name, value in secret.environment().items():
         monkeypatch.setenv(name, value)
     server = StoreServer("127.0.0.1", 0, secret, [MembershipService(founders=2, is_new=True)])

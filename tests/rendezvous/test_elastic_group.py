@@ -20,9 +20,11 @@ from training_runs import wait_until
 @pytest.mark.timeout(60)
 def test_ranks_average_without_one_that_reaches_the_lighthouse_but_not_all_of_them(monkeypatch, caplog):
     monkeypatch.setattr(
-        c10d, "wait_apart", lambda exchange, rank, address: [(1, 2)] if len(exchange("size", b"")) == 3 else []
+        c10d,
+        "wait_unreachable_pairs",
+        lambda exchange, rank, address: [(1, 2)] if len(exchange("size", b"")) == 3 else [],
     )
-    secret = Secret.fresh()
+    secret = Secret.generate()
 
     def join(rank: int, address: str) -> tuple[int, ...]:
         group = ElasticGroup(address, secret, 30.0, rank)
@@ -62,7 +64,7 @@ def test_what_is_kept_for_newcomers_may_grow_while_it_is_being_left():
 
 @pytest.mark.timeout(60)
 def test_the_store_does_not_grow_with_every_epoch():
-    secret = Secret.fresh()
+    secret = Secret.generate()
     with StoreServer("127.0.0.1", 0, secret, [MembershipService(1, is_new=True)]) as server:
         group = ElasticGroup(server.address, secret, 30.0)
         store = SharedStore(client := StoreClient(server.address, secret), LIMIT_S)
@@ -89,7 +91,7 @@ def test_a_rank_goes_on_telling_that_it_is_there_whatever_happens_to_one_beat(mo
         keep(self)
 
     monkeypatch.setattr(ElasticGroup, "_keep", fails_at_first)
-    secret = Secret.fresh()
+    secret = Secret.generate()
     with StoreServer("127.0.0.1", 0, secret, [MembershipService(1, is_new=True)]) as server:
         group = ElasticGroup(server.address, secret, 30.0)
         wait_until(lambda: len(tries) > 3, "more beats")

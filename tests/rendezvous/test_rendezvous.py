@@ -157,7 +157,7 @@ def test_ranks_on_one_host_share_a_secret_that_torchs_store_never_sees(told, tmp
 
 
 def test_ranks_on_several_hosts_without_a_secret_meet_and_are_told_who_else_can(told, caplog, monkeypatch):
-    monkeypatch.setattr(rendezvous, "own_address", lambda towards, interface=None: "127.0.0.1")
+    monkeypatch.setattr(rendezvous, "local_address", lambda towards, interface=None: "127.0.0.1")
     ([address, secret], other), theirs = told(MASTER_ADDR="first-host")
     assert other == (address, secret)
     assert theirs.get("store").decode().split() == [address, secret.environment()["LASGD_SECRET"]]

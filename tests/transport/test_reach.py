@@ -10,7 +10,7 @@ import pytest
 
 from helpers import raise_any, wait_all
 from lasgd.transport import connectivity as reach
-from lasgd.transport.connectivity import wait_apart
+from lasgd.transport.connectivity import wait_unreachable_pairs
 
 
 @pytest.fixture
@@ -27,7 +27,9 @@ def asked():
             barrier.wait()
             return [told[topic, other] for other in range(size)]
 
-        ranks = [lambda r=r: wait_apart(lambda *word: exchange(r, *word), r, "127.0.0.1") for r in range(size)]
+        ranks = [
+            lambda r=r: wait_unreachable_pairs(lambda *word: exchange(r, *word), r, "127.0.0.1") for r in range(size)
+        ]
         return raise_any(wait_all(ranks))
 
     return ask

@@ -75,10 +75,10 @@ def _listen(port: int) -> bool:
     """Meets visitors until Ctrl-C, or until nobody has come for long. Returns whether nothing was wrong with them."""
     from lasgd.diagnostics.network_checks import Listener, ports
 
-    given, is_healthy = Secret.given(), True
-    secret = given or Secret.fresh()
+    given, is_healthy = Secret.from_environment(), True
+    secret = given or Secret.generate()
     with raising_interrupts(), Listener(secret, port) as listener:
-        variables = "" if given else secret.before_a_command()
+        variables = "" if given else secret.shell_prefix()
         say(f"\nRun on each of the other hosts{', with the same secret' if given else ''}:\n")
         say(f"    {variables}lasgd doctor {listener.address}\n")
         say(f"TCP connections to the ports {port} and {ports()} must be let in on every host. Ctrl-C ends this.")
@@ -106,7 +106,7 @@ def _checked(host: str) -> str:
 
 
 def _secret(address: str) -> Secret:
-    secret = Secret.given()
+    secret = Secret.from_environment()
     if secret is None:
         raise ConfigurationError(
             f"LASGD_SECRET is not set; copy the whole command that `lasgd doctor --listen` prints at {address}"

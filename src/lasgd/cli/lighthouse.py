@@ -9,7 +9,7 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from lasgd.errors import counted
-from lasgd.network.interfaces import chosen_interface, own_address
+from lasgd.network.interfaces import configured_interface, local_address
 from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
 from lasgd.processes.interrupt import raising_interrupts
@@ -36,11 +36,11 @@ def lighthouse(
     ranks: Annotated[int, Parameter(help=_RANKS)] = 1,
 ) -> int:
     """Serves one run; returns the exit code. Raises ConfigurationError if it cannot listen there."""
-    given = Secret.given()
-    secret, roster = given or Secret.fresh(), MembershipService(ranks)
-    host = host or own_address("", chosen_interface())
+    given = Secret.from_environment()
+    secret, roster = given or Secret.generate(), MembershipService(ranks)
+    host = host or local_address("", configured_interface())
     with raising_interrupts(), StoreServer(host, port, secret, [roster]) as server:
-        variables = "" if given else secret.before_a_command()
+        variables = "" if given else secret.shell_prefix()
         say(f"On each host{', with the same LASGD_SECRET' if given else ''}, now or at any time:\n")
         say(f"    {variables}lasgd train --join {server.address} --ranks 4\n")
         say("Give all of them the same settings, such as --data. Ctrl-C ends this, and not the run.")

@@ -17,7 +17,7 @@ from lasgd.cli.checks import check, check_data_and_model, check_faults
 from lasgd.cli.nodes import with_nodes
 from lasgd.cli.surprises import explaining_surprises
 from lasgd.errors import ConfigurationError, LasgdError, counted
-from lasgd.network.sockets import host_and_port
+from lasgd.network.sockets import parse_address
 from lasgd.processes.interrupt import raising_interrupts
 from lasgd.processes.lasting_output import lasting_output, say
 from lasgd.processes.rank_process import INTERRUPTED
@@ -60,7 +60,7 @@ def train(
     merged = sources.merged(settings, config, stored, preset=preset, joins=join is not None)
     if join is not None:
         try:
-            host_and_port(join)
+            parse_address(join)
         except ValueError:
             raise ConfigurationError(f"--join: {join!r} should be HOST:PORT, as `lasgd lighthouse` prints it") from None
         merged = merged.model_copy(update={"elastic": True})

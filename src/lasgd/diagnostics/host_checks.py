@@ -18,7 +18,7 @@ import lasgd
 from lasgd.diagnostics.finding import Finding, wrong
 from lasgd.errors import PeerError, counted
 from lasgd.extras import EXTRAS
-from lasgd.network.interfaces import chosen_interface, interfaces, is_loopback, own_address
+from lasgd.network.interfaces import configured_interface, interfaces, is_loopback, local_address
 from lasgd.processes.cores import usable_cores
 
 FREE_MEMORY_BYTES = 0.5e9
@@ -55,7 +55,7 @@ def versions() -> dict[str, str]:
 
 def address_for_others() -> str:
     """The address at which other hosts probably reach this one; a loopback address if there is no other."""
-    address = own_address("", chosen_interface())
+    address = local_address("", configured_interface())
     if not is_loopback(address):
         return address
     others = [found for addresses in interfaces().values() for found in addresses if not is_loopback(found)]
@@ -104,7 +104,7 @@ def _gpus() -> Finding:
 
 
 def _interface() -> Finding:
-    interface = chosen_interface()
+    interface = configured_interface()
     try:
         address = address_for_others()
     except PeerError as error:

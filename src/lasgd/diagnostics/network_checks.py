@@ -24,10 +24,10 @@ from pathlib import Path
 from lasgd.diagnostics.finding import Finding, wrong
 from lasgd.diagnostics.host_checks import address_for_others, addresses_of, name_for_others, versions
 from lasgd.errors import PeerError
-from lasgd.network.interfaces import chosen_interface, own_address
-from lasgd.network.key_value_service import NUMBER
+from lasgd.network.interfaces import configured_interface, local_address
+from lasgd.network.key_value_service import INT64
 from lasgd.network.secret import Secret
-from lasgd.network.sockets import host_and_port
+from lasgd.network.sockets import parse_address
 from lasgd.network.store_client import StoreClient
 from lasgd.network.store_server import StoreServer
 
@@ -133,7 +133,7 @@ def visit(address: str, secret: Secret) -> Iterator[Finding]:
 
 
 def _closed(address: str, error: TimeoutError) -> Finding:
-    port = host_and_port(address)[1]
+    port = parse_address(address)[1]
     remedy = f"Run `lasgd doctor --listen` on that host, and let TCP connections to its port {port} in."
     if "secret" in str(error):
         remedy = "Copy the whole command that the other host has printed; it holds the secret."
@@ -183,8 +183,8 @@ def _release(version: str | None) -> str:
 
 def _way_back(client: StoreClient, address: str, there: Host, secret: Secret) -> Iterator[Finding]:
     """Has the other host look at this one."""
-    with StoreServer(own_address(host_and_port(address)[0], chosen_interface()), 0, secret) as door:
-        [number] = client.request("add", b"visitors", NUMBER.pack(1), timeout_s=ANSWER_S)
+    with StoreServer(local_address(parse_address(address)[0], configured_interface()), 0, secret) as door:
+        [number] = client.request("add", b"visitors", INT64.pack(1), timeout_s=ANSWER_S)
         client.request("set", b"visitor/" + number, Host.own(door.address).text(), timeout_s=ANSWER_S)
         timeout_s = 3 * ANSWER_S  # others may visit, too
         try:
@@ -228,7 +228,7 @@ def _name(other: Host) -> Iterator[Finding]:
         known = addresses_of(other.name)
     except OSError:
         known = []
-    address = host_and_port(other.address)[0]
+    address = parse_address(other.address)[0]
     seen = f"on {name_for_others()}, {other.name!r} stands for {', '.join(known) or 'no address'}"
     remedy = f"If you use torchrun's --rdzv-backend c10d, start it on that host with --local-addr {address}."
     yield Finding("host name", seen, "" if address in known else remedy)

@@ -21,12 +21,12 @@ _PORT = 9  # any port will do
 _MAX_NAMED = 8
 
 
-def chosen_interface() -> str | None:
+def configured_interface() -> str | None:
     """The network interface that GLOO_SOCKET_IFNAME names, the first one if it names several; None without it."""
     return os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0] or None
 
 
-def own_address(towards: str, interface: str | None = None) -> str:
+def local_address(towards: str, interface: str | None = None) -> str:
     """The address from which this machine reaches the host `towards`; that of the network `interface`, if it is given.
 
     Without either it is the address from which this machine reaches the world outside, or else the loopback's. IPv4
@@ -54,8 +54,8 @@ def own_address(towards: str, interface: str | None = None) -> str:
     raise PeerError(f"this machine cannot reach {towards} (MASTER_ADDR): {problem.strerror or problem}") from problem
 
 
-def address_among(own: str, told: Sequence[str]) -> str:
-    """The address at which the others reach this machine, by what every rank has told of its `own_address`.
+def advertised_address(own: str, told: Sequence[str]) -> str:
+    """The address at which the others reach this machine, by what every rank has told of its `local_address`.
 
     Raises PeerError if a rank has told something else.
 
@@ -64,7 +64,7 @@ def address_among(own: str, told: Sequence[str]) -> str:
     if len(set(told)) == 1:
         return own if is_loopback(own) else LOOPBACK
     elsewhere = [address for address in told if not is_loopback(address)]
-    return own_address(elsewhere[0]) if is_loopback(own) and elsewhere else own
+    return local_address(elsewhere[0]) if is_loopback(own) and elsewhere else own
 
 
 def interface_of(address: str) -> str:
@@ -72,7 +72,7 @@ def interface_of(address: str) -> str:
     return next((name for name, addresses in interfaces().items() if address in addresses), "")
 
 
-def places_in_words(places: Sequence[str]) -> str:
+def format_rank_addresses(places: Sequence[str]) -> str:
     """Which ranks are reached where, from every rank's place: `ranks 0, 1 at 10.0.0.1 (eth0); ranks ...`."""
     ranks: dict[str, list[int]] = {}
     for rank, place in enumerate(places):

@@ -17,7 +17,7 @@ MAX_WAITING = 2**16
 
 MAX_WAIT_S = 86_400.0
 
-NUMBER = struct.Struct("<q")
+INT64 = struct.Struct("<q")
 
 Answer = Callable[[list[bytes]], None]
 
@@ -33,7 +33,7 @@ class _Waiting:
     answer: Callable[[], None]
 
 
-class KeyValues:
+class KeyValueService:
     """Bytes by key. Every verb is atomic, because one thread does them all, one after another."""
 
     verbs: Collection[str] = (
@@ -85,7 +85,7 @@ class KeyValues:
 
     def _add(self, answer: Answer, key: bytes, amount: bytes) -> None:
         """Values that are counted up are decimal numbers, as in torch's stores."""
-        total = b"%d" % (int(self._values.get(key, b"0")) + NUMBER.unpack(amount)[0])
+        total = b"%d" % (int(self._values.get(key, b"0")) + INT64.unpack(amount)[0])
         self._put(key, total)
         answer([total])
 

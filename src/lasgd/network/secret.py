@@ -48,12 +48,12 @@ class Secret:
         self._text = text
 
     @staticmethod
-    def fresh() -> Secret:
+    def generate() -> Secret:
         """A new secret, of 256 random bits."""
         return Secret(secrets.token_hex(32))
 
     @staticmethod
-    def given(environment: Mapping[str, str] = os.environ) -> Secret | None:
+    def from_environment(environment: Mapping[str, str] = os.environ) -> Secret | None:
         """The secret in LASGD_SECRET, or else in the file that LASGD_SECRET_FILE names; None if neither is set.
 
         Raises ConfigurationError if it cannot be used.
@@ -71,7 +71,7 @@ class Secret:
             raise ConfigurationError(f"cannot read the secret in {path} (LASGD_SECRET_FILE): {reason}") from error
 
     @staticmethod
-    def of_user() -> Secret:
+    def from_user_file() -> Secret:
         """The secret that all processes of this user on this machine find, in a file that nobody else can read.
 
         Whoever comes first makes it. Raises ConfigurationError if there is no safe place for it.
@@ -91,7 +91,7 @@ class Secret:
         """The variable by which a process that this one starts gets the secret. Only its own user can read it there."""
         return {"LASGD_SECRET": self._text}
 
-    def before_a_command(self) -> str:
+    def shell_prefix(self) -> str:
         """`LASGD_SECRET=... `, for a command that is shown to the user and to be run on another host."""
         return "".join(f"{name}={value} " for name, value in self.environment().items())
 

@@ -18,7 +18,7 @@ _ATTACH_FILTER, _DETACH_FILTER = 26, 27  # as Linux numbers these options, which
 _DROP = struct.pack("HBBI", 0x06, 0, 0, 0)  # one instruction of BPF: return 0 bytes of the packet
 
 
-def host_and_port(address: str) -> tuple[str, int]:
+def parse_address(address: str) -> tuple[str, int]:
     """Takes HOST:PORT apart. An IPv6 address loses its brackets. Raises ValueError."""
     host, _, port = address.rpartition(":")
     if not host:

@@ -14,9 +14,9 @@ from typing import Any
 import torch.distributed as dist
 
 from lasgd.errors import PeerError
-from lasgd.network.key_value_service import NUMBER
+from lasgd.network.key_value_service import INT64
 from lasgd.network.secret import Secret
-from lasgd.network.sockets import host_and_port
+from lasgd.network.sockets import parse_address
 from lasgd.network.store_server import HEAD, MAX_FRAME, OK
 
 AGAIN_S = 1.0
@@ -26,7 +26,7 @@ POLL_INTERVAL_MS = 100
 """Interval at which a waiting thread looks whether the client was closed."""
 
 
-class StoreRefused(PeerError):
+class StoreRequestError(PeerError):
     """The server has understood the request, and does not do it."""
 
 
@@ -57,11 +57,11 @@ class StoreClient:
         """What the server answers.
 
         Raises TimeoutError if it does not answer in time, and says whether it lacks the secret or nobody is there;
-        ConnectionError if nobody listens, and nobody is expected to again; StoreRefused if it does not do what it is
+        ConnectionError if nobody listens, and nobody is expected to again; StoreRequestError if it does not do what it is
         asked.
         """
         if (longest := max(map(len, arguments), default=0)) > MAX_FRAME:
-            raise StoreRefused(f"{verb}: {longest:,} bytes at once; the store takes {MAX_FRAME:,}")
+            raise StoreRequestError(f"{verb}: {longest:,} bytes at once; the store takes {MAX_FRAME:,}")
         connection = self._take_connection()
         is_answered = False
         try:
@@ -70,7 +70,9 @@ class StoreClient:
         finally:
             self._give_back(connection, is_answered)
         if verdict != OK:
-            raise StoreRefused(f"the store at {self.address} refuses {verb!r}: {results[0].decode(errors='replace')}")
+            raise StoreRequestError(
+                f"the store at {self.address} refuses {verb!r}: {results[0].decode(errors='replace')}"
+            )
         return results
 
     def close(self) -> None:
@@ -118,7 +120,7 @@ class StoreClient:
     def _unreachable(self) -> str:
         """Why nobody can be reached at the address; empty if somebody listens there."""
         try:
-            socket.create_connection(host_and_port(self.address), timeout=1.0).close()
+            socket.create_connection(parse_address(self.address), timeout=1.0).close()
             return ""
         except OSError as error:
             return f"no store can be reached at {self.address} ({error.strerror or error})"
@@ -202,7 +204,7 @@ class SharedStore(dist.Store):
 
     def add(self, key: str, value: int) -> int:
         """Adds `value` to the number that the key holds, zero at first, and returns the sum."""
-        return int(self._ask("add", key.encode(), NUMBER.pack(value))[0])
+        return int(self._ask("add", key.encode(), INT64.pack(value))[0])
 
     def append(self, key: str, value: str | bytes) -> None:
         """Adds bytes to the end of the key's value."""

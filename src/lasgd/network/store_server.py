@@ -20,7 +20,7 @@ from typing import Protocol
 
 from lasgd.errors import ConfigurationError
 from lasgd.network import sockets as port
-from lasgd.network.key_value_service import Answer, KeyValues, Refused
+from lasgd.network.key_value_service import Answer, KeyValueService, Refused
 from lasgd.network.secret import Secret
 
 HEAD = struct.Struct("<16sI")
@@ -91,7 +91,7 @@ class StoreServer:
             raise ConfigurationError(f"the store cannot listen at {where}: {reason}") from error
         self.address = port.in_words(*listener.getsockname()[:2])
         """`host:port`, for StoreClient."""
-        self._services: list[Service] = [KeyValues(), *services]
+        self._services: list[Service] = [KeyValueService(), *services]
         self._by_verb = {verb.encode(): service for service in self._services for verb in service.verbs}
         self._tick_ms = TICK_MS if services else LAZY_TICK_MS
         self._unanswered: dict[bytes, _Unanswered] = {}

@@ -21,7 +21,7 @@ from torch import Tensor
 
 from lasgd.errors import ConfigurationError, PeerError, format_ranks
 from lasgd.network.secret import Secret
-from lasgd.network.sockets import host_and_port
+from lasgd.network.sockets import parse_address
 from lasgd.network.store_client import SharedStore, StoreClient
 from lasgd.transport.base import Transport
 from lasgd.transport.c10d import GlooTransport
@@ -116,7 +116,7 @@ class ElasticGroup:
 
         Raises ConfigurationError without a secret.
         """
-        secret = Secret.given()
+        secret = Secret.from_environment()
         if secret is None:
             raise ConfigurationError(
                 f"the run at {address} asks for its secret. Set LASGD_SECRET to what `lasgd lighthouse` has printed"
@@ -217,7 +217,7 @@ class ElasticGroup:
         self._epochs.append(epoch)
         store = dist.PrefixStore(f"epoch/{epoch}", self._store)
         try:
-            place, towards = members.index(self.rank), host_and_port(self.address)[0]
+            place, towards = members.index(self.rank), parse_address(self.address)[0]
             self._now = GlooTransport(
                 store, place, len(members), CONNECT_S, patience_s=0.0, tries_ways=True, towards=towards
             )

@@ -22,9 +22,9 @@ from typing import NamedTuple
 import torch.distributed as dist
 
 from lasgd.errors import ConfigurationError, PeerError
-from lasgd.network.interfaces import LOOPBACK, chosen_interface, own_address
+from lasgd.network.interfaces import LOOPBACK, configured_interface, local_address
 from lasgd.network.secret import Secret
-from lasgd.network.sockets import host_and_port
+from lasgd.network.sockets import parse_address
 from lasgd.network.store_client import SharedStore, StoreClient
 from lasgd.network.store_server import StoreServer
 from lasgd.transport.failure_reports import ANSWER_S, STORE_ERRORS, wait_answer
@@ -72,7 +72,7 @@ def meet(timeout_s: float) -> Meeting:
         return Meeting(rank, world_size, dist.HashStore(), False)
     part = f"lasgd/{_connections}"
     if address := os.environ.get("LASGD_STORE"):
-        secret = Secret.given()
+        secret = Secret.from_environment()
         if secret is None:
             raise ConfigurationError(f"LASGD_STORE={address} is set, LASGD_SECRET is not; set both, or neither")
         return Meeting(rank, world_size, dist.PrefixStore(part, _store(address, secret)), False)
@@ -95,22 +95,22 @@ def _wait_told(torchs: dist.Store, rank: int, world_size: int, timeout_s: float)
 
     Without a secret of the user's, ranks on several hosts use one that rank 0 tells in torch's store.
     """
-    secret = Secret.given()
+    secret = Secret.from_environment()
     if secret is None and is_one_host(world_size):
-        secret = Secret.of_user()
-    interface, towards = chosen_interface(), os.environ.get("MASTER_ADDR", "")
+        secret = Secret.from_user_file()
+    interface, towards = configured_interface(), os.environ.get("MASTER_ADDR", "")
     last = world_size - 1  # surely elsewhere, if the ranks run on several hosts
     if rank == last and not is_one_host(world_size):
-        _tell(torchs, "last", own_address(towards, interface))
+        _tell(torchs, "last", local_address(towards, interface))
     if rank:
         address, _, told = _wait_heard(torchs, "store", 0, rank, world_size, timeout_s, _is_served).partition(" ")
         return address, secret or Secret(told, "the secret that rank 0 tells")
-    host = LOOPBACK if is_one_host(world_size) and not interface else own_address(towards, interface)
+    host = LOOPBACK if is_one_host(world_size) and not interface else local_address(towards, interface)
     if ipaddress.ip_address(host).is_loopback and not is_one_host(world_size):
-        host = own_address(_wait_heard(torchs, "last", last, rank, world_size, timeout_s))
+        host = local_address(_wait_heard(torchs, "last", last, rank, world_size, timeout_s))
     told = ""
     if secret is None:
-        secret = next(iter(_servers), None) or Secret.fresh()
+        secret = next(iter(_servers), None) or Secret.generate()
         told = secret.environment()["LASGD_SECRET"]
         logging.getLogger("lasgd").warning(
             f"LASGD_SECRET is not set: whoever reaches torch's store on {towards or 'rank 0'} can take part "
@@ -141,7 +141,7 @@ def _tell(torchs: dist.Store, key: str, text: str) -> None:
 def _is_served(told: str) -> bool:
     """Whether somebody listens at the address. If torchrun has started all ranks again, the first one told is old."""
     try:
-        socket.create_connection(host_and_port(told.partition(" ")[0]), ANSWER_S).close()
+        socket.create_connection(parse_address(told.partition(" ")[0]), ANSWER_S).close()
     except ConnectionRefusedError:
         return False
     except (OSError, ValueError):

@@ -22,16 +22,16 @@ from lasgd.errors import ConfigurationError, PeerError, format_ranks
 from lasgd.extras import require
 from lasgd.network.interfaces import (
     LOOPBACK,
-    address_among,
-    chosen_interface,
+    advertised_address,
+    configured_interface,
+    format_rank_addresses,
     interface_of,
-    own_address,
-    places_in_words,
+    local_address,
 )
 from lasgd.processes.cores import usable_cores
 from lasgd.rendezvous.torchrun import meet
 from lasgd.transport.base import P2PTransport
-from lasgd.transport.connectivity import wait_apart
+from lasgd.transport.connectivity import wait_unreachable_pairs
 from lasgd.transport.cost import pieces_bytes_sent, ring_bytes_sent
 from lasgd.transport.failure_reports import PATIENCE_S, SILENCE_S, STORE_ERRORS, FailureReports, wait_answer
 from lasgd.transport.gloo import POLL_INTERVAL_S, GlooConnections, connections_that_pay, first_line, megabytes
@@ -106,23 +106,25 @@ class GlooTransport:
         """
         if self.world_size == 1:
             return LOOPBACK
-        interface = chosen_interface()
-        own = own_address(self._towards, interface)
+        interface = configured_interface()
+        own = local_address(self._towards, interface)
         own_words = f"{own} {secrets.token_hex(16)} {self._cores}".encode()
         words = [word.decode().split() for word in self.wait_exchange("joined", own_words, timeout_s)]
         told, self._keys = [word[0] for word in words], [bytes.fromhex(word[1]) for word in words]
         if self._to_each is None:
             self._to_each = connections_that_pay(told, [int(word[2]) for word in words])
-        address = own if interface else address_among(own, told)
+        address = own if interface else advertised_address(own, told)
         if len(set(told)) > 1:
             where = f"{address} ({interface_of(address) or 'unknown interface'})"
             of_all = [found.decode() for found in self.wait_exchange("address", where.encode(), timeout_s)]
             if self.rank == 0 and not interface:
-                logging.getLogger("lasgd").warning(f"the ranks run on several hosts: {places_in_words(of_all)}")
+                logging.getLogger("lasgd").warning(f"the ranks run on several hosts: {format_rank_addresses(of_all)}")
         return address
 
     def _wait_ways(self, timeout_s: float) -> None:
-        apart = wait_apart(lambda topic, value: self.wait_exchange(topic, value, timeout_s), self.rank, self.address)
+        apart = wait_unreachable_pairs(
+            lambda topic, value: self.wait_exchange(topic, value, timeout_s), self.rank, self.address
+        )
         if apart:
             pairs = ", ".join(f"{one} and {other}" for one, other in apart)
             error = PeerError(f"rank {self.rank} of {self.world_size}: ranks cannot connect to each other: {pairs}")
@@ -150,7 +152,7 @@ class GlooTransport:
 
     def _wait_gloo(self, store: dist.Store, timeout_s: float) -> GlooConnections:
         try:
-            address = None if chosen_interface() else self.address
+            address = None if configured_interface() else self.address
             to_each = self._to_each or 1
             return GlooConnections(store, self.rank, self.world_size, timeout_s, self.failure_reports, address, to_each)
         except (RuntimeError, TimeoutError) as error:

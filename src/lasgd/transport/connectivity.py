@@ -17,7 +17,9 @@ CONNECT_S = 2.5
 """Longest wait for a connection. The system sends what is lost again after a second."""
 
 
-def wait_apart(exchange: Callable[[str, bytes], list[bytes]], rank: int, address: str) -> list[tuple[int, int]]:
+def wait_unreachable_pairs(
+    exchange: Callable[[str, bytes], list[bytes]], rank: int, address: str
+) -> list[tuple[int, int]]:
     """The pairs of ranks of which one cannot connect to the other; the same on all ranks, which all call this.
 
     `exchange` takes a topic and a value, and returns every rank's value. The others reach this rank at `address`.

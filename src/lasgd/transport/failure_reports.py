@@ -17,11 +17,11 @@ from typing import TypeVar
 import torch.distributed as dist
 
 from lasgd.errors import format_ranks
-from lasgd.network.store_client import StoreRefused
+from lasgd.network.store_client import StoreRequestError
 
 T = TypeVar("T")
 
-STORE_ERRORS = (dist.DistError, RuntimeError, OSError, StoreRefused)
+STORE_ERRORS = (dist.DistError, RuntimeError, OSError, StoreRequestError)
 """What torch's stores and ours raise if they cannot answer; an OSError may be a TimeoutError."""
 
 ANSWER_S = 3.0

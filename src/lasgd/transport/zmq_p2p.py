@@ -57,7 +57,7 @@ class ZmqP2PTransport:
         Raises PeerError if it cannot listen there.
         """
         self.bytes_sent = 0
-        self._rank, secret = rank, Secret.fresh()
+        self._rank, secret = rank, Secret.generate()
         self._context = zmq.Context(io_threads=1)
         self._authenticator = CurveAuthenticator(self._context, secret)
         self._boxes = [self._socket(zmq.PULL) for _ in range(BOXES)]

@@ -41,13 +41,13 @@ def open_rendezvous_endpoint(
     Raises ConfigurationError for `join` without a secret.
     """
     if join is None:
-        host, secret = "127.0.0.1" if network is None else network.host_address, Secret.fresh()
+        host, secret = "127.0.0.1" if network is None else network.host_address, Secret.generate()
         services = [MembershipService(settings.world_size, is_new=True)] if settings.elastic else []
         address = stack.enter_context(StoreServer(host, 0, secret, services)).address
         # Ranks that are all on this machine reach each other there, whatever the host's name resolves to.
         environment = {"GLOO_SOCKET_IFNAME": "lo0" if sys.platform == "darwin" else "lo"}
     else:
-        address, secret, environment = join, Secret.given(), {}
+        address, secret, environment = join, Secret.from_environment(), {}
         if secret is None:
             raise ConfigurationError(
                 f"--join: the run at {join} asks for its secret. Set LASGD_SECRET to what `lasgd lighthouse` says"
