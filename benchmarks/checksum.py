@@ -21,8 +21,8 @@ import torch.distributed as dist
 
 from lasgd.core.header import HEADER_COLUMNS
 from lasgd.runtime.monitoring.checksum import FASTEST_BYTES_PER_S, checksum
-from lasgd.transport.c10d import GlooTransport
 from lasgd.transport.cost import ring_bytes_sent
+from lasgd.transport.gloo_transport import GlooTransport
 from shared.reporting import Bar, Report, arguments_for, run_card, spread, where_to_store
 
 RANKS = 4

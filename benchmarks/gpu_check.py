@@ -33,7 +33,7 @@ from torch.nn import functional
 
 import lasgd
 from lasgd.recipe.models import build_model
-from lasgd.transport.c10d import GlooTransport
+from lasgd.transport.gloo_transport import GlooTransport
 from shared import gpu_correctness as correctness
 from shared.gpu_jobs import JOBS, sgd
 from shared.reporting import Bar, Report, arguments_for, retention_bars, run_card, spread, where_to_store

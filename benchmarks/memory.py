@@ -36,7 +36,7 @@ from torch.utils._pytree import tree_leaves
 
 import lasgd
 from lasgd.runtime.averaging import Averaging
-from lasgd.transport.c10d import GlooTransport
+from lasgd.transport.gloo_transport import GlooTransport
 from shared.reporting import Bar, Report, arguments_for, run_card, where_to_store
 from shared.resnet50 import parameter_bytes, seeded_resnet50
 

@@ -22,7 +22,7 @@ import torch
 from torch import nn
 
 import lasgd
-from lasgd.transport.c10d import GlooTransport
+from lasgd.transport.gloo_transport import GlooTransport
 from shared.reporting import Bar, Report, arguments_for, run_card, spread, where_to_store
 from shared.thread_ranks import run_ranks
 

@@ -1,7 +1,7 @@
 """How much more do several connections between two ranks carry than one?
 
 Two real ranks average a vector of 100 MB over the loopback, in turn over one, two and four connections to each other
-(src/lasgd/transport/gloo.py). A connection keeps about one core busy at each end, so the result depends on the cores.
+(src/lasgd/transport/gloo_process_group.py). A connection keeps about one core busy at each end, so the result depends on the cores.
 
     python benchmarks/wide_links.py            half a minute
     python benchmarks/wide_links.py --quick    does it work?
@@ -21,7 +21,7 @@ import torch.distributed as dist
 
 from lasgd.core.header import HEADER_COLUMNS
 from lasgd.processes.cores import usable_cores
-from lasgd.transport.c10d import GlooTransport
+from lasgd.transport.gloo_transport import GlooTransport
 from shared.reporting import Bar, Report, arguments_for, run_card, spread, where_to_store
 
 RANKS = 2
@@ -35,7 +35,7 @@ def average(folder: str, rank: int, rounds: int, elements: int) -> dict[int, lis
     torch.set_num_threads(1)
     store = dist.FileStore(str(Path(folder, "store")), RANKS)
     groups = {
-        number: GlooTransport(dist.PrefixStore(str(number), store), rank, RANKS, START_S, to_each=number)
+        number: GlooTransport(dist.PrefixStore(str(number), store), rank, RANKS, START_S, num_connections=number)
         for number in CONNECTIONS
     }
     vector, header = torch.zeros(elements), torch.zeros(RANKS, HEADER_COLUMNS, dtype=torch.float64)

@@ -42,7 +42,7 @@ from lasgd.recipe.setup import budget, images_for, make_model, make_optimizer, s
 from lasgd.recording.rank_recorder import RankReport, wait_reports
 from lasgd.run_folder.records import LinkEmulation, RankRecord, RunRecord, StalenessSteps
 from lasgd.run_folder.timeline import Timeline
-from lasgd.transport import c10d
+from lasgd.transport import gloo_transport as c10d
 
 LAST_RANK_S = 3600.0
 """Seconds that ranks wait at the end for one that is still on its way."""

@@ -43,7 +43,7 @@ def rank_main(sizes: Sequence[int], repeats: int, pause_s: float) -> list[Times]
     import torch
 
     from lasgd.core.header import Column
-    from lasgd.transport.c10d import connect
+    from lasgd.transport.gloo_transport import connect
 
     group = connect(start_timeout_s=60.0)
     header = torch.zeros(group.world_size, len(Column), dtype=torch.float64)

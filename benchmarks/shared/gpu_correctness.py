@@ -22,7 +22,7 @@ from lasgd.core.layout import Layout
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Mean
 from lasgd.runtime.averaging import Averaging
-from lasgd.transport.c10d import GlooTransport
+from lasgd.transport.gloo_transport import GlooTransport
 from shared.gpu_jobs import BATCH_SIZE, Job, Make, sgd
 from shared.thread_ranks import run_ranks, settle
 

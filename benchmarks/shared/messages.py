@@ -38,7 +38,7 @@ def rank_main(
     """One rank's part; rank 0 has the times."""
     import torch
 
-    from lasgd.transport.c10d import connect
+    from lasgd.transport.gloo_transport import connect
 
     group = connect(start_timeout_s=60.0)
     p2p, vector = group.wait_p2p(60.0), torch.ones(n_bytes // 4)

@@ -18,7 +18,7 @@ from torch import nn
 import lasgd
 from lasgd.lab.emulation.link_cost import EmulatedLink
 from lasgd.lab.emulation.padded_group import PaddedTransport
-from lasgd.transport import c10d
+from lasgd.transport import gloo_transport as c10d
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 START_TIMEOUT_S = 60.0

@@ -25,17 +25,17 @@ from lasgd.errors import ConfigurationError
 from lasgd.recording.elastic_outputs import ElasticOutputs
 from lasgd.recording.outputs import Outputs, about, check_outputs
 from lasgd.recording.trackers import Tracker
-from lasgd.rendezvous.group import ElasticGroup, wait_agreed
+from lasgd.rendezvous.lighthouse import ElasticGroup, wait_agreed
 from lasgd.runtime.assembly import Connections, assemble
-from lasgd.runtime.averaging import Averaging, close_earlier
+from lasgd.runtime.averaging import Averaging, close_previous_runs
 from lasgd.runtime.engine.ddp import MeanGradients
 from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
-from lasgd.runtime.membership.initial_sync import check_writable, wait_equal_start
+from lasgd.runtime.membership.initial_sync import check_writable, wait_initial_sync
 from lasgd.runtime.membership.intra_node_sync import IntraNodeSync
 from lasgd.runtime.membership.min_ranks import MinRanksGuard
 from lasgd.runtime.membership.node import Node
 from lasgd.runtime.seeding import seed_per_rank
-from lasgd.runtime.validation import check_budget, check_model, plain_optimizers
+from lasgd.runtime.validation import check_budget, check_model, unwrap_optimizers
 from lasgd.transport.base import SupportsAllToAll, Transport
 
 MAX_TIMEOUT_S = 30 * 24 * 3600.0
@@ -145,8 +145,8 @@ def attach(
     Raises ConfigurationError for what cannot work on this rank, and PeerError if ranks are missing or disagree; both
     before the first local step.
     """
-    optimizers = plain_optimizers(optimizer)
-    close_earlier(optimizers)
+    optimizers = unwrap_optimizers(optimizer)
+    close_previous_runs(optimizers)
     _check_numbers(samples, seconds, batch_size, evaluations, checkpoints)
     _check_range(1e-9, 1e6, steps_per_round=steps_per_round)
     _check_range(0, MAX_TIMEOUT_S, checkpoint_every_s=checkpoint_every_s)
@@ -221,7 +221,7 @@ def attach(
         outputs = _open_outputs(group, run, trackers, about(model, optimizers, batch_size) | settings)
         opened.push(_told(lambda _: outputs.close()))
         start_equally = functools.partial(
-            wait_equal_start, group, settings | {"run": run is not None}, model, replica.layout, start_timeout_s
+            wait_initial_sync, group, settings | {"run": run is not None}, model, replica.layout, start_timeout_s
         )
         wait_agreed(group, start_equally, start_timeout_s)
         if samples is not None:
@@ -297,7 +297,7 @@ def _wait_groups(
         return None, group
     if lighthouse:
         return None, ElasticGroup.wait_entered(lighthouse, timeout_s)
-    from lasgd.transport import c10d
+    from lasgd.transport import gloo_transport as c10d
 
     return None, c10d.connect(timeout_s)
 

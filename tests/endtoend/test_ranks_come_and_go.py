@@ -14,7 +14,7 @@ import pytest
 from lasgd.errors import ConfigurationError
 from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
-from lasgd.rendezvous.group import ElasticGroup
+from lasgd.rendezvous.lighthouse import ElasticGroup
 from lasgd.rendezvous.membership_service import MembershipService
 from lasgd.run_folder.progress import read_progress
 from lasgd.run_folder.records import read_run

@@ -320,7 +320,7 @@ def test_without_namespaces_the_reason_is_said_once_and_the_ranks_throttle_thems
 
 RENDEZVOUS = """
 import os, torch, torch.distributed as dist
-from lasgd.transport.c10d import connect
+from lasgd.transport.gloo_transport import connect
 group = connect(50.0)
 x = torch.ones(1) * (1 + group.rank)
 group.wait_all_reduce(torch.zeros(1), x, 50.0)

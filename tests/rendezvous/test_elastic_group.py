@@ -11,9 +11,9 @@ from lasgd.errors import PeerError
 from lasgd.network.secret import Secret
 from lasgd.network.store_client import SharedStore, StoreClient
 from lasgd.network.store_server import StoreServer
-from lasgd.rendezvous.group import KEPT_EPOCHS, ElasticGroup
+from lasgd.rendezvous.lighthouse import KEPT_EPOCHS, ElasticGroup
 from lasgd.rendezvous.membership_service import MembershipService
-from lasgd.transport import c10d
+from lasgd.transport import gloo_transport as c10d
 from training_runs import wait_until
 
 

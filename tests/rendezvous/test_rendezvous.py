@@ -19,9 +19,9 @@ from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.network.secret import Secret
 from lasgd.rendezvous import torchrun as rendezvous
-from lasgd.rendezvous.torchrun import _torchs_store, _wait_told, meet
-from lasgd.transport import c10d
-from lasgd.transport.c10d import GlooTransport
+from lasgd.rendezvous.torchrun import _torchs_store, _wait_told, wait_rendezvous
+from lasgd.transport import gloo_transport as c10d
+from lasgd.transport.gloo_transport import GlooTransport
 from training_runs import wait_until
 from warm_python import server
 
@@ -63,19 +63,19 @@ def test_a_listener_that_never_answers_is_no_store(port, monkeypatch):
         with pytest.raises(
             PeerError, match=f"rank 1 of 2: no answer from rank 0's store at 127.0.0.1:{port} within 0.5"
         ):
-            meet(0.5)
+            wait_rendezvous(0.5)
 
 
 def test_a_store_of_the_launcher_that_nobody_hosts_is_called_so(port, monkeypatch):
     monkeypatch.setenv("TORCHELASTIC_USE_AGENT_STORE", "True")
     with pytest.raises(PeerError, match=r"rank 0 of 2: no answer from the launcher's store .* Is torchrun on"):
-        meet(0.5)
+        wait_rendezvous(0.5)
 
 
 def test_rank_0_that_cannot_reach_its_own_store_is_told_so(port, monkeypatch):
     monkeypatch.setenv("MASTER_ADDR", "no-such-host.invalid")
     with pytest.raises(ConfigurationError, match=r"rank 0 of 2: cannot reach its own store at no-such-host\.invalid"):
-        meet(0.5)
+        wait_rendezvous(0.5)
 
 
 def host_store(port: int) -> None:

@@ -9,8 +9,8 @@ import pytest
 
 from lasgd.rendezvous.membership_service import (
     APART_S,
-    FOUNDERS_S,
     HEARTBEAT_TIMEOUT_S,
+    INITIAL_MEMBERS_TIMEOUT_S,
     LOST_S,
     PATIENCE_S,
     MembershipService,
@@ -98,16 +98,16 @@ def test_founders_that_never_come_are_not_waited_for_for_ever():
     server = Server(founders=3)
     only = server.rank()
     only.ask("enter", founds=True)
-    server.pass_s(FOUNDERS_S)
+    server.pass_s(INITIAL_MEMBERS_TIMEOUT_S)
     assert only.members == (0,)
 
 
 def test_founders_that_start_long_after_the_server_are_waited_for_as_well():
     server = Server(founders=2)
-    server.pass_s(2 * FOUNDERS_S)
+    server.pass_s(2 * INITIAL_MEMBERS_TIMEOUT_S)
     first, second = server.rank(), server.rank()
     first.ask("enter", founds=True)
-    server.pass_s(FOUNDERS_S / 2)
+    server.pass_s(INITIAL_MEMBERS_TIMEOUT_S / 2)
     assert not first.epoch
     second.ask("enter", founds=True)
     assert first.members == second.members == (0, 1)

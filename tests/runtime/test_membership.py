@@ -18,7 +18,7 @@ from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Mean
 from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import PeerError
-from lasgd.runtime.membership.reconfiguration import Membership
+from lasgd.runtime.membership.reconfiguration import Reconfigurer
 
 WAIT_S = 20.0
 
@@ -113,7 +113,7 @@ class Member:
         )
         self.run_state.end = EndReason.SAMPLES
         self.group = Transport(hub, rank, is_newcomer)
-        self.membership = Membership(self.group, self.replica, self.run_state, not_averaged, [], 120.0)  # pyright: ignore
+        self.membership = Reconfigurer(self.group, self.replica, self.run_state, not_averaged, [], 120.0)  # pyright: ignore
         self.rounds = 0
 
     def carry_out(self, request: AllReduceMean) -> Mean:

@@ -21,7 +21,7 @@ from lasgd.errors import ConfigurationError, DivergenceError, PeerError, Protoco
 from lasgd.lab.emulation.link_cost import EmulatedLink
 from lasgd.lab.emulation.padded_group import PaddedTransport
 from lasgd.runtime.engine.ddp import MeanGradients
-from lasgd.transport.c10d import GlooTransport
+from lasgd.transport.gloo_transport import GlooTransport
 
 
 def values(model) -> torch.Tensor:
@@ -103,7 +103,7 @@ def test_a_round_that_takes_long_is_waited_for_in_the_backward_pass_and_counted(
     ended = raise_any(run_ranks(loop, slow={"round_s": 0.03}, samples=8))
     for _, averaging in ended:
         assert averaging.counters.local_steps == 5
-        assert 5 * 0.03 <= averaging.waited_within_passes_s <= averaging.counters.waited_s
+        assert 5 * 0.03 <= averaging.ddp_waited_s <= averaging.counters.waited_s
     for kinds in recorded:
         assert [kind for kind, _ in kinds].count("compute") == 5
         assert sum(seconds for kind, seconds in kinds if kind == "wait") >= 5 * 0.03
@@ -352,7 +352,7 @@ def test_without_it_the_model_to_call_is_the_model():
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     with alone(model, optimizer, algorithm="sync_sgd", samples=2) as averaging:
         assert averaging.model is model
-        assert averaging.waited_within_passes_s == 0.0
+        assert averaging.ddp_waited_s == 0.0
         while not averaging.finished:
             train_step(model, optimizer, seed=1)
 

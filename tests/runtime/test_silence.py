@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import torch
 
 from lasgd.core.run_state import RunState
-from lasgd.runtime.engine import idle_timer as silence
+from lasgd.runtime.engine import timeouts as silence
 from lasgd.runtime.engine.mean_collector import MeanCollector
 
 

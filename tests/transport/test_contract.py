@@ -13,9 +13,10 @@ import torch.distributed as dist
 from group_contract import GroupContract
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.errors import ConfigurationError, PeerError
-from lasgd.transport import c10d, gloo
-from lasgd.transport.c10d import GlooTransport
-from lasgd.transport.gloo import GlooConnections
+from lasgd.transport import gloo_process_group as gloo
+from lasgd.transport import gloo_transport as c10d
+from lasgd.transport.gloo_process_group import GlooProcessGroup
+from lasgd.transport.gloo_transport import GlooTransport
 from lasgd.transport.scripted import ScriptedNetwork
 
 
@@ -192,10 +193,10 @@ class _Work:
 
 def test_a_collective_that_ends_well_just_after_a_look_has_not_failed():
     work = _Work(error=None)
-    GlooConnections.wait_done(object.__new__(GlooConnections), work)
+    GlooProcessGroup.wait_done(object.__new__(GlooProcessGroup), work)
     assert work.looks == 2
 
 
 def test_a_collective_that_fails_just_after_a_look_gives_its_own_error():
     with pytest.raises(RuntimeError, match="reset by peer"):
-        GlooConnections.wait_done(object.__new__(GlooConnections), _Work(RuntimeError("reset by peer")))
+        GlooProcessGroup.wait_done(object.__new__(GlooProcessGroup), _Work(RuntimeError("reset by peer")))

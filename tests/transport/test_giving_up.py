@@ -15,7 +15,7 @@ import tempfile, threading, time
 from datetime import timedelta
 import torch
 import torch.distributed as dist
-from lasgd.transport.gloo import give_up
+from lasgd.transport.gloo_process_group import release_process_group
 
 store = dist.FileStore(tempfile.mktemp(), 2)
 groups = [None, None]
@@ -38,7 +38,7 @@ held[0].allreduce([torch.ones(1000)])
 begin_s = time.monotonic()
 print("it gives up", flush=True)
 CHANGE
-give_up(held)
+release_process_group(held)
 assert time.monotonic() - begin_s < 3.9, "it waited for the collective"
 time.sleep(5)
 print("it goes on")
@@ -58,7 +58,7 @@ def test_the_interpreter_goes_on_while_a_group_ends_whose_collective_is_on_its_w
 
 
 def test_released_in_another_order_it_stands_still(tmp_path):
-    """Why the order matters; should this fail with a newer torch, `give_up` can be simpler."""
+    """Why the order matters; should this fail with a newer torch, `release_process_group` can be simpler."""
     with running(start(tmp_path, "held.reverse()")) as script:
         wait_until(lambda: "it gives up" in script.out, "the collective has begun")
         with pytest.raises(TimeoutError):

@@ -14,9 +14,10 @@ import torch.distributed as dist
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.errors import PeerError
 from lasgd.network import sockets as port
-from lasgd.transport import c10d, gloo_port
-from lasgd.transport.c10d import GlooTransport
-from lasgd.transport.gloo import GlooConnections
+from lasgd.transport import gloo_port
+from lasgd.transport import gloo_transport as c10d
+from lasgd.transport.gloo_process_group import GlooProcessGroup
+from lasgd.transport.gloo_transport import GlooTransport
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux closes a port that is in use")
 
@@ -89,7 +90,7 @@ def test_who_does_not_know_the_ranks_keys_is_found_out():
 
 @pytest.mark.parametrize("times", [1, 9])
 def test_ranks_connect_again_if_a_stranger_took_the_place_of_one_and_say_so_in_the_end(monkeypatch, times):
-    is_among_ranks, finds = GlooConnections.is_among_ranks, []
+    is_among_ranks, finds = GlooProcessGroup.is_among_ranks, []
 
     def found(self, keys, rank, timeout_s):
         is_sound = is_among_ranks(self, keys, rank, timeout_s)
@@ -97,7 +98,7 @@ def test_ranks_connect_again_if_a_stranger_took_the_place_of_one_and_say_so_in_t
             finds.append(is_sound)
         return is_sound and (rank == 0 or len(finds) > times)
 
-    monkeypatch.setattr(GlooConnections, "is_among_ranks", found)
+    monkeypatch.setattr(GlooProcessGroup, "is_among_ranks", found)
     monkeypatch.setattr(c10d, "ATTEMPTS", 2)
     members = groups()
     assert finds == [True, True]

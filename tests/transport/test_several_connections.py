@@ -7,9 +7,9 @@ import torch
 import torch.distributed as dist
 
 from helpers import LIMIT_S, raise_any, wait_all
-from lasgd.transport import gloo
-from lasgd.transport.c10d import GlooTransport
-from lasgd.transport.gloo import connections_that_pay
+from lasgd.transport import gloo_process_group as gloo
+from lasgd.transport.gloo_process_group import connections_per_peer
+from lasgd.transport.gloo_transport import GlooTransport
 
 
 @pytest.mark.parametrize(
@@ -23,14 +23,15 @@ from lasgd.transport.gloo import connections_that_pay
     ],
 )
 def test_there_are_as_many_connections_as_the_rank_with_the_fewest_cores_makes_use_of(hosts, cores, connections):
-    assert connections_that_pay(hosts, cores) == connections
+    assert connections_per_peer(hosts, cores) == connections
 
 
 def test_the_parts_of_a_vector_add_up_to_the_same_bits_on_all_ranks(monkeypatch):
     monkeypatch.setattr(gloo, "PART_BYTES", 1000)
     store, ranks = dist.HashStore(), 3
     joins = [
-        lambda r=r: GlooTransport(dist.PrefixStore("run", store), r, ranks, LIMIT_S, to_each=3) for r in range(ranks)
+        lambda r=r: GlooTransport(dist.PrefixStore("run", store), r, ranks, LIMIT_S, num_connections=3)
+        for r in range(ranks)
     ]
     groups = raise_any(wait_all(joins))
     vectors = [torch.randn(1001, generator=torch.Generator().manual_seed(rank)) for rank in range(ranks)]

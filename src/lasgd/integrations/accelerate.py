@@ -24,7 +24,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from lasgd.errors import ConfigurationError
 from lasgd.integrations.shared_run import ScriptedSchedule, SharedRun
 from lasgd.integrations.versions import does_not_fit
-from lasgd.rendezvous.torchrun import keep_store
+from lasgd.rendezvous.torchrun import keep_store_alive
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.membership.broadcast import wait_broadcast
 from lasgd.transport.base import Transport
@@ -169,7 +169,7 @@ def stand_alone(state: PartialState) -> None:
     state.local_process_index = int(os.environ.get("LOCAL_RANK", 0))
     if torch.distributed.is_initialized():
         store = torch.distributed.distributed_c10d._get_default_store()
-        keep_store(store)
+        keep_store_alive(store)
         wait_all_connected(store, torch.distributed.get_world_size())
         torch.distributed.destroy_process_group()
 

@@ -25,9 +25,9 @@ from torch import nn
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.integrations.shared_run import ScriptedSchedule, SharedRun, SharedSchedule
 from lasgd.integrations.versions import check_has, does_not_fit
-from lasgd.rendezvous.torchrun import meet
+from lasgd.rendezvous.torchrun import wait_rendezvous
 from lasgd.transport.failure_reports import STORE_ERRORS
-from lasgd.transport.gloo import first_line
+from lasgd.transport.gloo_process_group import first_line
 
 try:
     from lightning.pytorch.callbacks import ModelCheckpoint
@@ -76,7 +76,7 @@ class LasgdStrategy(DDPStrategy):
         os.environ["MASTER_ADDR"], os.environ["MASTER_PORT"] = places.main_address, str(places.main_port)
         is_elastic = self._options.get("lighthouse") or os.environ.get("LASGD_LIGHTHOUSE")  # ranks come and go
         if self.world_size > 1 and self._store is None and not is_elastic:
-            self._store = meet(self._options.get("start_timeout_s", 120.0)).store
+            self._store = wait_rendezvous(self._options.get("start_timeout_s", 120.0)).store
 
     def barrier(self, *arguments: Any, **named: Any) -> None:
         """Waits for all ranks, but not during the training."""

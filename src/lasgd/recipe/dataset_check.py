@@ -15,7 +15,7 @@ import numpy as np
 from lasgd.errors import ConfigurationError, counted
 from lasgd.recipe.data.batches import ImageData
 from lasgd.recipe.data.images import ArrayImages, ImageFiles, Images
-from lasgd.rendezvous.group import ElasticGroup
+from lasgd.rendezvous.lighthouse import ElasticGroup
 from lasgd.transport.base import Transport
 
 SIZES, CONTENTS = 1000, 50

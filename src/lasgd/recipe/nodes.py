@@ -21,11 +21,11 @@ from lasgd.core.layout import Layout
 from lasgd.errors import ConfigurationError, counted
 from lasgd.network.interfaces import interface_of
 from lasgd.recipe.settings import Settings
-from lasgd.rendezvous.torchrun import meet
+from lasgd.rendezvous.torchrun import wait_rendezvous
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.engine.mean_collector import MeanSnapshot
 from lasgd.transport.base import Transport
-from lasgd.transport.c10d import GlooTransport
+from lasgd.transport.gloo_transport import GlooTransport
 
 
 def wait_agreed_nodes(everyone: Transport, settings: Settings) -> int | None:
@@ -68,7 +68,7 @@ def wait_joined(model: nn.Module, nodes: int, everyone: GlooTransport, timeout_s
         torch.cuda.set_device(device)
     elif interface := interface_of(everyone.address):
         os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)  # torch follows the host's name, which may mislead it
-    rank, world_size, store, _ = meet(timeout_s)
+    rank, world_size, store, _ = wait_rendezvous(timeout_s)
     dist.init_process_group(
         "nccl" if device.type == "cuda" else "gloo",
         store=dist.PrefixStore("torch", store),

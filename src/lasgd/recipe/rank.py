@@ -190,7 +190,7 @@ class _Run:
             settings.world_size,
             settings.seed,
             local_step=self.averaging.counters.local_steps,
-            waited_s=lambda: self.averaging.waited_within_passes_s,
+            waited_s=lambda: self.averaging.ddp_waited_s,
         )
         self.shared: SharedFolder | None = None
         if settings.elastic:

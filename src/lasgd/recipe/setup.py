@@ -20,13 +20,13 @@ from lasgd.recipe.dataset_check import wait_same_data
 from lasgd.recipe.models import build_model, check_model, check_single_images
 from lasgd.recipe.nodes import wait_agreed_nodes, wait_joined
 from lasgd.recipe.settings import MAY_DIFFER, Settings
-from lasgd.rendezvous.group import ElasticGroup, wait_agreed
+from lasgd.rendezvous.lighthouse import ElasticGroup, wait_agreed
 from lasgd.run_folder.records import LinkEmulation
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.validation import check_budget
-from lasgd.transport import c10d
+from lasgd.transport import gloo_transport as c10d
 from lasgd.transport.base import Transport
-from lasgd.transport.c10d import GlooTransport
+from lasgd.transport.gloo_transport import GlooTransport
 
 DIGITS_EPOCHS, EPOCHS = 60.0, 10.0  # the default budget
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from lasgd.rendezvous.group import ElasticGroup
+from lasgd.rendezvous.lighthouse import ElasticGroup
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.monitoring.metrics_logger import LogEntry, MetricsSink
 

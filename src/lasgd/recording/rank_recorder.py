@@ -13,7 +13,7 @@ from lasgd.core.counters import RankCounters
 from lasgd.core.layout import Layout
 from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import PeerError
-from lasgd.rendezvous.group import ElasticGroup
+from lasgd.rendezvous.lighthouse import ElasticGroup
 from lasgd.run_folder.progress import ProgressFile
 from lasgd.run_folder.records import HealthEvent, MemberEvent, RankRecord, StalenessSteps
 from lasgd.run_folder.timeline import Timeline
@@ -127,7 +127,7 @@ class RankRecorder:
 
     def _wait_told(self, own: RankReport, timeout_s: float) -> GatheredReports:
         group = self._group
-        reports = wait_reports(group, own, LAST_FILES_S + self._averaging.longest_pause_s)
+        reports = wait_reports(group, own, LAST_FILES_S + self._averaging.stall_timeout_s)
         digest = self._layout.content_digest().encode()
         digests = group.wait_exchange("digest at the end", digest, timeout_s)
         identical = None if self._averaging.run_state.end is EndReason.STOP else len(set(digests)) == 1

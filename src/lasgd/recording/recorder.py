@@ -146,7 +146,7 @@ class Recording(Component):
     def _why_unfinished(self) -> str | None:
         if self._record is not None:
             return None
-        reason = self._averaging.closed_because
+        reason = self._averaging.close_reason
         return (
             "closed without the last exact average" if not reason and self._averaging.counters.local_steps else reason
         )

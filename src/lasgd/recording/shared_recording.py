@@ -19,7 +19,7 @@ from lasgd.errors import ConfigurationError
 from lasgd.recording.rank_recorder import GatheredReports, RankReport
 from lasgd.recording.recorder import Recording
 from lasgd.recording.shared_folder import LEFT, SharedFolder
-from lasgd.rendezvous.group import ElasticGroup
+from lasgd.rendezvous.lighthouse import ElasticGroup
 from lasgd.run_folder.lock import SharedClaim
 from lasgd.run_folder.records import read_run
 from lasgd.runtime.averaging import Averaging

@@ -39,7 +39,7 @@ PATIENCE_S = 8.0
 """Seconds that an epoch waits for a rank that beats, but does not ask to be in it. Longer than members take to find
 that they cannot connect (elastic.py), or those who find it first would go on alone."""
 
-FOUNDERS_S = 30.0
+INITIAL_MEMBERS_TIMEOUT_S = 30.0
 """Seconds that the first epoch waits for all of its founders."""
 
 MAX_ROUND_S = 300.0
@@ -266,7 +266,9 @@ class MembershipService:
 
     def _are_enough(self, waiting: int, founders: int) -> bool:
         """Whether the run can begin."""
-        return waiting >= founders or (self._founding_s is not None and self._now_s() - self._founding_s >= FOUNDERS_S)
+        return waiting >= founders or (
+            self._founding_s is not None and self._now_s() - self._founding_s >= INITIAL_MEMBERS_TIMEOUT_S
+        )
 
     def _must_wait(self, waiting: list[_Known], together: list[_Known]) -> bool:
         """Whether members of the present epoch are still to come: they may be in the middle of a round."""

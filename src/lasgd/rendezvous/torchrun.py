@@ -27,10 +27,12 @@ from lasgd.network.secret import Secret
 from lasgd.network.sockets import parse_address
 from lasgd.network.store_client import SharedStore, StoreClient
 from lasgd.network.store_server import StoreServer
-from lasgd.transport.failure_reports import ANSWER_S, STORE_ERRORS, wait_answer
-from lasgd.transport.gloo import first_line
+from lasgd.transport.failure_reports import ANSWER_S, STORE_ERRORS, call_with_timeout
+from lasgd.transport.gloo_process_group import first_line
 
-_connections = 0  # how often this process has called `meet`; equal on all ranks, which call it in the same order
+_connections = (
+    0  # how often this process has called `wait_rendezvous`; equal on all ranks, which call it in the same order
+)
 
 _hosted: dict[tuple[str, int], dist.TCPStore] = {}
 """The torch stores that this process hosts, or may host, by host and port, until the process ends.
@@ -46,7 +48,7 @@ _stores: dict[tuple[str, Secret], SharedStore] = {}
 """The stores that this process has connected to. C++ code may use them for as long as the process lives."""
 
 
-class Meeting(NamedTuple):
+class RendezvousInfo(NamedTuple):
     """A rank's place, and the store that all ranks share."""
 
     rank: int
@@ -56,7 +58,7 @@ class Meeting(NamedTuple):
     """Whether the store lives in this process and ends with it."""
 
 
-def meet(timeout_s: float) -> Meeting:
+def wait_rendezvous(timeout_s: float) -> RendezvousInfo:
     """Finds the other ranks by RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT, as torchrun sets them.
 
     Each call gives a part of the store that no earlier call of these ranks has used. Without the variables there is one
@@ -69,19 +71,19 @@ def meet(timeout_s: float) -> Meeting:
     else:
         rank, world_size = _rank_and_world_size()
     if world_size == 1:
-        return Meeting(rank, world_size, dist.HashStore(), False)
+        return RendezvousInfo(rank, world_size, dist.HashStore(), False)
     part = f"lasgd/{_connections}"
     if address := os.environ.get("LASGD_STORE"):
         secret = Secret.from_environment()
         if secret is None:
             raise ConfigurationError(f"LASGD_STORE={address} is set, LASGD_SECRET is not; set both, or neither")
-        return Meeting(rank, world_size, dist.PrefixStore(part, _store(address, secret)), False)
+        return RendezvousInfo(rank, world_size, dist.PrefixStore(part, _store(address, secret)), False)
     if dist.is_initialized():
         torchs = dist.distributed_c10d._get_default_store()
     else:
         torchs = _torchs_store(rank, world_size, timeout_s)
     address, secret = _wait_told(dist.PrefixStore(part, torchs), rank, world_size, timeout_s)
-    return Meeting(rank, world_size, dist.PrefixStore(part, _store(address, secret)), rank == 0)
+    return RendezvousInfo(rank, world_size, dist.PrefixStore(part, _store(address, secret)), rank == 0)
 
 
 def _store(address: str, secret: Secret) -> SharedStore:
@@ -96,17 +98,17 @@ def _wait_told(torchs: dist.Store, rank: int, world_size: int, timeout_s: float)
     Without a secret of the user's, ranks on several hosts use one that rank 0 tells in torch's store.
     """
     secret = Secret.from_environment()
-    if secret is None and is_one_host(world_size):
+    if secret is None and is_single_host(world_size):
         secret = Secret.from_user_file()
     interface, towards = configured_interface(), os.environ.get("MASTER_ADDR", "")
     last = world_size - 1  # surely elsewhere, if the ranks run on several hosts
-    if rank == last and not is_one_host(world_size):
+    if rank == last and not is_single_host(world_size):
         _tell(torchs, "last", local_address(towards, interface))
     if rank:
         address, _, told = _wait_heard(torchs, "store", 0, rank, world_size, timeout_s, _is_served).partition(" ")
         return address, secret or Secret(told, "the secret that rank 0 tells")
-    host = LOOPBACK if is_one_host(world_size) and not interface else local_address(towards, interface)
-    if ipaddress.ip_address(host).is_loopback and not is_one_host(world_size):
+    host = LOOPBACK if is_single_host(world_size) and not interface else local_address(towards, interface)
+    if ipaddress.ip_address(host).is_loopback and not is_single_host(world_size):
         host = local_address(_wait_heard(torchs, "last", last, rank, world_size, timeout_s))
     told = ""
     if secret is None:
@@ -123,7 +125,7 @@ def _wait_told(torchs: dist.Store, rank: int, world_size: int, timeout_s: float)
     return _servers[secret].address, secret
 
 
-def is_one_host(world_size: int) -> bool:
+def is_single_host(world_size: int) -> bool:
     """Whether the environment says that all ranks run on this host. It says the same to all of them."""
     if local := os.environ.get("LOCAL_WORLD_SIZE"):
         return local == str(world_size)
@@ -135,7 +137,7 @@ def is_one_host(world_size: int) -> bool:
 
 def _tell(torchs: dist.Store, key: str, text: str) -> None:
     with contextlib.suppress(*STORE_ERRORS):  # whoever waits for it will say so
-        wait_answer(lambda: torchs.set(key, text), ANSWER_S)
+        call_with_timeout(lambda: torchs.set(key, text), ANSWER_S)
 
 
 def _is_served(told: str) -> bool:
@@ -162,8 +164,8 @@ def _wait_heard(
     begin_s = time.monotonic()
     try:
         while (after_s := time.monotonic() - begin_s) < timeout_s:
-            if wait_answer(lambda: torchs.check([key]), ANSWER_S):
-                told = wait_answer(lambda: torchs.get(key), ANSWER_S).decode()
+            if call_with_timeout(lambda: torchs.check([key]), ANSWER_S):
+                told = call_with_timeout(lambda: torchs.get(key), ANSWER_S).decode()
                 if is_valid(told):
                     return told
             time.sleep(min(0.1, 0.002 + after_s / 10))
@@ -205,7 +207,7 @@ def _torchs_store(rank: int, world_size: int, timeout_s: float) -> dist.Store:
 
     try:
         # Torch's own time-out has no effect if a program accepts the connection and never answers.
-        store = wait_answer(connect, timeout_s + ANSWER_S)
+        store = call_with_timeout(connect, timeout_s + ANSWER_S)
     except (*STORE_ERRORS, ValueError) as error:
         if "EADDRINUSE" in str(error) or "address already in use" in str(error).lower():
             raise ConfigurationError(
@@ -228,7 +230,7 @@ def _torchs_store(rank: int, world_size: int, timeout_s: float) -> dist.Store:
     return store
 
 
-def keep_store(torchs: dist.Store) -> None:
+def keep_store_alive(torchs: dist.Store) -> None:
     """Keeps the store of a process group that is about to end: the ranks meet there again, and rank 0 may host it."""
     while isinstance(torchs, dist.PrefixStore):
         torchs = torchs.underlying_store

@@ -15,7 +15,7 @@ from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
 from lasgd.core.stopwatch import Record, Stopwatch
 from lasgd.errors import ConfigurationError
-from lasgd.rendezvous.group import ElasticGroup
+from lasgd.rendezvous.lighthouse import ElasticGroup
 from lasgd.runtime.engine.communicator import Communicator
 from lasgd.runtime.engine.ddp import DDPModelWrapper, ModelWrapper
 from lasgd.runtime.engine.mean_collector import MeanCollector
@@ -26,7 +26,7 @@ from lasgd.runtime.lifecycle.component import Component
 from lasgd.runtime.lifecycle.phase import Lifecycle
 from lasgd.runtime.membership.initial_sync import not_averaged
 from lasgd.runtime.membership.intra_node_sync import IntraNodeSync, NodeRunState
-from lasgd.runtime.membership.reconfiguration import Membership
+from lasgd.runtime.membership.reconfiguration import Reconfigurer
 from lasgd.runtime.monitoring.loaded_weights import LoadedWeights
 from lasgd.runtime.monitoring.metrics_logger import MetricsLogger
 from lasgd.runtime.monitoring.model_changes import LateParameters
@@ -131,7 +131,7 @@ def assemble(
     members = None
     if isinstance(group, ElasticGroup):
         others = not_averaged(model, replica.layout)
-        members = Membership(group, replica, run_state, others, membership_callbacks, connections.start_timeout_s)
+        members = Reconfigurer(group, replica, run_state, others, membership_callbacks, connections.start_timeout_s)
     communicator = Communicator(
         algorithm.communicate(replica, run_state) if algorithm.communicate else None,
         Rounds(

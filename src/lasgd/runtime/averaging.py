@@ -23,11 +23,11 @@ from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
 from lasgd.core.stopwatch import Record
 from lasgd.errors import ConfigurationError, PeerError
-from lasgd.rendezvous.group import ElasticGroup
+from lasgd.rendezvous.lighthouse import ElasticGroup
 from lasgd.runtime.assembly import Components, Connections
 from lasgd.runtime.data_iterator import Batch, Loop
-from lasgd.runtime.engine.idle_timer import IdleTimer
 from lasgd.runtime.engine.mean_collector import MeanSnapshot
+from lasgd.runtime.engine.timeouts import IdleTimer
 from lasgd.runtime.finalizer import Finalizer
 from lasgd.runtime.lifecycle.optimizer_hooks import OptimizerHooks
 from lasgd.runtime.lifecycle.phase import Phase
@@ -49,7 +49,7 @@ _latest: weakref.WeakKeyDictionary[Optimizer, weakref.ref[Averaging]] = weakref.
 """The averaging that an optimizer was attached to last."""
 
 
-def close_earlier(optimizers: Iterable[Optimizer]) -> None:
+def close_previous_runs(optimizers: Iterable[Optimizer]) -> None:
     """Closes what these optimizers belong to from an earlier run, whose hooks would change their steps.
 
     Raises ConfigurationError if that run still goes on.
@@ -93,7 +93,7 @@ class Averaging:
         """Where the run's figures go while it lasts."""
         self.first_step_s: float | None = None
         """time.monotonic() when the loop began: entering the `with` block."""
-        self.closed_because: str | None = None
+        self.close_reason: str | None = None
         """Why it was closed before the agreed end, if it was."""
         self._optimizers, self._algorithm, self._connections = optimizers, algorithm, connections
         self._parts, self._lifecycle, self._steps = parts, parts.lifecycle, parts.steps
@@ -200,12 +200,12 @@ class Averaging:
         return self._algorithm.uses_p2p
 
     @property
-    def longest_pause_s(self) -> float:
+    def stall_timeout_s(self) -> float:
         """Every rank takes a local step within so many seconds, unless it is standing still."""
         return self._parts.peer_stats.stall_detector.limit_s
 
     @property
-    def waited_within_passes_s(self) -> float:
+    def ddp_waited_s(self) -> float:
         """Seconds in which forward and backward passes have stood still for the network; only with DDP above 0."""
         return self._parts.passes.waited_s
 
@@ -442,7 +442,7 @@ class Averaging:
             return
         if reason is None and self._lifecycle.now is not Phase.READY and not self._parts.communicator.ended.is_set():
             reason = "its averaging was closed before the agreed end"
-        self.closed_because = reason
+        self.close_reason = reason
         atexit.unregister(self._at_exit)
         self._hooks.remove()
         self._first_batch.close()

@@ -13,7 +13,7 @@ from lasgd.errors import ConfigurationError, counted
 from lasgd.runtime.lifecycle.optimizer_hooks import check_optimizers
 
 
-def plain_optimizers(given: Any) -> list[Optimizer]:
+def unwrap_optimizers(given: Any) -> list[Optimizer]:
     """The optimizers in `given`, one or several, each without the wrapper that a framework has put around it.
 
     Raises ConfigurationError for what cannot be attached.

@@ -103,7 +103,7 @@ class GradientGroup(Protocol):
 
     @property
     def backend(self) -> dist.ProcessGroupGloo:
-        """The Gloo group that carries `process_group`, and that must be released after it: see `gloo.give_up`."""
+        """The Gloo group that carries `process_group`, and that must be released after it: see `gloo.release_process_group`."""
         ...
 
     def set_timeout(self, timeout_s: float) -> None:
@@ -121,7 +121,7 @@ class GradientGroup(Protocol):
         """Waits until the sum is complete; it is bit-identical on all members. Raises PeerError."""
         ...
 
-    def wait_broadcast_rest(self, n_bytes: int) -> None:
+    def wait_emulated_broadcast(self, n_bytes: int) -> None:
         """After a broadcast over `process_group`: waits until it would have ended on the emulated link, if any."""
         ...
 

@@ -107,7 +107,7 @@ class FailureReports:
 
     def _asked(self, question: Callable[[], T], otherwise: T, timeout_s: float = ANSWER_S) -> T:
         try:
-            return wait_answer(question, timeout_s)
+            return call_with_timeout(question, timeout_s)
         except TimeoutError:
             return otherwise
 
@@ -133,7 +133,7 @@ class FailureReports:
             self._store.set(key, value)
 
 
-def wait_answer(question: Callable[[], T], timeout_s: float) -> T:
+def call_with_timeout(question: Callable[[], T], timeout_s: float) -> T:
     """Calls `question` on another thread, and returns or raises what it does; TimeoutError if that takes too long.
 
     For questions to the store: if its process is stopped, the connection stays open, and torch's client waits for ever,

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from lasgd.errors import PeerError
 from lasgd.transport.cost import ring_bytes_sent
-from lasgd.transport.gloo import GlooConnections, give_up, megabytes
+from lasgd.transport.gloo_process_group import GlooProcessGroup, megabytes, release_process_group
 
 
 @dataclass(frozen=True)
@@ -29,7 +29,7 @@ class Started:
 class GlooGradientGroup:
     """The `GradientGroup` of a GlooTransport."""
 
-    def __init__(self, connections: GlooConnections, store: dist.Store, rank: int, world_size: int, timeout_s: float):
+    def __init__(self, connections: GlooProcessGroup, store: dist.Store, rank: int, world_size: int, timeout_s: float):
         self.bytes_sent = 0
         """Payload bytes that this rank has sent over the lane. Written by the thread that waits."""
         self._connections, self._world_size, self._timeout_s = connections, world_size, timeout_s
@@ -78,7 +78,7 @@ class GlooGradientGroup:
         if started.is_payload:
             self.bytes_sent += ring_bytes_sent(started.tensor.nbytes, self._world_size)
 
-    def wait_broadcast_rest(self, n_bytes: int) -> None:
+    def wait_emulated_broadcast(self, n_bytes: int) -> None:
         """Returns at once, because no link is emulated here."""
 
     def failure(self, error: Exception, what: str, after_s: float) -> PeerError:
@@ -96,5 +96,5 @@ class GlooGradientGroup:
         held = [self._backend, self._group]
         self._backend = self._group = None
         if held[0] is not None:
-            give_up(held)
+            release_process_group(held)
         self._connections.leave()

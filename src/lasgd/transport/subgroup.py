@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from lasgd.transport.c10d import GlooTransport
+from lasgd.transport.gloo_transport import GlooTransport
 
 
 class Peers:

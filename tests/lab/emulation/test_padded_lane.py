@@ -117,7 +117,7 @@ def test_an_error_of_the_wrapped_lane_comes_at_once():
 
 def test_a_broadcast_of_buffers_takes_the_links_time():
     _, gradient_group, _, clock = link()
-    gradient_group.wait_broadcast_rest(4000)
+    gradient_group.wait_emulated_broadcast(4000)
     assert clock() - 50.0 == pytest.approx(2 * 0.01 + 4.0)
 
 

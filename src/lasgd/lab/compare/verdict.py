@@ -42,7 +42,7 @@ def verdict(run: Mapping[str, Any], folder: Path, calm: Mapping[str, Any], bars:
     happened = sum(fault["happened_s"] is not None for fault in faults)
     usual_s = statistics.median(later.at - earlier.at for log in steps.values() for earlier, later in pairwise(log))
     gap_s, who = max(_gaps(steps, _windows(faults, folder)), default=(0.0, 0))
-    pause_s = longest_pause_s(steps)
+    pause_s = stall_timeout_s(steps)
     points = 100 * (run["final"]["top1"] - calm["final"]["top1"])
     there, expected = _there_at_end(run), _expected_at_end(faults, ranks)
     is_identical = run["replicas_identical"] is True
@@ -79,7 +79,7 @@ def _listed(ranks: Sequence[int]) -> str:
     return ", ".join(map(str, ranks)) or "none"
 
 
-def longest_pause_s(steps: Mapping[int, Sequence[Step]]) -> float:
+def stall_timeout_s(steps: Mapping[int, Sequence[Step]]) -> float:
     """The longest time in which no rank has seen a new round, from the first one on.
 
     Time in which the machine had no core for a rank does not count.

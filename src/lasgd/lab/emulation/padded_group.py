@@ -15,7 +15,7 @@ from lasgd.errors import PeerError
 from lasgd.lab.emulation.link_cost import EmulatedLink
 from lasgd.lab.emulation.padded_mail import PaddedP2PTransport
 from lasgd.transport.base import GradientGroup, SupportsAllToAll, SupportsGradientGroup, SupportsP2P, Transport
-from lasgd.transport.gloo import megabytes
+from lasgd.transport.gloo_process_group import megabytes
 
 
 class PaddedTransport:
@@ -165,7 +165,7 @@ class PaddedGradientGroup:
 
     @property
     def process_group(self) -> dist.ProcessGroup:
-        """The wrapped lane's process group. Its own collectives are not padded; see `wait_broadcast_rest`."""
+        """The wrapped lane's process group. Its own collectives are not padded; see `wait_emulated_broadcast`."""
         return self._gradient_group.process_group
 
     @property
@@ -193,7 +193,7 @@ class PaddedGradientGroup:
         what = f"all-reduce of gradients of {started.n_bytes / 1e6:.3g} MB"
         self._group.wait_end(what, self._group.clock(), self._free_s, started.begin_s, started.timeout_s)
 
-    def wait_broadcast_rest(self, n_bytes: int) -> None:
+    def wait_emulated_broadcast(self, n_bytes: int) -> None:
         """Sleeps for as long as a broadcast takes on the emulated link, after the real one has ended."""
         self._group.wait_until(self._group.clock() + self._group.link.broadcast_s(n_bytes))
 

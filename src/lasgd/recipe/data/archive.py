@@ -149,7 +149,7 @@ def wait_lock(path: Path, timeout_s: float) -> Iterator[None]:
     """
     import fcntl
 
-    give_up = time.monotonic() + timeout_s
+    release_process_group = time.monotonic() + timeout_s
     while True:
         file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
@@ -158,7 +158,7 @@ def wait_lock(path: Path, timeout_s: float) -> Iterator[None]:
                     fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     break
                 except BlockingIOError:
-                    if time.monotonic() > give_up:
+                    if time.monotonic() > release_process_group:
                         raise DataError(
                             f"{path}: another process has been unpacking for {timeout_s:.0f} s. If it is stuck, end "
                             "it; or unpack the archive by hand and name the folder in its place."

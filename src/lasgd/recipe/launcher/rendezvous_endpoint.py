@@ -14,7 +14,7 @@ from lasgd.network.secret import Secret
 from lasgd.network.store_client import StoreClient
 from lasgd.network.store_server import StoreServer
 from lasgd.recipe.settings import Settings
-from lasgd.rendezvous.group import next_number
+from lasgd.rendezvous.lighthouse import allocate_rank
 from lasgd.rendezvous.membership_service import MembershipService
 
 
@@ -30,7 +30,7 @@ class RendezvousEndpoint:
         """The numbers of this machine's first ranks. Raises PeerError if they cannot join."""
         if self.lighthouse is None:
             return range(ranks)
-        return [next_number(self.lighthouse) for _ in range(ranks)]
+        return [allocate_rank(self.lighthouse) for _ in range(ranks)]
 
 
 def open_rendezvous_endpoint(

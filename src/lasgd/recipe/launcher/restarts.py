@@ -7,7 +7,7 @@ from collections.abc import Callable
 from lasgd.errors import LasgdError
 from lasgd.network.store_client import StoreClient
 from lasgd.processes.supervisor import Ended, RankCommand, Supervisor
-from lasgd.rendezvous.group import next_number
+from lasgd.rendezvous.lighthouse import allocate_rank
 
 OF_A_MACHINE = frozenset(
     {
@@ -61,7 +61,7 @@ class Replacements:
     def start(self, place: int | None = None) -> int | None:
         """Starts a rank, in a new place unless one is given. Returns its number; None if nobody can join any more."""
         try:
-            rank = next_number(self._lighthouse)
+            rank = allocate_rank(self._lighthouse)
         except LasgdError:
             return None
         self._place_of[rank] = max(self._place_of.values()) + 1 if place is None else place

@@ -40,7 +40,7 @@ from lasgd.runtime.lifecycle.optimizer_hooks import ModelHook
 from lasgd.runtime.lifecycle.phase import Lifecycle
 from lasgd.runtime.membership.broadcast import wait_broadcast
 from lasgd.transport.base import GradientGroup, Transport
-from lasgd.transport.gloo import give_up
+from lasgd.transport.gloo_process_group import release_process_group
 
 
 class MeanGradients(Replica):
@@ -254,7 +254,7 @@ class DDPModelWrapper(ModelWrapper):
             handle.remove()
         # Gloo's connections close, and the other ranks hear of it, with the last reference to the process group. To
         # give it up may take until a collective has ended that is on its way; so a thread does.
-        give_up(self._ddp.given_up())
+        release_process_group(self._ddp.given_up())
 
     def wait_closed(self, timeout_s: float) -> None:
         """Waits until the reducer has ended."""
@@ -279,7 +279,7 @@ class DDPModelWrapper(ModelWrapper):
         begin_s, self._forward_begin_s = self._forward_begin_s, None
         if begin_s is None or not self._ddp.will_sync_module_buffers():
             return
-        self._gradient_group.wait_broadcast_rest(sum(buffer.nbytes for buffer in self._ddp.modules_buffers))
+        self._gradient_group.wait_emulated_broadcast(sum(buffer.nbytes for buffer in self._ddp.modules_buffers))
         self._note_wait(begin_s, time.monotonic())
 
     def _gradient_grows(self, _: Tensor) -> None:
@@ -318,7 +318,7 @@ class _Ddp(DistributedDataParallel):
         self._look_after, self._backend = forward, gradient_group.backend
 
     def given_up(self) -> list[Any]:
-        """Gives back all references to the process group, for `give_up`. The wrapper never calls DDP again."""
+        """Gives back all references to the process group, for `release_process_group`. The wrapper never calls DDP again."""
         return [vars(self).pop(name, None) for name in ("_backend", "process_group", "logger", "reducer")]
 
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:

@@ -22,7 +22,7 @@ from lasgd.runtime.engine.mean_collector import MeanCollector
 from lasgd.runtime.engine.pinned_staging import PinnedStagingBuffers
 from lasgd.runtime.engine.timeouts import AdaptiveTimeout
 from lasgd.runtime.lifecycle.phase import Lifecycle
-from lasgd.runtime.membership.reconfiguration import Membership
+from lasgd.runtime.membership.reconfiguration import Reconfigurer
 from lasgd.runtime.monitoring.checksum import checksum_if_cheap
 from lasgd.runtime.monitoring.model_changes import LateParameters
 from lasgd.runtime.monitoring.stats import PeerStats
@@ -154,7 +154,7 @@ class Rounds:
         record: Record,
         late_parameters: LateParameters,
         timeout_s: tuple[float, float],
-        members: Membership | None = None,
+        members: Reconfigurer | None = None,
     ):
         """`timeout_s` holds for the first round, which waits for all ranks to start, and for all others.
 

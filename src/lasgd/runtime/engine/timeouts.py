@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import statistics
+import time
 from collections import deque
 
 KNOWN_ROUNDS = 5
@@ -40,3 +41,17 @@ class AdaptiveTimeout:
         usual = statistics.median(self._recent)
         deviation = statistics.median(abs(seconds - usual) for seconds in self._recent)
         return min(self._longest_s, max(MIN_S, TIMES * (usual + deviation)))
+
+
+class IdleTimer:
+    """Begins anew whenever `sign` changes, a number that counts what has come."""
+
+    def __init__(self, limit_s: float, sign: int):
+        self._limit_s, self._sign, self._since_s = limit_s, sign, time.monotonic()
+
+    def is_too_long(self, sign: int) -> bool:
+        """Whether nothing has come for more than `limit_s` seconds."""
+        now_s = time.monotonic()
+        if sign != self._sign:
+            self._sign, self._since_s = sign, now_s
+        return now_s - self._since_s > self._limit_s

@@ -19,7 +19,7 @@ Description = list[tuple[str, list[int], str]]
 """Name, shape and dtype of each tensor of a model."""
 
 
-def wait_equal_start(
+def wait_initial_sync(
     group: Transport, settings: Mapping[str, Any], model: nn.Module, layout: Layout, timeout_s: float
 ) -> None:
     """Compares settings and models, and gives every rank rank 0's parameters and buffers.

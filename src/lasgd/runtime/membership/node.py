@@ -27,9 +27,9 @@ from torch.nn.parallel import DistributedDataParallel
 from lasgd.core.layout import memory_key, own_values
 from lasgd.errors import ConfigurationError, format_ranks
 from lasgd.processes.cores import ranks_on_these_cores, usable_cores
-from lasgd.rendezvous.torchrun import is_one_host, meet
+from lasgd.rendezvous.torchrun import is_single_host, wait_rendezvous
 from lasgd.transport.base import Transport
-from lasgd.transport.c10d import GlooTransport
+from lasgd.transport.gloo_transport import GlooTransport
 from lasgd.transport.subgroup import Peers
 
 NOTHING = "nothing"
@@ -68,7 +68,7 @@ class Node:
         if process_group is None:
             return None
         if (everyone := dist.get_world_size()) == dist.get_world_size(process_group):
-            if not (has_mesh and is_one_host(everyone)):
+            if not (has_mesh and is_single_host(everyone)):
                 return None
             if dist.get_rank() == 0:
                 logging.getLogger("lasgd").warning(
@@ -107,7 +107,7 @@ class Node:
 
     def wait_groups(self, timeout_s: float) -> tuple[Transport, Transport]:
         """Connects to the others of this node, and to those who have this rank's place in other nodes."""
-        _, _, store, hosts_store = meet(timeout_s)
+        _, _, store, hosts_store = wait_rendezvous(timeout_s)
         node, place = self.nodes.index(self.ranks), self.place
         within = GlooTransport(dist.PrefixStore(f"node/{node}", store), place, len(self.ranks), timeout_s, hosts_store)
         try:

@@ -28,7 +28,7 @@ from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Contribution, Failure, Mean
 from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import PeerError
-from lasgd.rendezvous.group import NOBODY_LEFT, ElasticGroup
+from lasgd.rendezvous.lighthouse import MODEL_LOST_MESSAGE, ElasticGroup
 from lasgd.runtime.membership.broadcast import wait_broadcast
 
 SETTLE_S = 10.0
@@ -42,7 +42,7 @@ CarryOut = Callable[[AllReduceMean], Mean]
 """Carries out one round in the present epoch. Raises PeerError."""
 
 
-class Membership:
+class Reconfigurer:
     """One rank's part in it. Used by the communicator."""
 
     def __init__(
@@ -187,7 +187,7 @@ class Membership:
         words = [json.loads(text) for text in group.wait_exchange("roll call", json.dumps(own).encode(), SETTLE_S)]
         reference = _reference(words)
         if reference is None:
-            raise PeerError(NOBODY_LEFT)
+            raise PeerError(MODEL_LOST_MESSAGE)
         has_newcomers = any(word["state"] != reference["state"] or word["health"] >= Health.JOINING for word in words)
         if own["state"] != reference["state"]:
             was_in = bool(self._lineage) and replica.health is not Health.JOINING

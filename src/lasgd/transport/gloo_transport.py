@@ -29,12 +29,18 @@ from lasgd.network.interfaces import (
     local_address,
 )
 from lasgd.processes.cores import usable_cores
-from lasgd.rendezvous.torchrun import meet
+from lasgd.rendezvous.torchrun import wait_rendezvous
 from lasgd.transport.base import P2PTransport
 from lasgd.transport.connectivity import wait_unreachable_pairs
 from lasgd.transport.cost import pieces_bytes_sent, ring_bytes_sent
-from lasgd.transport.failure_reports import PATIENCE_S, SILENCE_S, STORE_ERRORS, FailureReports, wait_answer
-from lasgd.transport.gloo import POLL_INTERVAL_S, GlooConnections, connections_that_pay, first_line, megabytes
+from lasgd.transport.failure_reports import PATIENCE_S, SILENCE_S, STORE_ERRORS, FailureReports, call_with_timeout
+from lasgd.transport.gloo_process_group import (
+    POLL_INTERVAL_S,
+    GlooProcessGroup,
+    connections_per_peer,
+    first_line,
+    megabytes,
+)
 from lasgd.transport.gradient_group import GlooGradientGroup
 
 ATTEMPTS = 5
@@ -46,11 +52,11 @@ PROOF_S = 10.0
 
 
 def connect(start_timeout_s: float) -> GlooTransport:
-    """Joins the other ranks, as `rendezvous.meet` finds them.
+    """Joins the other ranks, as `rendezvous.wait_rendezvous` finds them.
 
     Raises ConfigurationError if the environment cannot be right, and a PeerError that names the ranks that are missing.
     """
-    rank, world_size, store, hosts_store = meet(start_timeout_s)
+    rank, world_size, store, hosts_store = wait_rendezvous(start_timeout_s)
     return GlooTransport(store, rank, world_size, start_timeout_s, hosts_store)
 
 
@@ -66,14 +72,14 @@ class GlooTransport:
         hosts_store: bool = False,
         patience_s: float = PATIENCE_S,
         tries_ways: bool = False,
-        to_each: int | None = None,
+        num_connections: int | None = None,
         cores: int | None = None,
         towards: str | None = None,
     ):
         """With `hosts_store`, the store lives in this rank's process and ends with it. `patience_s`: see Notices.
 
         `tries_ways`: finds out first whether all ranks can connect to each other. Else the PeerError has `unreached`.
-        `to_each`: connections to each rank, the same number on all; None: as many as the ranks' cores make use of.
+        `num_connections`: connections to each rank, the same number on all; None: as many as the ranks' cores make use of.
         `cores`: those that this group's ranks on this host share; None: all on which this process may run.
         `towards`: a host that leads to the others; None: MASTER_ADDR.
         """
@@ -82,7 +88,7 @@ class GlooTransport:
         self.members = tuple(range(world_size))
         self._bytes_sent = 0
         self._store = store
-        self._to_each, self._cores = to_each, cores or usable_cores()
+        self._num_connections, self._cores = num_connections, cores or usable_cores()
         self._towards = os.environ.get("MASTER_ADDR", "") if towards is None else towards
         self.failure_reports = FailureReports(store, rank, world_size, hosts_store, patience_s)
         self._has_left = False
@@ -111,8 +117,8 @@ class GlooTransport:
         own_words = f"{own} {secrets.token_hex(16)} {self._cores}".encode()
         words = [word.decode().split() for word in self.wait_exchange("joined", own_words, timeout_s)]
         told, self._keys = [word[0] for word in words], [bytes.fromhex(word[1]) for word in words]
-        if self._to_each is None:
-            self._to_each = connections_that_pay(told, [int(word[2]) for word in words])
+        if self._num_connections is None:
+            self._num_connections = connections_per_peer(told, [int(word[2]) for word in words])
         address = own if interface else advertised_address(own, told)
         if len(set(told)) > 1:
             where = f"{address} ({interface_of(address) or 'unknown interface'})"
@@ -133,7 +139,7 @@ class GlooTransport:
             )
             raise error
 
-    def _wait_connected(self, name: str, timeout_s: float) -> GlooConnections:
+    def _wait_connected(self, name: str, timeout_s: float) -> GlooProcessGroup:
         """Connects to the other ranks; again if a stranger has taken the place of one of them, which Gloo allows."""
         for attempt in range(ATTEMPTS):
             part = f"{name}/{attempt}"
@@ -150,11 +156,13 @@ class GlooTransport:
             f"place of another one, {ATTEMPTS} times. See docs/security.md"
         )
 
-    def _wait_gloo(self, store: dist.Store, timeout_s: float) -> GlooConnections:
+    def _wait_gloo(self, store: dist.Store, timeout_s: float) -> GlooProcessGroup:
         try:
             address = None if configured_interface() else self.address
-            to_each = self._to_each or 1
-            return GlooConnections(store, self.rank, self.world_size, timeout_s, self.failure_reports, address, to_each)
+            num_connections = self._num_connections or 1
+            return GlooProcessGroup(
+                store, self.rank, self.world_size, timeout_s, self.failure_reports, address, num_connections
+            )
         except (RuntimeError, TimeoutError) as error:
             raise PeerError(
                 f"rank {self.rank} of {self.world_size}: no Gloo connection to the other ranks: {first_line(error)}. "
@@ -177,7 +185,7 @@ class GlooTransport:
             return holder.decode(), first.decode()
 
         try:
-            holder, first = wait_answer(take, timeout_s)
+            holder, first = call_with_timeout(take, timeout_s)
         except STORE_ERRORS as error:
             places = [f"place/{rank}" for rank in self.members]
             raise self._missing("joining", places, time.monotonic() - begin_s) from error
@@ -275,7 +283,7 @@ class GlooTransport:
                     raise self._missing(topic, keys, time.monotonic() - begin_s)
                 time.sleep(pause_s)
                 pause_s = min(POLL_INTERVAL_S / 2, 1.5 * pause_s)
-            values = wait_answer(lambda: self._values(keys), left_s())
+            values = call_with_timeout(lambda: self._values(keys), left_s())
         except STORE_ERRORS as error:
             raise self._missing(topic, keys, time.monotonic() - begin_s) from error
         return [b"" if found == b"-" else found for found in values]
@@ -298,7 +306,7 @@ class GlooTransport:
 
     def _put(self, topic: str, value: bytes, timeout_s: float) -> None:
         key, found = self._keys_of(topic)[self.rank], value or b"-"
-        wait_answer(lambda: self._store.set(key, found), timeout_s)  # pyright: ignore[reportArgumentType]  bytes are taken
+        call_with_timeout(lambda: self._store.set(key, found), timeout_s)  # pyright: ignore[reportArgumentType]  bytes are taken
 
     def _missing(self, topic: str, keys: list[str], after_s: float) -> PeerError:
         where, after = f"rank {self.rank} of {self.world_size}: {topic}", f"after {after_s:.3g} s"

@@ -24,7 +24,7 @@ from lasgd.network.secret import Secret
 from lasgd.network.sockets import parse_address
 from lasgd.network.store_client import SharedStore, StoreClient
 from lasgd.transport.base import Transport
-from lasgd.transport.c10d import GlooTransport
+from lasgd.transport.gloo_transport import GlooTransport
 
 T = TypeVar("T")
 
@@ -46,13 +46,13 @@ MANY_FAILURES = 10
 KEPT_EPOCHS = 4
 """Members that stood still may still be in one of these."""
 
-NOBODY_LEFT = "nobody is left who has the run's model. Resume the run from its newest checkpoint, with --resume"
+MODEL_LOST_MESSAGE = "nobody is left who has the run's model. Resume the run from its newest checkpoint, with --resume"
 
 FOR_NEWCOMERS = ("data", "settings", "model")
 """Topics in which a newcomer has to agree with the founders."""
 
 
-def next_number(lighthouse: StoreClient) -> int:
+def allocate_rank(lighthouse: StoreClient) -> int:
     """A number for a rank that is about to start: its RANK. Raises PeerError if nobody can join any more."""
     try:
         [answer] = lighthouse.request("number", timeout_s=ANSWER_S)
@@ -204,7 +204,7 @@ class ElasticGroup:
                 continue
             if told.get("is_lost"):
                 self._has_ended = True
-                raise PeerError(NOBODY_LEFT)
+                raise PeerError(MODEL_LOST_MESSAGE)
             if told.get("has_ended"):
                 self._has_ended = True
                 raise PeerError("the run has ended without this rank")

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from lasgd.errors import PeerError
 from lasgd.transport import gloo_port
-from lasgd.transport.failure_reports import ANSWER_S, FailureReports, wait_answer
+from lasgd.transport.failure_reports import ANSWER_S, FailureReports, call_with_timeout
 
 T = TypeVar("T")
 
@@ -38,7 +38,7 @@ PART_BYTES = 8 << 20
 """A vector is not cut into parts smaller than this to travel over several connections."""
 
 
-def connections_that_pay(hosts: Sequence[str], cores: Sequence[int]) -> int:
+def connections_per_peer(hosts: Sequence[str], cores: Sequence[int]) -> int:
     """The number of connections between two ranks, given every rank's host and how many cores it has there.
 
     One connection keeps one core busy at each end, at about 1 GB/s.
@@ -46,7 +46,7 @@ def connections_that_pay(hosts: Sequence[str], cores: Sequence[int]) -> int:
     return min(max(1, min(MAX_CONNECTIONS, own // hosts.count(host))) for host, own in zip(hosts, cores, strict=True))
 
 
-class GlooConnections:
+class GlooProcessGroup:
     """The connections of one process group to all other ranks. Gloo matches collectives by their order.
 
     With several connections to each rank, Gloo takes the next one for each collective.
@@ -60,11 +60,11 @@ class GlooConnections:
         timeout_s: float,
         failure_reports: FailureReports,
         address: str | None,
-        to_each: int = 1,
+        num_connections: int = 1,
     ):
         """Connects to the other ranks, which do the same. They reach this one at `address`.
 
-        Without an address, Gloo uses the interfaces that GLOO_SOCKET_IFNAME names. There are `to_each` connections to
+        Without an address, Gloo uses the interfaces that GLOO_SOCKET_IFNAME names. There are `num_connections` connections to
         each rank, or that many for each interface, on all ranks. Raises RuntimeError or TimeoutError if a rank is
         missing.
         """
@@ -72,17 +72,17 @@ class GlooConnections:
         self._has_left = False
         options = dist.ProcessGroupGloo._Options()  # pyright: ignore[reportAttributeAccessIssue]  the stubs lack it
         options._timeout = timedelta(seconds=timeout_s)
-        options._threads = 1 + to_each  # a header and a vector, each part of which needs a thread
+        options._threads = 1 + num_connections  # a header and a vector, each part of which needs a thread
         interfaces = os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")
-        self._devices = to_each * (len(interfaces) if address is None else 1)
+        self._devices = num_connections * (len(interfaces) if address is None else 1)
 
         def connect() -> dist.ProcessGroupGloo:
-            options._devices, close_ports = gloo_port.listen(address, interfaces, to_each)
+            options._devices, close_ports = gloo_port.listen(address, interfaces, num_connections)
             connected = dist.ProcessGroupGloo(store, rank, world_size, options)
             close_ports()
             return connected
 
-        self.gloo: dist.ProcessGroupGloo | None = wait_answer(connect, timeout_s + ANSWER_S)
+        self.gloo: dist.ProcessGroupGloo | None = call_with_timeout(connect, timeout_s + ANSWER_S)
         """The process group; None after the connections were closed."""
 
     def is_among_ranks(self, keys: list[bytes], rank: int, timeout_s: float) -> bool:
@@ -173,7 +173,7 @@ class GlooConnections:
         # So another thread must hold the last reference.
         held = [gloo]
         del gloo
-        give_up(held, abort=True)
+        release_process_group(held, abort=True)
 
 
 def _proof(key: bytes, sender: int) -> bytes:
@@ -181,7 +181,7 @@ def _proof(key: bytes, sender: int) -> bytes:
     return hashlib.blake2b(b"%d" % sender, key=key, digest_size=16).digest()
 
 
-def give_up(held: list[Any], abort: bool = False) -> None:
+def release_process_group(held: list[Any], abort: bool = False) -> None:
     """Releases a process group on another thread, and waits for that thread for at most a second.
 
     `held` has all references to the group. The ProcessGroupGloo comes first in it and is released last: its destructor
