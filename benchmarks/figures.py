@@ -10,21 +10,15 @@ import argparse
 import statistics
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict
 from typing import Any
 
-import calibrate
-import clusters
-import drift
-import many_ranks
-import scale
-import timeline
+from accuracy import many_ranks
 from shared.contests import contests, target_of
-from shared.drawing import BLUE, GREEN, GREY, IMAGES, ORANGE, PURPLE, pyplot, save
-from shared.learning_trials import DEFAULT, INT8, SCREEN, known_records
+from shared.drawing import BLUE, GREEN, GREY, IMAGES, ORANGE, pyplot, save
 from shared.reporting import Result, read_results
+from simulator import calibrate, clusters, scale
 
-ACCURACY, BY_RULE, BY_DELAY = (IMAGES / f"{name}.svg" for name in ("accuracy", "learning_screen", "learning_delay"))
+ACCURACY = IMAGES / "accuracy.svg"
 
 # Accuracy against seconds, for the README
 
@@ -115,90 +109,14 @@ def draw_many_ranks(shown: Mapping[str, Mapping[str, Sequence[Sequence[float]]]]
     save(figure, IMAGES / "many_ranks.svg", shown)
 
 
-# What rules learn from a sample, for docs/experiments.md
-
-MARK = "synchronous"
-LINES = {
-    MARK: GREY,
-    "local, H = 10": PURPLE,
-    "full, whole vector": ORANGE,
-    "full": BLUE,
-    DEFAULT: GREEN,
-    INT8: GREEN,
-}
-DASHED = {INT8}
-
-Points = dict[str, list[list[float]]]
-"""By rule: (where it stands, top-1 in per cent) of every seed."""
-
-
-def of_screen(records: Sequence[Mapping[str, Any]]) -> Points:
-    """Every rule in the cell that all were put through, the best last: its place, its top-1."""
-    found = [record for record in records if record["top1"] and record["cell"] == asdict(SCREEN)]
-    found.sort(key=lambda record: statistics.fmean(record["top1"].values()))
-    return {
-        record["candidate"]: [[place, value] for value in record["top1"].values()] for place, record in enumerate(found)
-    }
-
-
-def of_delay(records: Sequence[Mapping[str, Any]]) -> Points:
-    """Some of them by delay, all else as in that cell."""
-    found: Points = {}
-    for record in sorted(records, key=lambda record: record["cell"]["delay"]):
-        is_like = record["cell"] | {"delay": SCREEN.delay} == asdict(SCREEN)
-        if record["candidate"] in LINES and record["top1"] and is_like:
-            values = record["top1"].values()
-            found.setdefault(record["candidate"], []).extend([record["cell"]["delay"], value] for value in values)
-    return found
-
-
-def draw_screen(points: Points) -> None:
-    """A row for each rule, a dot for each seed."""
-    figure, axes = pyplot().subplots(figsize=(7.2, 0.6 + 0.2 * len(points)), layout="constrained")
-    colours = {MARK: ORANGE, DEFAULT: GREEN}
-    for label, seeds in points.items():
-        places, values = zip(*seeds, strict=True)
-        axes.plot(values, places, "o", color=colours.get(label, BLUE))
-    if MARK in points:
-        axes.axvline(statistics.fmean(value for _, value in points[MARK]), color=ORANGE, linewidth=0.8)
-    axes.set_yticks(range(len(points)), list(points), fontsize=8)
-    axes.set(ylim=(-0.6, len(points) - 0.4), xlabel="top-1 after 60,000 samples, %, at the best learning rate")
-    axes.grid(True, axis="x")
-    save(figure, BY_RULE, points)
-
-
-def draw_delay(points: Points) -> None:
-    """A line for each rule through the means, a dot for each seed."""
-    figure, axes = pyplot().subplots(figsize=(7.2, 3.4), layout="constrained")
-    for label, colour in LINES.items():
-        by_delay: dict[float, list[float]] = {}
-        for delay, value in points.get(label, ()):
-            by_delay.setdefault(delay, []).append(value)
-        if by_delay:
-            means = list(map(statistics.fmean, by_delay.values()))
-            line, fill = ("--", "none") if label in DASHED else ("-", "full")
-            axes.plot(list(by_delay), means, line, color=colour, label=label)
-            axes.plot(*zip(*points[label], strict=True), "o", color=colour, fillstyle=fill)
-    axes.set(xscale="log", xlabel="local steps that the whole vector is on the wire", ylabel="top-1, %")
-    axes.set_xticks([0.5, 1, 5, 10, 20, 50], ["0.5", "1", "5", "10", "20", "50"])
-    axes.minorticks_off()
-    axes.grid(True)
-    axes.legend(frameon=False, fontsize=8, labelcolor=GREY)
-    save(figure, BY_DELAY, points)
-
-
 # The command
 
 PICTURES: dict[str, Callable[[Mapping[str, Result]], None]] = {
     "accuracy": lambda results: draw_accuracy(of_accuracy(results["comparison_cifar10"])),
     "calibration": lambda results: calibrate.draw(results["calibrate"]),
     "clusters": lambda results: clusters.draw(results["clusters"]),
-    "drift": lambda results: drift.draw(results["drift"]),
-    "learning_delay": lambda results: draw_delay(of_delay(known_records(results))),
-    "learning_screen": lambda results: draw_screen(of_screen(known_records(results))),
     "many_ranks": lambda results: draw_many_ranks(of_many_ranks(results)),
     "scale": lambda results: scale.draw(results["scale"]),
-    "timeline": lambda results: timeline.draw(results["timeline"]),
 }
 
 

@@ -18,11 +18,10 @@ from lasgd.lab.compare.results import is_at_edge
 from shared.answers import ANSWERS
 from shared.contests import REFERENCE, Cell, contests, target_of
 from shared.examples import diff
-from shared.learning_trials import known_records
 from shared.reporting import FOLDER, Result, format_value, read_results
 
 DOCS = FOLDER.parent / "docs"
-PAGES = tuple(sorted([*DOCS.glob("*.md"), *DOCS.glob("*/*.md")]))
+PAGES = tuple(sorted(DOCS.rglob("*.md")))
 OF_THE_LATEST = " This is the card of the latest runs."
 _BLOCK = re.compile(r"(<!-- begin: (\w+) -->\n).*?(<!-- end: \2 -->)", re.DOTALL)
 
@@ -39,17 +38,11 @@ def _block(name: str, results: Mapping[str, Result]) -> str:
         return diff(name.removeprefix("diff_"))
     if name == "crossover":
         return _crossover(results["clusters"]["figures"]["crossover"])
-    if name == "drift_limits":
-        return _drift_limits(results["drift"])
-    if name == "drift_mean_limits":
-        return _drift_mean_limits(results["drift"])
     result = results.get(name)
     if name == "gpu_check" and (result is None or result["card"]["settings"].get("device") != "cuda"):
         return "**Not run on a GPU yet.** What is said of CUDA in these pages is by reading and by tests on a CPU.\n"
     if name.startswith("comparison_") and result is not None:
         return "\n".join(["", *_comparison(result)])
-    if name == "learning" and result is not None:
-        return "\n".join(["", *_learning(result, known_records(results))])
     if result is None:
         return f"Not measured yet: there is no `benchmarks/results/{name}.json`.\n"
     return "\n".join([*_verdict(result), "", *_table(result["bars"]), "", *_notes(result), _card(result["card"]), ""])
@@ -158,46 +151,6 @@ def _range(values: Sequence[float]) -> str:
     return f"{mean:.3g} ({min(values):.3g} to {max(values):.3g})"
 
 
-def _learning(result: Result, records: Sequence[Mapping[str, Any]]) -> list[str]:
-    """A table for each cell, the bars, and the card of the latest part."""
-    by_cell: dict[str, list[Mapping[str, Any]]] = {}
-    for record in records:
-        by_cell.setdefault(record["name"], []).append(record)
-    lines: list[str] = []
-    for name, records in by_cell.items():
-        lines += [f"**{name}**", "", "| | lr | top-1 | behind synchronous | staleness, steps | seeds |"]
-        lines += ["|---|---|---|---|---|---|"]
-        lines += [_learning_row(record) for record in sorted(records, key=_top1, reverse=True)]
-        lines += [""]
-    return [
-        *lines,
-        *_verdict(result),
-        "",
-        *_table(result["bars"]),
-        "",
-        _card(result["card"]) + OF_THE_LATEST,
-        "",
-    ]
-
-
-def _top1(record: Mapping[str, Any]) -> float:
-    """In per cent, over the seeds."""
-    return statistics.fmean(record["top1"].values()) if record["top1"] else 0.0
-
-
-def _learning_row(record: Mapping[str, Any]) -> str:
-    lr, behind, staleness = record["lr"], record["behind"], record["staleness_steps"]
-    columns = [
-        record["candidate"],
-        "diverges" if lr is None else f"{lr:g}",
-        "" if lr is None else _range(list(record["top1"].values())) + " %",
-        "" if not behind else f"{statistics.fmean(behind):+.1f} points",
-        "" if staleness is None else f"{staleness:.1f}",
-        ", ".join(record["top1"]),
-    ]
-    return "| " + " | ".join(columns) + " |"
-
-
 def _crossover(found: Sequence[Mapping[str, Any]]) -> str:
     """Ranks across, spreads of the step times down."""
     ranks = list(dict.fromkeys(point["ranks"] for point in found))
@@ -206,35 +159,6 @@ def _crossover(found: Sequence[Mapping[str, Any]]) -> str:
         longest = {point["ranks"]: point["round_steps"] for point in found if point["sigma"] == sigma}
         cells = ["never" if longest[n] is None else f"{longest[n]:.2f}" for n in ranks]
         lines.append(f"| {sigma:g} | " + " | ".join(cells) + " |")
-    return "\n".join([*lines, ""])
-
-
-def _drift_limits(result: Result) -> str:
-    """Momenta and fragments down, delays across; empty where the fragments do not divide the delay."""
-    found = {(one["momentum"], one["fragments"], one["delay"]): one for one in result["figures"]["limits"]}
-    momenta, fragments, delays = (list(dict.fromkeys(key[k] for key in found)) for k in range(3))
-    lines = ["| momentum | fragments | " + " | ".join(f"delay {delay}" for delay in delays) + " | alone |"]
-    lines += ["|---" * (len(delays) + 3) + "|"]
-    for momentum in momenta:
-        for parts in fragments:
-            cells = [found.get((momentum, parts, delay)) for delay in delays]
-            alone = next(one["alone"] for one in cells if one is not None)
-            limits = ["" if one is None else f"{min(one['limit'] or alone, alone):.2g}" for one in cells]
-            lines.append(f"| {momentum:g} | {parts} | " + " | ".join(limits) + f" | {alone:.2g} |")
-    return "\n".join([*lines, "", _card(result["card"]), ""])
-
-
-def _drift_mean_limits(result: Result) -> str:
-    """Where momentum is and how late a fragment's mean comes down, fragments across."""
-    found = result["figures"]["mean_limits"]
-    fragments = list(dict.fromkeys(one["fragments"] for one in found))
-    lines = ["| optimizers | mean | steps on its way | " + " | ".join(f"{n} in turn" for n in fragments) + " |"]
-    lines += ["|---" * (len(fragments) + 3) + "|"]
-    rows: dict[tuple[float, float, int], list[str]] = {}
-    for one in found:
-        limit = min(one["limit"] or one["alone"], one["alone"])
-        rows.setdefault((one["momentum"], one["outer_momentum"], one["late"]), []).append(f"{limit:.2g}")
-    lines += [f"| {mu:g} | {beta:g} | {late} | {' | '.join(cells)} |" for (mu, beta, late), cells in rows.items()]
     return "\n".join([*lines, ""])
 
 

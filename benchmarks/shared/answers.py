@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from lasgd.core.momentum import BOOSTED_FROM
 from shared.contests import DDP, REFERENCE, Cell, contests, is_ours, target_of
-from shared.learning_rates import at_best_rate
-from shared.learning_trials import BOOSTED, DEFAULT
 from shared.reporting import Result
 
 OURS = "lasgd"
@@ -22,8 +18,6 @@ WHAT_IS_SLOW = {
     ("fast", "20,000 samples"): "nothing",
 }
 """The contests of the comparison on CIFAR-10 in which `lasgd` ran with its defaults."""
-DELAYS = (1, 10, 20, 50)
-"""Local steps in which the whole model travels."""
 COSTS = {
     "F = 4, momentum of the mean 0.8": "default, 4 fragments",
     "F = 4, momentum of the mean 0.8, int8": "the same with `--wire int8`",
@@ -68,21 +62,6 @@ def _race(what: str, found: Mapping[str, Cell]) -> list[str]:
     ]
 
 
-def worth_of_a_sample(results: Mapping[str, Result]) -> str:
-    """Points of accuracy above synchronous SGD after equally many samples: by ranks, and by how slow the link is."""
-    ours: dict[tuple[int, int], dict[float, float]] = {}
-    for record in results["learning"]["figures"]["records"]:
-        cell = record["cell"]
-        default = BOOSTED if cell["ranks"] >= BOOSTED_FROM else DEFAULT
-        if (cell["data"], cell["straggler"], record["candidate"]) == ("cifar10", "", default):
-            ours.setdefault((cell["ranks"], cell["samples"]), {})[cell["delay"]] = -statistics.fmean(record["behind"])
-    rows = [
-        [str(ranks), f"{samples:,}", *(f"{by_delay[each]:+.1f}" if each in by_delay else "" for each in DELAYS)]
-        for (ranks, samples), by_delay in sorted(ours.items())
-    ]
-    return table(("ranks", "samples", "1 step", *(f"{delay} steps" for delay in DELAYS[1:])), rows)
-
-
 def worth_with_many_ranks(results: Mapping[str, Result]) -> str:
     """Share of its samples with which synchronous SGD has the loss of `lasgd`, by ranks and by how slow the link is."""
     found = results["many_ranks"]["figures"]["worth"]
@@ -108,46 +87,6 @@ def runs_with_many_ranks(results: Mapping[str, Result], name: str = "many_ranks"
         for run in result["figures"]["records"]
     ]
     return table(("ranks", "algorithm", "steps late", "samples", "lr", "top-1", "loss"), rows)
-
-
-def cost_of_distance(results: Mapping[str, Result], network: str = "small") -> str:
-    """What each way of training came to at its best learning rate, and how far below synchronous SGD."""
-    runs: dict[tuple[int, int], dict[str, list[Mapping[str, Any]]]] = {}
-    for found in results["distance"]["figures"]["records"]:
-        if found["network"] == network:
-            runs.setdefault((found["ranks"], found["batch"]), {}).setdefault(found["what"], []).append(found)
-    rows = []
-    for (ranks, batch), cell in sorted(runs.items()):
-        best = {what: at_best_rate(tried) for what, tried in cell.items()}
-        mark = _mean_of("top1", best["synchronous SGD"])
-        for what, found in sorted(best.items(), key=lambda each: _mean_of("loss", each[1])):
-            top1 = _mean_of("top1", found)
-            behind = "" if what == "synchronous SGD" else f"{mark - top1:+.1f}"
-            shown = (f"{found[0]['lr']:g}", f"{top1:.1f} %", f"{_mean_of('loss', found):.3f}", behind, str(len(found)))
-            rows.append((str(ranks), str(batch), what, *shown))
-    return table(("ranks", "batch", "what", "lr", "top-1", "loss", "points behind", "seeds"), rows)
-
-
-def _mean_of(name: str, records: Iterable[Mapping[str, Any]]) -> float:
-    return statistics.fmean(found[name] for found in records)
-
-
-def accuracy_of_recipes(results: Mapping[str, Result]) -> str:
-    """Top-1 of each recipe at its best learning rate, by seed."""
-    rows = [
-        (what.removeprefix("top-1, "), ", ".join(f"{top1:.1f} %" for top1 in found["values"]))
-        for what, found in results["recipe"]["figures"].items()
-    ]
-    return table(("recipe", "top-1 with each seed"), rows)
-
-
-def images_a_second(results: Mapping[str, Result]) -> str:
-    """Of one core, the median and the range of all measurements."""
-    rows = [
-        (f"`{what.partition(', ')[2]}`", f"{found['median']:.0f} ({found['min']:.0f} to {found['max']:.0f})")
-        for what, found in results["images"]["figures"].items()
-    ]
-    return table(("made ready by", "images a second and core"), rows)
 
 
 def curves_of_nodes(results: Mapping[str, Result]) -> str:
@@ -184,16 +123,11 @@ def speed_kept(results: Mapping[str, Result]) -> str:
 
 ANSWERS = {
     "time_to_target": time_to_target,
-    "worth_of_a_sample": worth_of_a_sample,
     "worth_with_many_ranks": worth_with_many_ranks,
     "runs_with_many_ranks": runs_with_many_ranks,
     "runs_with_a_straggler": partial(runs_with_many_ranks, name="straggler"),
-    "cost_of_distance": cost_of_distance,
-    "cost_of_distance_cnn4": partial(cost_of_distance, network="cnn4"),
     "cost_of_a_rank": cost_of_a_rank,
     "speed_kept": speed_kept,
-    "accuracy_of_recipes": accuracy_of_recipes,
-    "images_a_second": images_a_second,
     "curves_of_nodes": curves_of_nodes,
 }
 """By the name of the block."""

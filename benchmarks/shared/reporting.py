@@ -130,9 +130,7 @@ class Report:
 
 def arguments_for(benchmark: str, description: str | None) -> argparse.ArgumentParser:
     """A parser with the options that every benchmark has."""
-    parser = argparse.ArgumentParser(
-        prog=f"benchmarks/{benchmark}.py", description=description, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
         "--out", type=Path, help=f"where the JSON is stored; default benchmarks/results/{benchmark}.json"
     )
@@ -191,7 +189,7 @@ def format_value(value: Value) -> str:
 def _command(argv: Sequence[str]) -> str:
     # Folders say more about the machine than about the run: only the last part of every path is kept.
     words = [re.sub(r"[^=\s]*/", "", word.rstrip("/")) for word in argv[1:]]
-    return " ".join(["python", f"benchmarks/{Path(argv[0]).name}", *words])
+    return " ".join(["python", "/".join(["benchmarks", *Path(argv[0]).resolve().parts[-2:]]), *words])
 
 
 def _commit() -> str | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from shared.answers import time_to_target, worth_of_a_sample
+from shared.answers import time_to_target
 
 
 def run(label, seconds):
@@ -19,14 +19,3 @@ def test_the_next_best_is_neither_lasgd_with_other_settings_nor_synchronous_sgd(
     runs = [run(label, seconds) | {"condition": "slow", "budget": "9 seconds"} for label, seconds in times.items()]
     row = time_to_target({"comparison_cifar10": {"figures": {"runs": runs}}}).splitlines()[-1]
     assert row == "| links | **10 s** | 95 s | 28 s | 38 s (`osgp`) | 10.0 times sooner |"
-
-
-def test_a_minus_says_that_a_sample_is_worth_less_than_with_synchronous_sgd():
-    cell = {"data": "cifar10", "samples": 60_000, "straggler": "", "ranks": 4}
-    records = [
-        {"cell": cell | {"delay": 10.0}, "candidate": "ranks 0.5, mean 0.8", "behind": [1.0, 2.0]},
-        {"cell": cell | {"delay": 10.0, "ranks": 16}, "candidate": "boosted", "behind": [-3.0]},
-        {"cell": cell | {"delay": 10.0, "ranks": 16}, "candidate": "ranks 0.5, mean 0.8", "behind": [6.0]},
-    ]
-    rows = worth_of_a_sample({"learning": {"figures": {"records": records}}}).splitlines()[2:]
-    assert rows == ["| 4 | 60,000 |  | -1.5 |  |  |", "| 16 | 60,000 |  | +3.0 |  |  |"]

@@ -1,4 +1,4 @@
-"""What benchmarks/calibrate.py says of a simulated and of a real run means the same of both."""
+"""What benchmarks/simulator/calibrate.py says of a simulated and of a real run means the same of both."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LINK = "link=20mbit+step=100ms"
 
 
 def test_a_round_lasts_from_when_the_last_rank_joined_whatever_the_clocks_say():
-    from calibrate import rounds_within
+    from simulator.calibrate import rounds_within
 
     intervals = {
         0: [("round", 1.0, 3.0), ("compute", 3.0, 4.0), ("round", 5.0, 5.5)],
@@ -26,15 +26,15 @@ def test_a_round_lasts_from_when_the_last_rank_joined_whatever_the_clocks_say():
 
 
 def test_messages_that_share_a_link_are_foretold_from_when_each_begins():
-    from calibrate import shared
     from lasgd.lab.simulator.network_models import Network
+    from simulator.calibrate import shared
 
     assert shared(Network(3, 100.0), [0.0, 0.5], 100) == pytest.approx({0: 1.5, 1: 1.5})
     assert shared(Network(3, 100.0, first_window_bytes=1.0, full_window_s=10.0), [0.0, 0.5], 100)[0] < 1.2
 
 
 def test_staleness_counts_the_steps_from_snapshot_to_merge():
-    from calibrate import staleness
+    from simulator.calibrate import staleness
 
     steps = [("compute", float(k), k + 1.0) for k in range(5)]
     within_a_step, over_two = ("round", 0.2, 0.8), ("round", 1.5, 3.5)
@@ -44,7 +44,7 @@ def test_staleness_counts_the_steps_from_snapshot_to_merge():
 
 
 def test_histograms_are_as_far_apart_as_the_share_that_differs():
-    from calibrate import distance
+    from simulator.calibrate import distance
 
     assert distance({1: 3, 2: 1}, {1: 30, 2: 10}) == 0
     assert distance({1: 1}, {2: 7}) == 1
@@ -53,9 +53,9 @@ def test_histograms_are_as_far_apart_as_the_share_that_differs():
 
 def as_real(virtual, folder, algorithm):
     """The same run as `lasgd train` would have written it."""
-    from calibrate import RANKS
     from lasgd.run_folder.records import RunRecord
     from lasgd.run_folder.timeline import Timeline, write_chrome_trace
+    from simulator.calibrate import RANKS
 
     timelines = [Timeline(rank) for rank in range(RANKS)]
     for rank, timeline in enumerate(timelines):
@@ -76,7 +76,7 @@ def as_real(virtual, folder, algorithm):
 
 @pytest.mark.parametrize("algorithm", ["lasgd", "local_sgd", "sync_sgd"])
 def test_a_real_run_that_went_as_foretold_is_seen_as_foretold(algorithm, tmp_path, monkeypatch):
-    import calibrate
+    from simulator import calibrate
 
     virtual = {}
     seen = calibrate.seen
@@ -101,8 +101,8 @@ def test_a_real_run_that_went_as_foretold_is_seen_as_foretold(algorithm, tmp_pat
 
 
 def test_an_all_reduce_of_cnn4_is_foretold_with_frames_and_header():
-    from calibrate import predicted, vector_elements
     from lasgd.core.header import Column
+    from simulator.calibrate import predicted, vector_elements
 
     elements = vector_elements()
     assert elements == 391_466
@@ -113,7 +113,7 @@ def test_an_all_reduce_of_cnn4_is_foretold_with_frames_and_header():
 
 
 def test_a_bar_is_missed_by_more_than_ten_per_cent_either_way():
-    from calibrate import _bar, deviation
+    from simulator.calibrate import _bar, deviation
 
     assert deviation(1.1, 1.0) == pytest.approx(0.1) and deviation(0.8, 1.0) == pytest.approx(-0.2)
     assert math.isnan(deviation(1.0, 0.0))
@@ -123,14 +123,14 @@ def test_a_bar_is_missed_by_more_than_ten_per_cent_either_way():
 
 
 def test_learning_is_held_to_the_means_of_the_seeds():
-    from calibrate import top1_bar
+    from simulator.calibrate import top1_bar
 
     assert top1_bar("x", [0.40, 0.50, 0.45], [0.50, 0.42, 0.46]).value == pytest.approx(1.0)
     assert not top1_bar("x", [0.40], [0.43]).holds
 
 
 def test_a_budget_takes_the_wanted_time():
-    from calibrate import BATCH_SIZE, predicted, samples_for
+    from simulator.calibrate import BATCH_SIZE, predicted, samples_for
 
     samples = samples_for("local_sgd", LINK, 40.0, 391_466)
     foretold = predicted("local_sgd", LINK, samples, 0, 391_466)
@@ -138,7 +138,7 @@ def test_a_budget_takes_the_wanted_time():
 
 
 def test_a_kept_run_is_not_run_again_unless_asked_for_otherwise(tmp_path, monkeypatch):
-    import calibrate
+    from simulator import calibrate
 
     commands = []
 
@@ -165,8 +165,8 @@ def test_all_reduces_are_timed_from_the_last_joining():
 
 
 def test_learning_compares_the_same_options_of_both_commands(tmp_path, monkeypatch, capsys):
-    import calibrate
     from shared.reporting import Report
+    from simulator import calibrate
 
     asked = {}
 
@@ -190,7 +190,7 @@ def test_learning_compares_the_same_options_of_both_commands(tmp_path, monkeypat
 
 
 def test_the_figure_shows_how_far_each_prediction_was_off():
-    import calibrate
+    from simulator import calibrate
 
     foretold = calibrate.predicted("lasgd", LINK, 3200, 0, 391_466)
     figures = {"lasgd, x": {"predicted": [vars(foretold)], "measured": [vars(foretold)]}, "network": {}}

@@ -1,4 +1,4 @@
-"""benchmarks/comparison.py: what it starts, what it stores, and what it holds `lasgd` to."""
+"""benchmarks/accuracy/comparison.py: what it starts, what it stores, and what it holds `lasgd` to."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def run(label, condition="slow", seed=0, seconds=10.0, top1=0.8, status="finishe
 
 
 def found_bars(study, runs):
-    from comparison import bars
+    from accuracy.comparison import bars
 
     return {bar.what: bar for bar in bars(study, runs)}
 
@@ -70,14 +70,14 @@ def test_a_condition_without_the_reference_is_not_measured_and_not_passed_over()
 
 
 def test_a_run_that_was_cut_short_is_not_kept():
-    from comparison import merged
+    from accuracy.comparison import merged
 
     cut, failed = run("osgp", status="interrupted"), run("sgp", status="failed")
     assert merged([cut], [failed]) == [failed]
 
 
 def test_a_run_that_is_found_again_keeps_the_commit_at_which_it_was_made():
-    from comparison import merged
+    from accuracy.comparison import merged
 
     made, again = run("lasgd") | {"commit": "old"}, run("lasgd", seconds=9.0) | {"commit": "new"}
     assert merged([made], [run("lasgd") | {"commit": "new"}]) == [made]
@@ -113,7 +113,7 @@ def test_twins_are_held_together():
 
 
 def test_runs_made_again_take_the_place_of_earlier_ones_and_others_stay():
-    from comparison import merged
+    from accuracy.comparison import merged
 
     earlier = [run("lasgd"), run("sync_sgd"), run("lasgd", seed=1)]
     runs = merged(earlier, [run("lasgd", seconds=5.0), run("osgp")])
@@ -122,7 +122,7 @@ def test_runs_made_again_take_the_place_of_earlier_ones_and_others_stay():
 
 
 def test_a_peer_is_started_with_what_all_share_and_its_own():
-    from comparison import peer_entry
+    from accuracy.comparison import peer_entry
 
     entry = peer_entry("torchft_diloco:delay=0:fragments=1")
     settings = entry.settings(Settings(samples=1000, ranks=4, checkpoints=0, device="cpu"), "slow", 3, lr=0.1)
@@ -136,7 +136,7 @@ def test_a_peer_is_started_with_what_all_share_and_its_own():
 
 
 def test_runs_of_another_budget_are_another_contest():
-    from comparison import merged
+    from accuracy.comparison import merged
 
     runs = [run("lasgd"), run("sync_sgd"), run("lasgd", budget="60 seconds", seconds=1.0)]
     assert merged([], runs) == runs
@@ -146,7 +146,7 @@ def test_runs_of_another_budget_are_another_contest():
 
 
 def test_a_condition_has_the_studys_seconds_unless_samples_are_asked_for():
-    from comparison import STUDIES, said
+    from accuracy.comparison import STUDIES, said
 
     study = STUDIES["cifar10"]
     assert said(study.budget("slow", None)) == "200 seconds"
@@ -156,7 +156,7 @@ def test_a_condition_has_the_studys_seconds_unless_samples_are_asked_for():
 
 
 def test_a_learning_rate_that_is_tried_again_is_stored_once():
-    from comparison import merged_trials
+    from accuracy.comparison import merged_trials
 
     tried = {"algorithm": "lasgd", "condition": "slow", "lr": 0.1, "final_loss": 1.0, "final_top1": 0.5}
     tried |= {"chosen": True, "at_edge": True, "virtual": True}
@@ -167,7 +167,7 @@ def test_a_learning_rate_that_is_tried_again_is_stored_once():
 
 
 def test_every_studys_entries_can_be_read():
-    from comparison import STUDIES, entries_of
+    from accuracy.comparison import STUDIES, entries_of
 
     for study in STUDIES.values():
         assert entries_of(study, None, Settings(samples=1000), [])

@@ -4,29 +4,26 @@ from __future__ import annotations
 
 import pytest
 
-import calibrate
 import figures
 from shared.drawing import IMAGES, mark
-from shared.learning_trials import known_records
 from shared.reporting import read_results
+from simulator import calibrate
 
 RESULTS = read_results()
 SHOWN = {
     "accuracy": figures.of_accuracy(RESULTS["comparison_cifar10"]),
     "calibration": calibrate.of_figure(RESULTS["calibrate"]),
     "crossover": RESULTS["clusters"]["figures"]["curves"],
-    "drift": RESULTS["drift"]["figures"]["lines"],
-    "learning_delay": figures.of_delay(known_records(RESULTS)),
-    "learning_screen": figures.of_screen(known_records(RESULTS)),
     "many_ranks": figures.of_many_ranks(RESULTS),
     "ranks": RESULTS["clusters"]["figures"]["ranks"],
     "scale": RESULTS["scale"]["figures"],
     "stragglers": RESULTS["clusters"]["figures"]["stragglers"],
-    "timeline": RESULTS["timeline"]["figures"]["intervals"],
 }
+ARCHIVED = {"drift", "learning_delay", "learning_screen", "timeline"}
+"""Figures of completed studies, whose scripts and data are only in the git history."""
 
 
-@pytest.mark.parametrize("name", sorted(path.stem for path in IMAGES.glob("*.svg")))
+@pytest.mark.parametrize("name", sorted(path.stem for path in IMAGES.glob("*.svg") if path.stem not in ARCHIVED))
 def test_a_picture_shows_the_stored_figures(name):
     shown = (IMAGES / f"{name}.svg").read_text(encoding="utf-8")
     assert mark(SHOWN[name]) in shown, "run python benchmarks/figures.py"

@@ -9,7 +9,7 @@ import pytest
 
 
 def test_as_much_loss_as_synchronous_sgd_has_with_half_the_samples_is_worth_half():
-    from many_ranks import worth
+    from accuracy.many_ranks import worth
 
     assert worth(1.4, with_all=1.4, with_half=1.5) == 1
     assert worth(1.5, with_all=1.4, with_half=1.5) == 0.5
@@ -17,7 +17,7 @@ def test_as_much_loss_as_synchronous_sgd_has_with_half_the_samples_is_worth_half
 
 
 def test_each_delay_is_measured_by_synchronous_sgd_of_as_many_ranks():
-    from many_ranks import table_of_worth
+    from accuracy.many_ranks import table_of_worth
 
     def found(ranks, algorithm, delay, steps, loss):
         return {"ranks": ranks, "algorithm": algorithm, "delay": delay, "steps": steps, "loss": loss}
@@ -30,7 +30,7 @@ def test_each_delay_is_measured_by_synchronous_sgd_of_as_many_ranks():
 
 
 def test_twice_the_samples_count_only_if_they_come_to_the_accuracy_of_synchronous_sgd():
-    from many_ranks import STEPS, TEN, bars
+    from accuracy.many_ranks import STEPS, TEN, bars
 
     def sooner(top1):
         kinds = [("sync_sgd", STEPS, 50.0, 500.0), ("lasgd", STEPS, 49.5, 50.0), ("lasgd", 2 * STEPS, top1, 100.0)]
@@ -42,7 +42,7 @@ def test_twice_the_samples_count_only_if_they_come_to_the_accuracy_of_synchronou
 
 
 def test_the_largest_runs_take_the_rates_of_sixteen_ranks_and_longer_ones_their_own():
-    from many_ranks import Run, rates_for
+    from accuracy.many_ranks import Run, rates_for
 
     rates = {(4, "lasgd", 9): 0.1, (4, "lasgd", 4): 0.2, (16, "lasgd", 9): 0.3, (16, "lasgd", 4): 0.4}
     names = ("ranks", "algorithm", "steps", "lr", "delay")
@@ -53,7 +53,7 @@ def test_the_largest_runs_take_the_rates_of_sixteen_ranks_and_longer_ones_their_
 
 @pytest.mark.parametrize("algorithm", ["lasgd", "sync_sgd", "local_sgd", "osgp"])
 def test_it_trains(tmp_path, algorithm):
-    from many_ranks import SIZE, Run, measured
+    from accuracy.many_ranks import SIZE, Run, measured
 
     draw = np.random.default_rng(0)
     for split in ("train", "val"):

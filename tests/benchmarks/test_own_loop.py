@@ -17,7 +17,7 @@ def test_only_what_is_compared_is_changed_in_the_example(optimizer, ddp):
 
 
 def test_each_seed_is_compared_with_ddp_of_the_same_seed():
-    from own_loop import bar
+    from accuracy.own_loop import bar
 
     record = {"optimizer": "adamw", "late_steps": 10, "loss": [1.0, 3.15]}
     judged = bar(record, [1.0, 3.0])

@@ -85,13 +85,13 @@ def test_every_stored_result_is_shown_on_a_page():
     import render
 
     shown = {name for path in render.PAGES for _, name, _ in render._BLOCK.findall(path.read_text(encoding="utf-8"))}
-    elsewhere = {"drift": "drift_limits", "learning_rejected": "learning"}
-    assert {elsewhere.get(name, name) for name in render.read_results()} <= shown
+    assert set(render.read_results()) <= shown
 
 
 def test_the_index_has_a_line_for_every_command():
     index = (BENCHMARKS / "README.md").read_text(encoding="utf-8")
-    assert all(f"| [{path.name}]({path.name}) |" in index for path in BENCHMARKS.glob("*.py"))
+    scripts = [path for path in BENCHMARKS.rglob("*.py") if path.parent.name not in ("shared", "peers")]
+    assert all(f"]({path.relative_to(BENCHMARKS)}) |" in index for path in scripts)
 
 
 def test_a_page_is_rendered_between_its_markers_only():
@@ -145,13 +145,13 @@ def test_the_run_card_names_no_folder():
     from shared.reporting import _command
 
     command = _command(
-        ["/home/me/benchmarks/retention.py", "--data", "/home/me/images/", "--out=/tmp/x.json", "--quick"]
+        ["/home/me/benchmarks/overhead/retention.py", "--data", "/home/me/images/", "--out=/tmp/x.json", "--quick"]
     )
-    assert command == "python benchmarks/retention.py --data images --out=x.json --quick"
+    assert command == "python benchmarks/overhead/retention.py --data images --out=x.json --quick"
 
 
 def test_pairs_of_runs_are_turned_round_from_one_to_the_next():
-    from retention import CELLS, plan
+    from overhead.retention import CELLS, plan
 
     first, second = plan(CELLS["c"], 2)
     assert [algorithm for algorithm, _ in first] == ["independent", "lasgd", "lasgd"]
@@ -159,7 +159,7 @@ def test_pairs_of_runs_are_turned_round_from_one_to_the_next():
 
 
 def test_an_independent_straggler_takes_at_most_twice_the_wanted_time():
-    from retention import BATCH_SIZE, CELLS, samples_for
+    from overhead.retention import BATCH_SIZE, CELLS, samples_for
 
     cell = CELLS["c"]
     share = samples_for(cell, "independent", cell.condition, 30.0) / cell.ranks / BATCH_SIZE
@@ -168,7 +168,7 @@ def test_an_independent_straggler_takes_at_most_twice_the_wanted_time():
 
 
 def test_a_rank_is_timed_while_it_steps():
-    from retention import steps_per_s
+    from overhead.retention import steps_per_s
 
     ranks = [rank_record(0, 100, 10.0), rank_record(1, 100, 40.0)]
     alone = run_record("independent", ranks, wall_s=10.0)
@@ -179,7 +179,7 @@ def test_a_rank_is_timed_while_it_steps():
 
 
 def test_one_slow_rank_waiting_or_disturbed_pair_is_a_missed_bar():
-    from retention import CELLS, judge
+    from overhead.retention import CELLS, judge
 
     cell = CELLS["a"]
 
@@ -204,14 +204,14 @@ def test_a_table_of_several_calls_says_when_and_how_each_was_made():
         common = {"algorithm": label, "condition": "slow", "budget": "9 seconds", "seed": seed, "status": "finished"}
         return common | {"lr": 0.1, "final_top1": 0.9, "wall_s": 2.0, "waited_s": 0.0, "curve": curve} | made
 
-    first = {"date": "2026-01-01", "commit": "aaa", "command": "python benchmarks/comparison.py x --seeds 0"}
-    second = {"date": "2026-01-02", "commit": "bbb", "command": "python benchmarks/comparison.py x --seeds 1"}
+    first = {"date": "2026-01-01", "commit": "aaa", "command": "python benchmarks/accuracy/comparison.py x --seeds 0"}
+    second = {"date": "2026-01-02", "commit": "bbb", "command": "python benchmarks/accuracy/comparison.py x --seeds 1"}
     figures = {"runs": [run("sync_sgd", 0, **first), run("sync_sgd", 1, **second)], "grid": []}
     shown = render.render(
         "<!-- begin: comparison_x -->\n<!-- end: comparison_x -->\n",
         {"comparison_x": result(figures=figures, benchmark="comparison_x")},
     )
     assert (
-        "These runs were made on 2026-01-01 at commit aaa, `python benchmarks/comparison.py x --seeds 0`; "
-        "2026-01-02 at commit bbb, `python benchmarks/comparison.py x --seeds 1`." in shown
+        "These runs were made on 2026-01-01 at commit aaa, `python benchmarks/accuracy/comparison.py x --seeds 0`; "
+        "2026-01-02 at commit bbb, `python benchmarks/accuracy/comparison.py x --seeds 1`." in shown
     )

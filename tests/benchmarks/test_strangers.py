@@ -1,4 +1,4 @@
-"""What strangers try in benchmarks/strangers.py, on a store alone; and that it would notice if one got in."""
+"""What strangers try in benchmarks/resilience/strangers.py, on a store alone; and that it would notice if one got in."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 
 from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
-from strangers import ATTEMPTS, speaks_zeromq
+from resilience.strangers import ATTEMPTS, speaks_zeromq
 
 SECRET = Secret("correct horse battery staple")
 
@@ -19,7 +19,7 @@ def test_no_stranger_gets_in(what):
 
 
 def test_who_has_the_secret_does(monkeypatch):
-    monkeypatch.setattr("strangers.WAIT_S", 10.0)
+    monkeypatch.setattr("resilience.strangers.WAIT_S", 10.0)
     with StoreServer("127.0.0.1", 0, SECRET) as server:
         host, _, number = server.address.partition(":")
         assert speaks_zeromq(SECRET)((host, int(number)))

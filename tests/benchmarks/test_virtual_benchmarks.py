@@ -27,7 +27,7 @@ def size(local_steps, cpu_s, **changes):
 
 
 def test_growth_is_one_where_the_time_is_n_log_n():
-    from scale import growth
+    from simulator.scale import growth
 
     sizes = [size(n, 1e-6 * n * math.log2(n)) for n in (10**6, 10**5, 10**7)]
     assert growth(sizes) == pytest.approx(1.0)
@@ -35,20 +35,20 @@ def test_growth_is_one_where_the_time_is_n_log_n():
 
 
 def test_growth_is_not_told_from_runs_too_short_to_be_timed():
-    from scale import growth
+    from simulator.scale import growth
 
     assert growth([size(10**3, 0.001), size(10**7, 100.0)]) is None
     assert growth([size(10**3, 0.001), size(10**5, 1.0), size(10**6, 12.0)]) == pytest.approx(1.0)
 
 
 def test_a_small_run_that_was_disturbed_hides_no_growth():
-    from scale import growth
+    from simulator.scale import growth
 
     assert growth([size(10**5, 50.0), size(10**5, 1.0), size(10**6, 24.0)]) == pytest.approx(2.0)
 
 
 def test_slow_large_or_steep_runs_miss_their_bars():
-    from scale import judge
+    from simulator.scale import judge
 
     def missed(of_a, of_b=()):
         sizes = {"a": [size(10**5, 0.8), size(10**7, 110.0) | dict(of_a)], "b": [size(10**7, 900.0) | dict(of_b)]}
@@ -62,7 +62,7 @@ def test_slow_large_or_steep_runs_miss_their_bars():
 
 
 def test_conditions_that_are_dearer_than_the_promised_one_are_told_beside_it():
-    from scale import judge
+    from simulator.scale import judge
 
     _, [note] = judge({"a": [size(10**7, 50.0)], "b": [size(10**7, 70.0)], "c": [size(10**7, 130.0)]})
     assert "70 s of one core" in note and "130 s of one core" in note
@@ -70,7 +70,7 @@ def test_conditions_that_are_dearer_than_the_promised_one_are_told_beside_it():
 
 @pytest.mark.parametrize("is_quick", [True, False])
 def test_sizes_go_from_small_to_large_and_end_with_what_is_promised(is_quick):
-    from scale import FULL, plan
+    from simulator.scale import FULL, plan
 
     sizes = [ranks * steps for ranks, steps in plan(is_quick)]
     assert sizes == sorted(sizes)
@@ -78,7 +78,7 @@ def test_sizes_go_from_small_to_large_and_end_with_what_is_promised(is_quick):
 
 
 def test_one_size_is_run_and_measured():
-    from scale import CELLS, measure
+    from simulator.scale import CELLS, measure
 
     found = measure(CELLS["c"], 5, 20, seed=1)
     assert found["local_steps"] >= 100 and found["rounds"] > 20
@@ -89,12 +89,12 @@ def test_one_size_is_run_and_measured():
 
 
 def test_fragments_settle_where_auto_does_in_a_run():
-    from clusters import settled_fragments
     from lasgd.algorithms import registry
     from lasgd.lab.simulator.compute_models import Constant
     from lasgd.lab.simulator.network_models import Network
     from lasgd.lab.simulator.simulation import Simulation, simulated
     from lasgd.lab.simulator.timing_replica import Vector
+    from simulator.clusters import settled_fragments
 
     for latency_s, bytes_per_s in ((0.0, 1e4), (0.0, 1e3), (0.2, 1e4), (0.0, 1e9)):
         network = Network(2, bytes_per_s, latency_s=latency_s)
@@ -109,8 +109,8 @@ def test_fragments_settle_where_auto_does_in_a_run():
 
 
 def test_the_method_is_the_one_that_suits_the_message():
-    from clusters import best_method
     from lasgd.lab.simulator.network_models import Network
+    from simulator.clusters import best_method
 
     assert best_method(Network(12, 1e6, latency_s=1e-6), 1e8) == "ring", "12 is no power of two"
     assert best_method(Network(16, 1e6, latency_s=1e-6), 1e8) == "halving_doubling"
@@ -118,8 +118,8 @@ def test_the_method_is_the_one_that_suits_the_message():
 
 
 def test_a_network_that_takes_so_many_steps_takes_them():
-    from clusters import STEP_S, VECTOR, round_s, taking
     from lasgd.core.header import Column
+    from simulator.clusters import STEP_S, VECTOR, round_s, taking
 
     network = taking(16, 2.5)
     assert round_s(network) == pytest.approx(2.5 * STEP_S)
@@ -128,19 +128,19 @@ def test_a_network_that_takes_so_many_steps_takes_them():
 
 @pytest.mark.parametrize("ranks", [2, 4])
 def test_the_crossover_of_equal_steps_is_the_one_on_paper(ranks):
-    from clusters import crossover, crossover_of_equal_steps
+    from simulator.clusters import crossover, crossover_of_equal_steps
 
     assert crossover(ranks, 0.0, seed=0) == pytest.approx(crossover_of_equal_steps(ranks), abs=2e-3)
 
 
 def test_where_step_times_alone_cost_more_there_is_no_crossover():
-    from clusters import crossover
+    from simulator.clusters import crossover
 
     assert crossover(4, 0.5, seed=0) is None
 
 
 def test_lasgd_that_waits_or_a_crossover_that_is_off_misses_its_bar():
-    from clusters import crossover_of_equal_steps, judge
+    from simulator.clusters import crossover_of_equal_steps, judge
 
     def missed(retention=1.0, staleness=1.5, off=0.0):
         point = {"line": "lasgd", "retention": retention}
@@ -160,17 +160,10 @@ def test_lasgd_that_waits_or_a_crossover_that_is_off_misses_its_bar():
 
 
 def test_the_stored_figures_are_what_the_code_says_today():
-    from clusters import against_ranks
+    from simulator.clusters import against_ranks
 
     figures = stored("clusters")["figures"]
     seed = stored("clusters")["card"]["seeds"][0]
     few = [found for found in figures["ranks"] if found["ranks"] <= 16]
     for found, again in zip(few, against_ranks((4, 16), seed), strict=True):
-        assert again == pytest.approx(found), "run python benchmarks/clusters.py"
-
-
-def test_the_stored_limits_of_drift_are_what_is_worked_out_today():
-    import drift
-
-    few = [one for one in stored("drift")["figures"]["limits"] if one["delay"] <= 5]
-    assert few == drift.limits((1, 2, 5))
+        assert again == pytest.approx(found), "run python benchmarks/simulator/clusters.py"

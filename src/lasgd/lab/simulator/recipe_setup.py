@@ -29,7 +29,7 @@ from lasgd.recipe.setup import algorithm_of, budget, images_for, make_model, mak
 
 DEFAULT_STEP_S = 0.1
 BYTES_A_RANK = 20_000
-"""Most memory of a rank that computes no gradients. benchmarks/scale.py measures it."""
+"""Most memory of a rank that computes no gradients. benchmarks/simulator/scale.py measures it."""
 
 _READ = Reader("--model-bytes")
 
