@@ -8,10 +8,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from lasgd.lab.compare.entry import Entry
+from lasgd.lab.compare.entry import ComparisonEntry
 from lasgd.lab.compare.figures import ENDED, LOG
-from lasgd.lab.compare.plan import Cell, Plan, store
-from lasgd.lab.compare.results import FILE, Folders, results
+from lasgd.lab.compare.plan import ComparisonPlan, PlannedRun, store
+from lasgd.lab.compare.results import FILE, RunOutputCache, results
 from lasgd.recipe.settings import Settings
 from lasgd.run_folder.records import append_metrics, write_json_atomically
 from lasgd.run_folder.timeline import Timeline, write_chrome_trace
@@ -19,8 +19,8 @@ from lasgd.run_folder.timeline import Timeline, write_chrome_trace
 SHARED = Settings(data="digits", model="cnn4", ranks=2, samples=1000, batch_size=10, evaluations=4)
 
 
-def plan(labels: str = "lasgd,sync_sgd", **changes: Any) -> Plan:
-    entries = tuple(Entry(label, label.partition(":")[0]) for label in labels.split(","))
+def plan(labels: str = "lasgd,sync_sgd", **changes: Any) -> ComparisonPlan:
+    entries = tuple(ComparisonEntry(label, label.partition(":")[0]) for label in labels.split(","))
     values: dict[str, Any] = {
         "shared": SHARED,
         "entries": entries,
@@ -29,12 +29,12 @@ def plan(labels: str = "lasgd,sync_sgd", **changes: Any) -> Plan:
         "reference": entries[-1].label,
         "command": "lasgd compare --algorithms " + labels,
     }
-    return Plan(**values | changes)
+    return ComparisonPlan(**values | changes)
 
 
 def write_run_folder(
     folder: Path,
-    cell: Cell,
+    cell: PlannedRun,
     *,
     status: str = "finished",
     wall_s: float = 10.0,
@@ -110,13 +110,15 @@ def _timeline(rank: int, wall_s: float, waited_s: float) -> Timeline:
     return found
 
 
-def write_comparison(out: Path, asked: Plan, runs: Mapping[Cell, Mapping[str, Any] | None]) -> Mapping[str, Any]:
+def write_comparison(
+    out: Path, asked: ComparisonPlan, runs: Mapping[PlannedRun, Mapping[str, Any] | None]
+) -> Mapping[str, Any]:
     """Writes the folder of a comparison; `runs` says how each cell ended, None: not run. Returns results.json."""
     out.mkdir(parents=True, exist_ok=True)
     for cell, how in runs.items():
         if how is not None:
             write_run_folder(out / cell.folder, cell, **how)
     store(asked, out)
-    found = results(asked, Folders(out))
+    found = results(asked, RunOutputCache(out))
     write_json_atomically(out / FILE, found)
     return json.loads((out / FILE).read_text())

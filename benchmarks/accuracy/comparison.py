@@ -33,12 +33,12 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.cli.entries import parse_entries
 from lasgd.errors import ConfigurationError
-from lasgd.lab.compare.engine import Comparison
-from lasgd.lab.compare.entry import Entry, options
-from lasgd.lab.compare.figures import read_folder
-from lasgd.lab.compare.plan import Plan, condition_slug
-from lasgd.lab.compare.progress import Progress
-from lasgd.lab.report.write import write
+from lasgd.lab.compare.entry import ComparisonEntry, options
+from lasgd.lab.compare.figures import read_run_output
+from lasgd.lab.compare.plan import ComparisonPlan, condition_slug
+from lasgd.lab.compare.progress import ComparisonProgress
+from lasgd.lab.compare.runner import ComparisonRunner
+from lasgd.lab.report.writer import write
 from lasgd.recipe.settings import Settings
 from peers import named
 from shared.contests import DDP, REFERENCE, Cell, contests, is_ours, kind, ours_of, sooner, target_of
@@ -139,7 +139,7 @@ averages every 20 steps, one step late: for these two it is the nearest that the
 """
 
 
-def peer_entry(text: str) -> Entry:
+def peer_entry(text: str) -> ComparisonEntry:
     """`NAME[:option=value]...` of a peer, whose run is run.py's."""
     name, *words = text.split(":")
 
@@ -155,12 +155,12 @@ def peer_entry(text: str) -> Entry:
             *("--out", str(folder)),
         ]
 
-    return Entry(
+    return ComparisonEntry(
         f"peer:{text}", name, command=command, can_be_simulated=False, is_tuned_once=True, tuned_as=TUNED_AS.get(text)
     )
 
 
-def entries_of(study: Study, asked: str | None, shared: Settings, notes: list[str]) -> tuple[Entry, ...]:
+def entries_of(study: Study, asked: str | None, shared: Settings, notes: list[str]) -> tuple[ComparisonEntry, ...]:
     """The entries that can run here; `asked` names some of the study's, or others."""
     texts = [*study.entries.split(","), *study.peers] if asked is None else asked.split(",")
     own = [text for text in texts if text.split(":")[0] not in named.PEERS]
@@ -193,7 +193,7 @@ def stored_runs(results: Mapping[str, Any], folder: Path, card: Mapping[str, Any
         if run["status"] == "missing":
             continue
         kept = {key: value for key, value in run.items() if key not in ("folder", "took_s")}
-        metrics = read_folder(folder / run["folder"]).metrics
+        metrics = read_run_output(folder / run["folder"]).metrics
         kept["curve"] = [[round(m["wall_s"], 3), m["samples"], m["top1"], m.get("consensus")] for m in metrics]
         found.append(kept | {"budget": budget} | {key: card[key] for key in ("commit", "date", "command")})
     return found
@@ -355,7 +355,7 @@ def _measured(arguments: argparse.Namespace, study: Study, folder: Path) -> int:
     runs, tried = earlier.get("runs", []), earlier.get("grid", [])
     for text, budget in budgets.items():
         shared = shared_settings(study, arguments.data, budget)
-        plan = Plan(
+        plan = ComparisonPlan(
             shared=shared,
             entries=entries_of(study, arguments.entries, shared, report.notes),
             conditions=tuple(under[text]),
@@ -368,7 +368,7 @@ def _measured(arguments: argparse.Namespace, study: Study, folder: Path) -> int:
         )
         of_budget = folder / condition_slug(text)
         of_budget.mkdir(parents=True, exist_ok=True)
-        outcome = Comparison(plan, of_budget, Progress(Console())).run()
+        outcome = ComparisonRunner(plan, of_budget, ComparisonProgress(Console())).run()
         write([of_budget], of_budget)
         runs = merged(runs, stored_runs(outcome.results, of_budget, report.card, text))
         tried = merged_trials(tried, outcome.results["grid"]["tried"], text)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from lasgd.lab.compare.figures import crossing
-from lasgd.lab.compare.plan import TARGET_SHARE
+from lasgd.lab.compare.plan import TARGET_FRACTION
 
 REFERENCE = "sync_sgd"
 DDP = "peer:torch_ddp"
@@ -64,9 +64,9 @@ def contests(runs: Sequence[Mapping[str, Any]]) -> dict[tuple[str, str], dict[st
 
 
 def target_of(found: Mapping[str, Cell]) -> float | None:
-    """TARGET_SHARE of what the reference reaches under the same condition."""
+    """TARGET_FRACTION of what the reference reaches under the same condition."""
     reached = found[REFERENCE].top1() if REFERENCE in found else None
-    return None if reached is None else TARGET_SHARE * reached
+    return None if reached is None else TARGET_FRACTION * reached
 
 
 def kind(label: str) -> str:

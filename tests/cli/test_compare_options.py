@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-import lasgd.lab.compare.engine as engine
+import lasgd.lab.compare.runner as engine
 from compare_folders import write_run_folder
 from lasgd.cli.app import main
 from lasgd.cli.compare import Scope, _announced, planned
 from lasgd.cli.entries import parse_entries
 from lasgd.errors import ConfigurationError
-from lasgd.lab.compare.entry import Entry
-from lasgd.lab.compare.plan import Cell
+from lasgd.lab.compare.entry import ComparisonEntry
+from lasgd.lab.compare.plan import PlannedRun
 from lasgd.recipe.settings import Settings
 from lasgd.run_folder.records import read_json
 
@@ -35,8 +35,8 @@ def started(monkeypatch):
     def run_child(argv, log, *rest, **named) -> int:
         found.append(list(argv))
         option = {argv[i]: argv[i + 1] for i in range(5, len(argv) - 1, 2)}
-        entry = Entry(option["--algorithm"], option["--algorithm"])
-        cell = Cell(entry, option["--condition"], int(option["--seed"]))
+        entry = ComparisonEntry(option["--algorithm"], option["--algorithm"])
+        cell = PlannedRun(entry, option["--condition"], int(option["--seed"]))
         write_run_folder(Path(option["--out"]), cell)
         return 0
 
@@ -121,7 +121,7 @@ def test_the_same_entry_twice_gets_two_names():
     assert [entry.label for entry in entries] == [
         *("lasgd", "lasgd (2)", "local_sgd:steps-per-round=10:lr=0.1", "lasgd (3)")
     ]
-    assert entries[2].own == {"steps_per_round": 10.0, "lr": 0.1}
+    assert entries[2].overrides == {"steps_per_round": 10.0, "lr": 0.1}
     assert len({entry.slug for entry in entries}) == 4
 
 

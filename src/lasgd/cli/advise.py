@@ -10,8 +10,8 @@ from rich.console import Console
 from rich.text import Text
 
 from lasgd.errors import ConfigurationError, counted
-from lasgd.lab.compare.advise import advice_table, advise
-from lasgd.lab.compare.measured import Measured, read_measured
+from lasgd.lab.compare.advisor import advice_table, advise
+from lasgd.lab.compare.cluster_profile import ClusterProfile, read_cluster_profile
 from lasgd.lab.emulation.conditions import Condition
 from lasgd.lab.simulator.recipe_setup import DEFAULT_STEP_S, cluster, opened, says_no_step, step_time
 from lasgd.processes.interrupt import raising_interrupts
@@ -52,7 +52,7 @@ def print_advice(settings: SimulationSettings, given: frozenset[str], run: Path 
     """
     with raising_interrupts():
         measured = _from_settings(settings) if run is None else _from_run(settings, given, run)
-        for line in measured.said:
+        for line in measured.notes:
             console.print(Text(line, style="dim"), soft_wrap=True)
         with console.status("simulating") as status:
             advices = advise(measured, all_reduce=settings.all_reduce, progress=status.update)
@@ -60,7 +60,7 @@ def print_advice(settings: SimulationSettings, given: frozenset[str], run: Path 
     console.print(advice_table(advices, measured.ranks), crop=False)
 
 
-def _from_settings(settings: SimulationSettings) -> Measured:
+def _from_settings(settings: SimulationSettings) -> ClusterProfile:
     subject = opened(settings)
     own = step_time(settings, subject)
     compute, network = cluster(settings, own.seconds)
@@ -74,10 +74,10 @@ def _from_settings(settings: SimulationSettings) -> Measured:
         said.append(f"a local step: {own.seconds * 1e3:.4g} ms, {own.said}")
     if says_no_link(settings):
         said.append("links: infinitely fast, because neither --network nor link= in --condition is given")
-    return Measured(settings.world_size, compute, network, subject.vector, settings.batch_size, said)
+    return ClusterProfile(settings.world_size, compute, network, subject.vector, settings.batch_size, said)
 
 
-def _from_run(settings: SimulationSettings, given: frozenset[str], run: Path) -> Measured:
+def _from_run(settings: SimulationSettings, given: frozenset[str], run: Path) -> ClusterProfile:
     for name in ("model_bytes", "data", "model"):
         if name in given:
             raise ConfigurationError(f"{option(name)} and --run both say what the model is. Keep one of them.")
@@ -86,8 +86,8 @@ def _from_run(settings: SimulationSettings, given: frozenset[str], run: Path) ->
             "--compute measured would time a model here, and --run has step times already. Leave --compute out, or "
             "give a duration, as in --compute 100ms."
         )
-    measured = read_measured(run, settings.ranks if "ranks" in given else None)
-    said = list(measured.said)
+    measured = read_cluster_profile(run, settings.ranks if "ranks" in given else None)
+    said = list(measured.notes)
     compute, network = measured.compute, measured.network
     if given & {"compute", "network", "condition"}:
         settings = settings.model_copy(update={"ranks": measured.ranks})
@@ -106,7 +106,7 @@ def _from_run(settings: SimulationSettings, given: frozenset[str], run: Path) ->
     if "batch_size" in given:
         batch_size = settings.batch_size
         said.append(f"batch size: {batch_size}, as given")
-    return replace(measured, compute=compute, network=network, said=said, batch_size=batch_size)
+    return replace(measured, compute=compute, network=network, notes=said, batch_size=batch_size)
 
 
 def described(settings: SimulationSettings) -> str:

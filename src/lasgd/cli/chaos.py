@@ -13,9 +13,9 @@ from lasgd.cli import config as sources
 from lasgd.cli.checks import check, check_data_and_model, check_faults
 from lasgd.cli.nodes import refuse_nodes
 from lasgd.errors import ConfigurationError, counted, unknown
-from lasgd.lab.compare.chaos import FILE, Trial, try_out
-from lasgd.lab.compare.engine import prepare
-from lasgd.lab.compare.verdict import Bars
+from lasgd.lab.compare.chaos import FILE, ChaosResult, run_chaos_test
+from lasgd.lab.compare.runner import prepare
+from lasgd.lab.compare.verdict import ChaosLimits
 from lasgd.lab.emulation.conditions import parse
 from lasgd.lab.emulation.drawn_faults import drawn
 from lasgd.lab.emulation.faults import KINDS, Faults, Kind
@@ -71,9 +71,9 @@ def chaos(
     config: sources.ConfigFile = None,
     number: Annotated[int, Parameter(group=_TRIAL, help=_NUMBER)] = 6,
     kinds: Annotated[str, Parameter(group=_TRIAL, help=_KINDS)] = "kill,hang,join",
-    most_gap_s: Annotated[float, Parameter(group=_TRIAL, help=_GAP)] = Bars.gap_s,
-    most_pause_s: Annotated[float, Parameter(group=_TRIAL, help=_PAUSE)] = Bars.pause_s,
-    most_points: Annotated[float, Parameter(group=_TRIAL, help=_POINTS)] = Bars.points,
+    most_gap_s: Annotated[float, Parameter(group=_TRIAL, help=_GAP)] = ChaosLimits.gap_s,
+    most_pause_s: Annotated[float, Parameter(group=_TRIAL, help=_PAUSE)] = ChaosLimits.pause_s,
+    most_points: Annotated[float, Parameter(group=_TRIAL, help=_POINTS)] = ChaosLimits.points,
     settings: Annotated[TrialSettings | None, Parameter(name="*", group=Group("Settings", sort_key=3))] = None,
 ) -> int:
     """Tries it out, as `HELP` describes, and returns the exit code. Raises LasgdError."""
@@ -95,7 +95,7 @@ def chaos(
     for fault in merged.faults.planned:
         say(f"  {fault}")
     with raising_interrupts():
-        trial = try_out(merged, Bars(most_gap_s, most_pause_s, most_points), out)
+        trial = run_chaos_test(merged, ChaosLimits(most_gap_s, most_pause_s, most_points), out)
     if trial.interrupted:
         return INTERRUPTED
     _print(trial, out)
@@ -129,7 +129,7 @@ def _drawn(settings: Settings, number: int, kinds: str) -> Faults:
     )
 
 
-def _print(trial: Trial, out: Path) -> None:
+def _print(trial: ChaosResult, out: Path) -> None:
     table = Table("", "found", "expected", "", box=None, pad_edge=False)
     for each in trial.checks:
         table.add_row(each.claim, each.found, each.expected, "holds" if each.holds else "[red]does not hold[/red]")

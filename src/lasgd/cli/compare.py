@@ -21,10 +21,10 @@ from lasgd.cli.entries import parse_entries
 from lasgd.cli.nodes import refuse_nodes
 from lasgd.cli.surprises import explaining_surprises
 from lasgd.errors import ConfigurationError, unknown
-from lasgd.lab.compare.engine import Compared, Comparison
-from lasgd.lab.compare.entry import Entry, options
-from lasgd.lab.compare.plan import FILE, TARGET_SHARE, Plan, Tune, read_stored
-from lasgd.lab.compare.progress import Progress, table
+from lasgd.lab.compare.entry import ComparisonEntry, options
+from lasgd.lab.compare.plan import FILE, TARGET_FRACTION, ComparisonPlan, TuningMode, read_stored
+from lasgd.lab.compare.progress import ComparisonProgress, table
+from lasgd.lab.compare.runner import ComparisonResult, ComparisonRunner
 from lasgd.lab.emulation.conditions import Condition, parse
 from lasgd.processes.lasting_output import lasting_output
 from lasgd.processes.rank_process import INTERRUPTED
@@ -81,12 +81,12 @@ class Scope(BaseModel):
         description="Learning rates to try, separated by commas. Each algorithm tries all of them with the first seed "
         "under each condition, and keeps the one with the lowest final loss. Default: all use --lr.",
     )
-    tune: Tune = "real"
+    tune: TuningMode = "real"
     """Whether --lr-grid is tried in real runs or in virtual time, by `lasgd simulate`."""
     target: float | None = Field(
         default=None,
         description="Top-1 accuracy, 0 to 1, for which the report tells how long each algorithm took. Default: "
-        f"{TARGET_SHARE:g} of what the reference reaches under the same condition.",
+        f"{TARGET_FRACTION:g} of what the reference reaches under the same condition.",
     )
     reference: str | None = Field(
         default=None,
@@ -113,7 +113,7 @@ def compare(
     console = Terminal()
     with explaining_surprises(out), lasting_output():
         check_data_and_model(plan.shared)  # once, before any run: it unpacks an archive
-        comparison = Comparison(plan, out, Progress(console), scope.run_limit_s)
+        comparison = ComparisonRunner(plan, out, ComparisonProgress(console), scope.run_limit_s)
         console.print(Text(_announced(comparison.plan, out)), soft_wrap=True)
         outcome = comparison.run()
         return _conclude(outcome, comparison.plan, out, console)
@@ -121,14 +121,14 @@ def compare(
 
 def planned(
     out: Path, scope: Scope, config: Path | None = None, settings: Settings | None = None, preset: str | None = None
-) -> Plan:
+) -> ComparisonPlan:
     """The plan that the options describe. Raises ConfigurationError for what cannot work, before anything runs."""
     shared = _shared_settings(settings, config, preset)
     entries = parse_entries(scope.algorithms, shared)
     seeds = _parse_seeds(scope.seeds)
     if scope.tune == "virtual" and not scope.lr_grid:
         raise ConfigurationError("--tune virtual goes with --lr-grid, which lists the learning rates to try.")
-    plan = Plan(
+    plan = ComparisonPlan(
         shared=shared,
         entries=entries,
         conditions=_parse_conditions(scope.condition),
@@ -212,7 +212,7 @@ def _checked_target(target: float | None) -> float | None:
     return target
 
 
-def _reference(asked: str | None, entries: Sequence[Entry], out: Path) -> str:
+def _reference(asked: str | None, entries: Sequence[ComparisonEntry], out: Path) -> str:
     """The label of the reference, which is among this call's entries or those that are in the folder already."""
     labels = [entry.label for entry in entries]
     stored: Mapping[str, Any] = read_stored(out) if (out / FILE).exists() else {}
@@ -224,7 +224,7 @@ def _reference(asked: str | None, entries: Sequence[Entry], out: Path) -> str:
     return asked or (DEFAULT_REFERENCE if DEFAULT_REFERENCE in known else labels[0])
 
 
-def _command(plan: Plan, out: Path) -> str:
+def _command(plan: ComparisonPlan, out: Path) -> str:
     """The command line that leads to this plan."""
     words = ["lasgd", "compare", "--algorithms", ",".join(entry.label.partition(" (")[0] for entry in plan.entries)]
     for condition in plan.conditions:
@@ -237,21 +237,21 @@ def _command(plan: Plan, out: Path) -> str:
     return shlex.join([*words, "--reference", plan.reference, *options(plan.shared), "--out", str(out)])
 
 
-def _announced(plan: Plan, out: Path) -> str:
+def _announced(plan: ComparisonPlan, out: Path) -> str:
     lines = [
         f"comparing {', '.join(entry.label for entry in plan.entries)}: {plan.shared.model} on {plan.shared.data}, "
         f"{plan.shared.ranks} ranks, conditions {', '.join(plan.conditions)}, seeds "
         f"{', '.join(map(str, plan.seeds))}; results go to {out}"
     ]
-    untuned = [entry.label for entry in plan.entries if plan.lr_grid and "lr" in entry.own]
+    untuned = [entry.label for entry in plan.entries if plan.lr_grid and "lr" in entry.overrides]
     if untuned:
         lines.append(f"not tuned, because their learning rate is given: {', '.join(untuned)}")
     return "\n".join(lines)
 
 
-def _conclude(outcome: Compared, plan: Plan, out: Path, console: Console) -> int:
+def _conclude(outcome: ComparisonResult, plan: ComparisonPlan, out: Path, console: Console) -> int:
     """Writes the report, prints the table and how the comparison ended, and returns the exit code."""
-    from lasgd.lab.report.write import write  # needs the extra `compare`, which `lasgd train` does without
+    from lasgd.lab.report.writer import write  # needs the extra `compare`, which `lasgd train` does without
 
     runs = outcome.results["runs"]
     if any(run["status"] == "finished" for run in runs):

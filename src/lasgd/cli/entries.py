@@ -16,7 +16,7 @@ from pydantic import ValidationError
 
 from lasgd.cli.config import check_keys, problems
 from lasgd.errors import ConfigurationError, unknown
-from lasgd.lab.compare.entry import Entry
+from lasgd.lab.compare.entry import ComparisonEntry
 from lasgd.recipe.settings import Settings
 
 EQUAL_FOR_ALL = frozenset(
@@ -28,7 +28,7 @@ EQUAL_FOR_ALL = frozenset(
 """Settings that are the same for all entries of a comparison."""
 
 
-def parse_entries(texts: Iterable[str], shared: Settings) -> tuple[Entry, ...]:
+def parse_entries(texts: Iterable[str], shared: Settings) -> tuple[ComparisonEntry, ...]:
     """The entries that `texts` describe, in order. Raises ConfigurationError that names the entry and the setting."""
     words = [word.strip() for text in texts for word in text.split(",")]
     if not any(words):
@@ -37,7 +37,7 @@ def parse_entries(texts: Iterable[str], shared: Settings) -> tuple[Entry, ...]:
     return tuple(_entry(word, shared, seen) for word in words)
 
 
-def _entry(word: str, shared: Settings, seen: Counter[str]) -> Entry:
+def _entry(word: str, shared: Settings, seen: Counter[str]) -> ComparisonEntry:
     from lasgd.algorithms.registry import find  # brings torch
 
     name, *pairs = (part.strip() for part in word.split(":"))
@@ -74,7 +74,7 @@ def _entry(word: str, shared: Settings, seen: Counter[str]) -> Entry:
     own = {field: getattr(typed, field) for field in values}
     label = ":".join([name, *(f"{field.replace('_', '-')}={_text(value)}" for field, value in own.items())])
     seen[label] += 1
-    entry = Entry(label if seen[label] == 1 else f"{label} ({seen[label]})", name, own)
+    entry = ComparisonEntry(label if seen[label] == 1 else f"{label} ({seen[label]})", name, own)
     try:
         checked = entry.settings(shared, "fast", 0)
     except ValidationError as error:

@@ -30,7 +30,7 @@ def report(
         raise ConfigurationError("lasgd report needs the folder of a run or a comparison, as in lasgd report runs/one.")
     if out is None and len(given) > 1:
         raise ConfigurationError("a report of several folders needs a folder of its own: give --out DIR.")
-    from lasgd.lab.report.write import write  # needs the extra `compare`, which `lasgd train` does without
+    from lasgd.lab.report.writer import write  # needs the extra `compare`, which `lasgd train` does without
 
     for path in write(given, out or given[0]):
         say(f"report: {path}")

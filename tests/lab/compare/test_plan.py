@@ -12,8 +12,8 @@ from compare_folders import SHARED, plan
 from lasgd.cli.app import app
 from lasgd.cli.entries import parse_entries
 from lasgd.errors import ConfigurationError
-from lasgd.lab.compare.entry import Entry, options, simulate, train, yardstick
-from lasgd.lab.compare.plan import FILE, Cell, going_on, store
+from lasgd.lab.compare.entry import ComparisonEntry, options, simulate, train, yardstick
+from lasgd.lab.compare.plan import FILE, PlannedRun, resume_plan, store
 from lasgd.lab.emulation.conditions import parse
 from lasgd.recipe.settings import Settings
 
@@ -25,7 +25,7 @@ def names(cells) -> list[str]:
 def test_an_entry_with_faults_of_its_own_can_be_stored_and_read_again():
     [entry] = parse_entries(["lasgd:faults=nan=1@9s"], SHARED)
     found = json.loads(json.dumps(entry.described()))
-    again = Entry(found["label"], found["algorithm"], found["own"])
+    again = ComparisonEntry(found["label"], found["algorithm"], found["own"])
     assert again.settings(SHARED, "fast", 0) == entry.settings(SHARED, "fast", 0)
     assert found["own"] == {"faults": "nan=1@9s"}
 
@@ -43,7 +43,7 @@ def test_the_yardstick_runs_once_where_it_is_an_entry():
 
 
 def test_a_yardstick_with_settings_of_its_own_is_none():
-    own = Entry("independent:momentum=0", "independent", {"momentum": 0.0})
+    own = ComparisonEntry("independent:momentum=0", "independent", {"momentum": 0.0})
     asked = replace(plan("a"), entries=(own,))
     assert names(asked.cells(0, "fast")) == ["independent:momentum=0", "independent"]
 
@@ -55,7 +55,7 @@ def test_the_grid_is_tried_value_by_value_and_entries_take_turns():
 
 
 def test_an_entry_that_fixes_its_learning_rate_is_not_tuned():
-    asked = replace(plan("a", lr_grid=(0.1, 0.2)), entries=(Entry("a:lr=0.3", "a", {"lr": 0.3}),))
+    asked = replace(plan("a", lr_grid=(0.1, 0.2)), entries=(ComparisonEntry("a:lr=0.3", "a", {"lr": 0.3}),))
     assert [(cell.entry.label, cell.lr) for cell in asked.tries("fast")] == [("a:lr=0.3", None), ("independent", None)]
 
 
@@ -78,23 +78,25 @@ def test_virtual_trials_lie_apart_and_are_no_runs():
 
 
 def test_what_cannot_be_simulated_is_tuned_in_real_runs():
-    peer = Entry("peer", "peer", can_be_simulated=False)
+    peer = ComparisonEntry("peer", "peer", can_be_simulated=False)
     asked = replace(plan("a", lr_grid=(0.1, 0.2), tune="virtual"), entries=(peer,))
     assert [cell.is_virtual for cell in asked.tries("fast")] == [False, False]
 
 
 def test_folders_say_condition_entry_seed_and_rate():
-    cell = Cell(Entry("local_sgd:steps-per-round=5 (2)", "local_sgd"), "straggler=last:4x+stall=1s@1%", 3, 0.05)
+    cell = PlannedRun(
+        ComparisonEntry("local_sgd:steps-per-round=5 (2)", "local_sgd"), "straggler=last:4x+stall=1s@1%", 3, 0.05
+    )
     assert cell.folder.as_posix() == ("runs/straggler=last-4x+stall=1s-1-/local_sgd-steps-per-round=5-2/seed-3-lr-0.05")
 
 
 def test_entries_that_would_share_a_folder_are_refused():
     with pytest.raises(ConfigurationError, match="share the folder"):
-        replace(plan("a"), entries=(Entry("a (2)", "a"), Entry("a-2", "a")))
+        replace(plan("a"), entries=(ComparisonEntry("a (2)", "a"), ComparisonEntry("a-2", "a")))
 
 
 def test_a_run_gets_what_all_share_and_what_is_its_own():
-    entry = Entry("local_sgd:steps-per-round=5", "local_sgd", {"steps_per_round": 5.0})
+    entry = ComparisonEntry("local_sgd:steps-per-round=5", "local_sgd", {"steps_per_round": 5.0})
     settings = entry.settings(SHARED, "slow", 7, 0.3)
     wanted = {"algorithm": "local_sgd", "steps_per_round": 5.0, "condition": parse("slow"), "seed": 7, "lr": 0.3}
     assert settings == SHARED.model_copy(update=wanted)
@@ -102,7 +104,7 @@ def test_a_run_gets_what_all_share_and_what_is_its_own():
 
 def test_settings_that_do_not_go_together_are_refused():
     with pytest.raises(ValidationError):
-        Entry("a", "a", {"epochs": 2.0}).settings(SHARED, "fast", 0)
+        ComparisonEntry("a", "a", {"epochs": 2.0}).settings(SHARED, "fast", 0)
 
 
 def test_options_say_what_was_given_and_nothing_else():
@@ -118,14 +120,14 @@ def test_a_switch_that_is_off_is_said_too():
 
 
 def test_the_command_is_lasgd_train_with_the_run_folder(tmp_path):
-    argv = train(Entry("a", "a").settings(SHARED, "slow", 1), tmp_path)
+    argv = train(ComparisonEntry("a", "a").settings(SHARED, "slow", 1), tmp_path)
     assert argv[1:5] == ["-P", "-m", "lasgd", "train"]
     assert argv[-2:] == ["--out", str(tmp_path)]
     assert argv[argv.index("--condition") + 1] == "slow"
 
 
 def test_a_condition_without_a_step_time_is_simulated_with_a_measured_one(tmp_path):
-    entry = Entry("lasgd", "lasgd")
+    entry = ComparisonEntry("lasgd", "lasgd")
     assert "measured" in simulate(entry.settings(SHARED, "fast", 0), tmp_path)
     assert "measured" not in simulate(entry.settings(SHARED, "slow", 0), tmp_path)
 
@@ -138,14 +140,14 @@ def test_the_yardstick_is_not_evaluated_on_the_way():
 
 
 def test_a_new_folder_changes_nothing(tmp_path):
-    assert going_on(plan(), tmp_path) == plan()
+    assert resume_plan(plan(), tmp_path) == plan()
 
 
 def test_other_shared_settings_are_refused_and_named(tmp_path):
     store(plan(lr_grid=(0.1,)), tmp_path)
     other = plan(shared=SHARED.model_copy(update={"samples": 2000, "image_size": 16}), lr_grid=(0.1, 0.2))
     with pytest.raises(ConfigurationError) as refused:
-        going_on(other, tmp_path)
+        resume_plan(other, tmp_path)
     said = str(refused.value)
     assert "--samples: 1,000 in the folder, 2,000 now" in said
     assert "--image-size: not given in the folder, 16 now" in said
@@ -155,7 +157,7 @@ def test_other_shared_settings_are_refused_and_named(tmp_path):
 
 def test_time_outs_may_change(tmp_path):
     store(plan(), tmp_path)
-    going_on(plan(shared=SHARED.model_copy(update={"timeout_s": 5.0})), tmp_path)
+    resume_plan(plan(shared=SHARED.model_copy(update={"timeout_s": 5.0})), tmp_path)
 
 
 def test_a_setting_that_the_stored_plan_did_not_know_counts_as_its_default(tmp_path):
@@ -163,20 +165,20 @@ def test_a_setting_that_the_stored_plan_did_not_know_counts_as_its_default(tmp_p
     stored = json.loads((tmp_path / FILE).read_text())
     del stored["shared"]["norm"]
     (tmp_path / FILE).write_text(json.dumps(stored))
-    going_on(plan(), tmp_path)
+    resume_plan(plan(), tmp_path)
     with pytest.raises(ConfigurationError, match="--norm: group in the folder, batch now"):
-        going_on(plan(shared=SHARED.model_copy(update={"norm": "batch"})), tmp_path)
+        resume_plan(plan(shared=SHARED.model_copy(update={"norm": "batch"})), tmp_path)
 
 
 def test_an_entry_of_the_same_name_with_other_settings_is_refused(tmp_path):
-    store(replace(plan("a"), entries=(Entry("peer", "peer", {"lr": 0.1}),)), tmp_path)
+    store(replace(plan("a"), entries=(ComparisonEntry("peer", "peer", {"lr": 0.1}),)), tmp_path)
     with pytest.raises(ConfigurationError, match="'peer' has other settings"):
-        going_on(replace(plan("a"), entries=(Entry("peer", "peer", {"lr": 0.2}),)), tmp_path)
+        resume_plan(replace(plan("a"), entries=(ComparisonEntry("peer", "peer", {"lr": 0.2}),)), tmp_path)
 
 
 def test_choices_and_the_tuning_seed_are_kept_and_earlier_calls_remembered(tmp_path):
     store(plan("a", lr_grid=(0.1, 0.2)).with_choice("fast", "a", 0.2), tmp_path)
-    later = going_on(plan("a,b", lr_grid=(0.1, 0.2), seeds=(1,), tuning_seed=1), tmp_path)
+    later = resume_plan(plan("a,b", lr_grid=(0.1, 0.2), seeds=(1,), tuning_seed=1), tmp_path)
     assert later.lr_of(later.entries[0], "fast") == 0.2
     assert later.tuning_seed == 0
     assert [call["seeds"] for call in later.earlier] == [[0]]
@@ -185,14 +187,14 @@ def test_choices_and_the_tuning_seed_are_kept_and_earlier_calls_remembered(tmp_p
 def test_a_file_that_is_no_plan_is_refused(tmp_path):
     (tmp_path / FILE).write_text("[]")
     with pytest.raises(ConfigurationError, match="not the plan of a comparison"):
-        going_on(plan(), tmp_path)
+        resume_plan(plan(), tmp_path)
 
 
 # Learning rates from elsewhere
 
 
-def tuned(name: str, **changes) -> Entry:
-    return Entry(name, name, **changes)
+def tuned(name: str, **changes) -> ComparisonEntry:
+    return ComparisonEntry(name, name, **changes)
 
 
 def test_what_does_not_depend_on_the_condition_is_tuned_under_the_first():

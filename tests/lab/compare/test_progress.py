@@ -9,17 +9,17 @@ from rich.console import Console
 
 import lasgd.lab.compare.progress as module
 from compare_folders import plan, write_comparison
-from lasgd.lab.compare.entry import Entry
-from lasgd.lab.compare.figures import Folder
-from lasgd.lab.compare.plan import Cell
-from lasgd.lab.compare.progress import Progress, table
+from lasgd.lab.compare.entry import ComparisonEntry
+from lasgd.lab.compare.figures import RunOutput
+from lasgd.lab.compare.plan import PlannedRun
+from lasgd.lab.compare.progress import ComparisonProgress, table
 
-A, B = Entry("a", "a"), Entry("b", "b")
-CELLS = [Cell(A, "fast", 0, 0.1), Cell(B, "fast", 0), Cell(A, "slow", 0), Cell(B, "slow", 0)]
+A, B = ComparisonEntry("a", "a"), ComparisonEntry("b", "b")
+CELLS = [PlannedRun(A, "fast", 0, 0.1), PlannedRun(B, "fast", 0), PlannedRun(A, "slow", 0), PlannedRun(B, "slow", 0)]
 
 
-def done(took_s: float = 10.0) -> Folder:
-    return Folder({"final": {"top1": 0.812}}, (), "finished", None, took_s)
+def done(took_s: float = 10.0) -> RunOutput:
+    return RunOutput({"final": {"top1": 0.812}}, (), "finished", None, took_s)
 
 
 @pytest.fixture
@@ -46,7 +46,7 @@ def written(console: Console) -> str:
     return console.file.getvalue()
 
 
-def shown(progress: Progress) -> str:
+def shown(progress: ComparisonProgress) -> str:
     console = paper()
     console.print(progress.render())
     return written(console)
@@ -54,7 +54,7 @@ def shown(progress: Progress) -> str:
 
 def test_a_log_gets_a_line_when_a_run_begins_and_one_when_it_ends():
     console = paper()
-    with Progress(console) as progress:
+    with ComparisonProgress(console) as progress:
         progress.plan(CELLS)
         progress.begin(CELLS[0], lambda: "")
         progress.tick()
@@ -67,20 +67,22 @@ def test_a_log_gets_a_line_when_a_run_begins_and_one_when_it_ends():
 
 def test_a_failure_is_said_at_once_with_its_reason():
     console = paper()
-    with Progress(console) as progress:
+    with ComparisonProgress(console) as progress:
         progress.plan(CELLS)
-        progress.end(CELLS[0], Folder(None, (), "failed", "out of memory", 1.0))
+        progress.end(CELLS[0], RunOutput(None, (), "failed", "out of memory", 1.0))
     assert "! a, fast, seed 0, lr 0.1: failed: out of memory" in written(console)
     assert ", 1 failed" in shown(progress)
 
 
 def test_the_time_left_is_that_of_runs_like_those_that_are_left(clock):
-    progress = Progress(paper())
+    progress = ComparisonProgress(paper())
     for cell, took_s in ((CELLS[0], 10.0), (CELLS[1], 20.0)):
         progress.end(cell, done(took_s))
-    progress.plan([Cell(A, "fast", 1), Cell(B, "fast", 1), Cell(A, "slow", 1)])  # 10, 20, and 15 for want of a better
+    progress.plan(
+        [PlannedRun(A, "fast", 1), PlannedRun(B, "fast", 1), PlannedRun(A, "slow", 1)]
+    )  # 10, 20, and 15 for want of a better
     assert "about 0:00:45 left" in shown(progress)
-    progress.begin(Cell(B, "fast", 1), lambda: "")
+    progress.begin(PlannedRun(B, "fast", 1), lambda: "")
     clock.now_s += 5
     assert "about 0:00:40 left" in shown(progress)
     clock.now_s += 100  # longer than expected takes nothing from the others
@@ -88,7 +90,7 @@ def test_the_time_left_is_that_of_runs_like_those_that_are_left(clock):
 
 
 def test_the_present_run_shows_what_it_last_said():
-    progress = Progress(paper())
+    progress = ComparisonProgress(paper())
     progress.plan(CELLS)
     progress.begin(CELLS[0], lambda: "2,000 of 4,000 samples (50%), 0:00:05 left")
     assert "starting ..." in shown(progress)
@@ -98,9 +100,9 @@ def test_the_present_run_shows_what_it_last_said():
 
 
 def test_an_interrupted_run_is_not_done():
-    progress = Progress(paper())
+    progress = ComparisonProgress(paper())
     progress.plan(CELLS)
-    progress.end(CELLS[0], Folder(None, (), "interrupted", None, 3.0))
+    progress.end(CELLS[0], RunOutput(None, (), "interrupted", None, 3.0))
     assert "0 of" in shown(progress)
 
 
@@ -120,7 +122,7 @@ def test_the_table_shows_finished_runs_and_how_the_others_ended(tmp_path):
 @pytest.mark.parametrize("width", [40, 80, 200])
 def test_every_width_is_drawn(width):
     console = paper(terminal=True, width=width)
-    with Progress(console) as progress:
+    with ComparisonProgress(console) as progress:
         progress.plan(CELLS)
         progress.begin(CELLS[0], lambda: "training")
         progress.tick()

@@ -8,10 +8,10 @@ import math
 import pytest
 
 from compare_folders import plan, write_comparison, write_run_folder
-from lasgd.lab.compare.entry import Entry, yardstick
-from lasgd.lab.compare.figures import ENDED, LOG, crossing, figures, read_folder
-from lasgd.lab.compare.plan import Cell
-from lasgd.lab.compare.results import Folders, best, is_at_edge, results, trials
+from lasgd.lab.compare.entry import ComparisonEntry, yardstick
+from lasgd.lab.compare.figures import ENDED, LOG, crossing, figures, read_run_output
+from lasgd.lab.compare.plan import PlannedRun
+from lasgd.lab.compare.results import RunOutputCache, best, is_at_edge, results, trials
 
 RISING = [
     {"wall_s": 1.0, "samples": 100, "top1": 0.2},
@@ -19,7 +19,7 @@ RISING = [
     {"wall_s": 4.0, "samples": 400, "top1": 0.5},
     {"wall_s": 6.0, "samples": 600, "top1": 0.9},
 ]
-A, B = Entry("a", "a"), Entry("b", "b")
+A, B = ComparisonEntry("a", "a"), ComparisonEntry("b", "b")
 
 
 @pytest.mark.parametrize(
@@ -49,30 +49,30 @@ def test_a_level_curve_divides_by_nothing():
 
 
 def test_metrics_are_read_in_the_order_of_samples(tmp_path):
-    write_run_folder(tmp_path, Cell(A, "fast", 0))
+    write_run_folder(tmp_path, PlannedRun(A, "fast", 0))
     path = tmp_path / "metrics.jsonl"
     path.write_text("".join(reversed(path.read_text().splitlines(keepends=True))))
-    assert [line["samples"] for line in read_folder(tmp_path).metrics] == [250, 500, 750, 1000]
+    assert [line["samples"] for line in read_run_output(tmp_path).metrics] == [250, 500, 750, 1000]
 
 
 def test_a_simulated_run_is_judged_by_its_virtual_clock(tmp_path):
-    write_run_folder(tmp_path, Cell(A, "fast", 0), virtual_s=99.0)
+    write_run_folder(tmp_path, PlannedRun(A, "fast", 0), virtual_s=99.0)
     (tmp_path / "metrics.jsonl").write_text('{"wall_s": 1, "virtual_s": 50, "samples": 5, "top1": 0.5}\n')
-    found = read_folder(tmp_path)
+    found = read_run_output(tmp_path)
     assert figures(found)["wall_s"] == 99.0
     assert crossing(found.metrics, 0.5, "wall_s") == 50
 
 
 def test_steps_per_second_count_every_rank(tmp_path):
-    write_run_folder(tmp_path, Cell(A, "fast", 0), wall_s=10.0)
-    assert figures(read_folder(tmp_path))["steps_per_s"] == pytest.approx(2 * 50 / 10)
+    write_run_folder(tmp_path, PlannedRun(A, "fast", 0), wall_s=10.0)
+    assert figures(read_run_output(tmp_path))["steps_per_s"] == pytest.approx(2 * 50 / 10)
 
 
 def test_time_that_no_step_accounts_for_counts_against_the_algorithm(tmp_path):
     rank = {"local_steps": 50, "compute_s": 5.0, "waited_s": 0.0, "bytes_sent": 0}
     ranks = [rank | {"rank": 0, "staleness_steps": {"mean": 0.0, "max": 0.0}}]
-    write_run_folder(tmp_path, Cell(A, "fast", 0), wall_s=10.0, ranks=ranks)
-    assert figures(read_folder(tmp_path))["steps_per_s"] == pytest.approx(50 / 10)
+    write_run_folder(tmp_path, PlannedRun(A, "fast", 0), wall_s=10.0, ranks=ranks)
+    assert figures(read_run_output(tmp_path))["steps_per_s"] == pytest.approx(50 / 10)
 
 
 def test_independent_ranks_are_judged_by_their_own_time(tmp_path):
@@ -81,35 +81,35 @@ def test_independent_ranks_are_judged_by_their_own_time(tmp_path):
         {"rank": 1, "local_steps": 50, "compute_s": 20.0},
     ]
     more = {"waited_s": 0.0, "staleness_steps": {"mean": 0.0, "max": 0.0}, "bytes_sent": 0}
-    write_run_folder(tmp_path, Cell(yardstick(), "fast", 0), wall_s=5.0, ranks=[rank | more for rank in ranks])
-    assert figures(read_folder(tmp_path))["steps_per_s"] == pytest.approx(50 / 5 + 50 / 20)
+    write_run_folder(tmp_path, PlannedRun(yardstick(), "fast", 0), wall_s=5.0, ranks=[rank | more for rank in ranks])
+    assert figures(read_run_output(tmp_path))["steps_per_s"] == pytest.approx(50 / 5 + 50 / 20)
 
 
 # A run folder in any state
 
 
 def test_a_folder_that_is_not_there_is_a_run_that_is_missing(tmp_path):
-    assert read_folder(tmp_path / "none").status == "missing"
+    assert read_run_output(tmp_path / "none").status == "missing"
 
 
 def test_a_run_that_left_nothing_failed_with_the_last_line_it_printed(tmp_path):
     (tmp_path / LOG).parent.mkdir()
     (tmp_path / LOG).write_text("Traceback ...\nImportError: no module named peers\n\n")
     (tmp_path / ENDED).write_text('{"code": 1, "took_s": 2.5, "reason": null}')
-    found = read_folder(tmp_path)
+    found = read_run_output(tmp_path)
     assert (found.status, found.error) == ("failed", "exit code 1: ImportError: no module named peers")
     assert found.took_s == 2.5
 
 
 def test_a_run_whose_end_nobody_saw_was_interrupted(tmp_path):
     (tmp_path / LOG).parent.mkdir()
-    assert read_folder(tmp_path).status == "interrupted"
+    assert read_run_output(tmp_path).status == "interrupted"
 
 
 def test_a_run_ended_by_its_limit_failed_with_that_reason(tmp_path):
-    write_run_folder(tmp_path, Cell(A, "fast", 0), status="interrupted")
+    write_run_folder(tmp_path, PlannedRun(A, "fast", 0), status="interrupted")
     (tmp_path / ENDED).write_text('{"code": 130, "took_s": 9, "reason": "not over within --run-limit-s 5"}')
-    found = read_folder(tmp_path)
+    found = read_run_output(tmp_path)
     assert (found.status, found.error) == ("failed", "not over within --run-limit-s 5")
 
 
@@ -117,13 +117,13 @@ def test_a_run_ended_by_its_limit_failed_with_that_reason(tmp_path):
 def test_a_broken_run_json_is_a_failed_run(tmp_path, text):
     (tmp_path / LOG).parent.mkdir()
     (tmp_path / "run.json").write_text(text)
-    found = read_folder(tmp_path)
+    found = read_run_output(tmp_path)
     assert found.status == "failed" and "run.json" in (found.error or "")
 
 
 def test_a_failed_run_has_no_figures_that_could_be_compared(tmp_path):
-    write_run_folder(tmp_path, Cell(A, "fast", 0), status="failed", error="rank 1 was killed")
-    known = figures(read_folder(tmp_path))
+    write_run_folder(tmp_path, PlannedRun(A, "fast", 0), status="failed", error="rank 1 was killed")
+    known = figures(read_run_output(tmp_path))
     assert known["error"] == "rank 1 was killed"
     assert [known[name] for name in ("steps_per_s", "final_top1", "wall_s", "waited_s")] == [None] * 4
 
@@ -171,7 +171,7 @@ def test_without_a_finished_reference_there_is_no_target(tmp_path):
 
 def test_every_run_that_was_asked_for_has_an_entry(tmp_path):
     asked = plan("a,b", conditions=("fast", "slow"), seeds=(0, 1))
-    found = write_comparison(tmp_path, asked, {Cell(asked.entries[0], "fast", 0): {}})
+    found = write_comparison(tmp_path, asked, {PlannedRun(asked.entries[0], "fast", 0): {}})
     assert len(found["runs"]) == 8
     assert [run["status"] for run in found["runs"]].count("missing") == 7
     needed = {"algorithm", "condition", "seed", "status", "steps_per_s", "retention", "seconds_to_target"}
@@ -209,11 +209,13 @@ def tuned(tmp_path, **losses):
     rates = {float(name.removeprefix("lr_").replace("_", ".")): loss for name, loss in losses.items()}
     asked = plan("a", lr_grid=tuple(sorted(rates)))
     how = {
-        Cell(asked.entries[0], "fast", 0, lr): {"status": "failed", "error": "NaN"} if loss is None else {"loss": loss}
+        PlannedRun(asked.entries[0], "fast", 0, lr): {"status": "failed", "error": "NaN"}
+        if loss is None
+        else {"loss": loss}
         for lr, loss in rates.items()
     }
     write_comparison(tmp_path, asked, how)
-    return asked, best(trials(asked, asked.entries[0], "fast", Folders(tmp_path)))
+    return asked, best(trials(asked, asked.entries[0], "fast", RunOutputCache(tmp_path)))
 
 
 def test_the_lowest_final_loss_wins(tmp_path):
@@ -240,7 +242,7 @@ def test_the_edges_of_a_grid_are_said(tmp_path):
 
 def test_results_tell_what_was_tried_and_what_was_chosen(tmp_path):
     asked, chosen = tuned(tmp_path, lr_0_1=0.5, lr_0_2=0.3)
-    found = results(asked.with_choice("fast", "a", chosen), Folders(tmp_path))
+    found = results(asked.with_choice("fast", "a", chosen), RunOutputCache(tmp_path))
     assert [(t["lr"], t["final_loss"], t["chosen"], t["at_edge"]) for t in found["grid"]["tried"]] == [
         (0.1, 0.5, False, False),
         (0.2, 0.3, True, True),
@@ -250,5 +252,5 @@ def test_results_tell_what_was_tried_and_what_was_chosen(tmp_path):
 
 def test_a_run_without_a_chosen_rate_says_so(tmp_path):
     asked, _ = tuned(tmp_path, lr_0_1=None)
-    [run] = results(asked, Folders(tmp_path))["runs"]
+    [run] = results(asked, RunOutputCache(tmp_path))["runs"]
     assert run["status"] == "missing" and "no learning rate of the grid" in run["error"]

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from lasgd.lab.compare.verdict import Bars, stall_timeout_s, verdict
+from lasgd.lab.compare.verdict import ChaosLimits, longest_round_gap_s, verdict
 from lasgd.run_folder import step_log
 from lasgd.run_folder.step_log import StepLog, read_steps
 
@@ -34,7 +34,7 @@ def run(faults=(), **changed):
 
 
 def judged(run, folder, calm):
-    return verdict(run, folder, calm, Bars(), ranks=2)
+    return verdict(run, folder, calm, ChaosLimits(), ranks=2)
 
 
 def failed(checks):
@@ -78,7 +78,7 @@ def test_time_without_a_core_is_no_pause(trial, monkeypatch):
         monkeypatch.setattr(StepLog, "_no_core_s", lambda log, number=number: 0.05 * number)
         step(0, 2.0 + 0.1 * number, 672, 20)
     step(1, 5.1, 672, 21)
-    assert stall_timeout_s(read_steps(folder)) == pytest.approx(3.1 - 0.05 * 30)
+    assert longest_round_gap_s(read_steps(folder)) == pytest.approx(3.1 - 0.05 * 30)
 
 
 def test_time_without_a_core_is_no_gap(trial, monkeypatch):
@@ -129,7 +129,7 @@ def test_missing_faults_accuracy_and_differing_replicas_fail(trial):
 
 def test_time_without_averages_is_from_one_new_round_to_the_next_on_any_rank(trial):
     folder, step = trial
-    assert stall_timeout_s(read_steps(folder)) == pytest.approx(0.1)
+    assert longest_round_gap_s(read_steps(folder)) == pytest.approx(0.1)
     step(0, 3.0, 672, 20)
     step(0, 5.0, 704, 21)
-    assert stall_timeout_s(read_steps(folder)) == pytest.approx(3.0)
+    assert longest_round_gap_s(read_steps(folder)) == pytest.approx(3.0)

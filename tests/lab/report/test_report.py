@@ -16,16 +16,17 @@ import pytest
 
 from compare_folders import plan, write_comparison
 from lasgd.errors import ConfigurationError
-from lasgd.lab.compare.plan import Cell, Plan
-from lasgd.lab.report import tables, words
+from lasgd.lab.compare.plan import ComparisonPlan, PlannedRun
+from lasgd.lab.report import summary as words
+from lasgd.lab.report import tables
+from lasgd.lab.report.comparison_data import ComparisonData, read_comparisons, spread
 from lasgd.lab.report.looks import LIGHT, inlined, looks
-from lasgd.lab.report.source import Source, read_source, spread
-from lasgd.lab.report.strips import COLUMNS, coverage, rows, strip
 from lasgd.lab.report.tables import Table
-from lasgd.lab.report.write import html, write
+from lasgd.lab.report.timeline_chart import COLUMNS, coverage, rows, strip
+from lasgd.lab.report.writer import html, write
 
 
-def folder(out: Path, asked: Plan, **of_label: Mapping[str, Any]) -> Path:
+def folder(out: Path, asked: ComparisonPlan, **of_label: Mapping[str, Any]) -> Path:
     """A comparison in which every run is there, each as its entry says."""
     runs = {
         cell: {**of_label.get("all", {}), **of_label.get(cell.entry.label.partition(":")[0], {})}
@@ -37,8 +38,8 @@ def folder(out: Path, asked: Plan, **of_label: Mapping[str, Any]) -> Path:
     return out
 
 
-def source(out: Path, asked: Plan, **of_label: Mapping[str, Any]) -> Source:
-    return read_source([folder(out, asked, **of_label)])
+def source(out: Path, asked: ComparisonPlan, **of_label: Mapping[str, Any]) -> ComparisonData:
+    return read_comparisons([folder(out, asked, **of_label)])
 
 
 def cells(table: Table, label: str) -> dict[str, str]:
@@ -71,9 +72,9 @@ def test_who_never_reaches_the_target_comes_last_and_has_no_ratio(tmp_path):
 def test_the_mean_is_over_the_seeds_that_reached_it_and_the_table_says_how_many(tmp_path):
     asked = plan("a,b", reference="b", target=0.7, seeds=(0, 1))
     runs = {cell: {"wall_s": 10.0} for seed in (0, 1) for cell in asked.cells(seed, "fast")}
-    runs[Cell(asked.entries[0], "fast", 1)] = {"top1": (0.1, 0.2), "wall_s": 10.0}
+    runs[PlannedRun(asked.entries[0], "fast", 1)] = {"top1": (0.1, 0.2), "wall_s": 10.0}
     write_comparison(tmp_path, asked, runs)
-    found = read_source([tmp_path])
+    found = read_comparisons([tmp_path])
     row = cells(tables.to_target(found, "fast"), "a")
     assert (row["time to target"], row["seeds that reached it"]) == ("7.50 s", "1 of 2")
     assert row["sooner than b"] == "1.00 x (1 of 2 seeds)"
@@ -90,7 +91,7 @@ def test_the_spread_over_seeds_is_shown(tmp_path):
     asked = plan("a", reference="a", target=0.7, seeds=(0, 1))
     runs = {cell: {"wall_s": 10.0 * (1 + cell.seed)} for seed in (0, 1) for cell in asked.cells(seed, "fast")}
     write_comparison(tmp_path, asked, runs)
-    row = cells(tables.to_target(read_source([tmp_path]), "fast"), "a")
+    row = cells(tables.to_target(read_comparisons([tmp_path]), "fast"), "a")
     assert row["time to target"] == "11.2 s (7.50 s to 15.0 s)"
 
 
@@ -143,7 +144,7 @@ def test_a_rate_at_the_edge_of_the_grid_is_a_warning(tmp_path):
     asked = plan("a", lr_grid=(0.1, 0.2), reference="a")
     write_comparison(tmp_path, asked, {cell: {"loss": cell.lr or 1.0} for cell in asked.tries("fast")})
     write_comparison(tmp_path, asked.with_choice("fast", "a", 0.1), {})
-    found = read_source([tmp_path])
+    found = read_comparisons([tmp_path])
     assert any("at the edge of the grid (0.1 in fast)" in warning for warning in words.warnings(found))
     assert cells(tables.grid(found), "a")["lr 0.1"] == "[0.100]"
     assert "[0.100]" in write([tmp_path], tmp_path)[1].read_text()
@@ -151,9 +152,9 @@ def test_a_rate_at_the_edge_of_the_grid_is_a_warning(tmp_path):
 
 def test_fewer_seeds_than_asked_are_a_warning(tmp_path):
     asked = plan("a", seeds=(0, 1, 2), reference="a")
-    runs = {Cell(asked.entries[0], "fast", seed): {} for seed in (0, 1)}
+    runs = {PlannedRun(asked.entries[0], "fast", seed): {} for seed in (0, 1)}
     write_comparison(tmp_path, asked, runs)
-    found = words.warnings(read_source([tmp_path]))
+    found = words.warnings(read_comparisons([tmp_path]))
     assert "1 run of 3 not started: the same command continues with them." in found
     assert "a, fast: 2 of 3 seeds have finished, and means are over these." in found
 
@@ -183,7 +184,7 @@ def test_spread_passes_over_what_is_not_there():
 def test_runs_of_the_same_name_are_told_apart_by_folder(tmp_path):
     one = folder(tmp_path / "one", plan("a,b"), a={"wall_s": 10.0})
     two = folder(tmp_path / "two", plan("a,c", reference="a"), a={"wall_s": 20.0})
-    found = read_source([one, two])
+    found = read_comparisons([one, two])
     assert list(found.entries) == ["a", "b", "a [two]", "c"]
     assert [run.path.parents[3].name for run in found.of("fast", "a [two]")] == ["two"]
 
@@ -191,13 +192,13 @@ def test_runs_of_the_same_name_are_told_apart_by_folder(tmp_path):
 def test_entries_of_other_conditions_keep_their_name(tmp_path):
     one = folder(tmp_path / "one", plan("a,b"))
     two = folder(tmp_path / "two", plan("a,b", conditions=("slow",)))
-    assert list(read_source([one, two]).entries) == ["a", "b"]
+    assert list(read_comparisons([one, two]).entries) == ["a", "b"]
 
 
 def test_all_folders_are_held_to_the_same_target(tmp_path):
     one = folder(tmp_path / "one", plan("a", target=0.7))
     two = folder(tmp_path / "two", plan("b", target=0.5))
-    found = read_source([one, two])
+    found = read_comparisons([one, two])
     assert [run.figures["seconds_to_target"] for run in found.runs] == [7.5, 7.5]
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from lasgd.algorithms import registry
 from lasgd.core.counters import RankCounters
 from lasgd.core.run_state import RunState
-from lasgd.lab.compare.estimates import KeptTimes
+from lasgd.lab.compare.throughput_estimator import CachedStepTimes
 from lasgd.lab.simulator.buckets import NO_OVERLAP, Buckets
 from lasgd.lab.simulator.cluster import Cluster, Links
 from lasgd.lab.simulator.compute_models import Constant, Stalls, Stragglers
@@ -96,7 +96,7 @@ def test_the_overlap_begins_with_the_last_rank_not_with_the_first():
 
 def test_a_stall_comes_before_the_backward_pass_and_hides_none_of_the_network():
     vector, stalls = Vector(10**9), Stalls(Stragglers(Constant(0.5), {0: 2.0, 1: 2.0}), 5.0, 1.0, seed=0)
-    for compute in (stalls, KeptTimes(stalls, 2)):
+    for compute in (stalls, CachedStepTimes(stalls, 2)):
         network = Network(2, math.inf, round_s=2.0)
         run = simulated(Simulation(registry.find("sync_sgd"), 2, compute, network, vector, samples=2 * 32 * 10))
         step_s = run.virtual_s / run.ranks[0].counters.local_steps

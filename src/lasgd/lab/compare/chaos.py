@@ -16,8 +16,8 @@ from typing import Any
 from lasgd.errors import LasgdError
 from lasgd.lab.compare.child import Interrupts, last_line, run_child
 from lasgd.lab.compare.entry import train
-from lasgd.lab.compare.figures import LOG, read_folder
-from lasgd.lab.compare.verdict import Bars, Check, verdict
+from lasgd.lab.compare.figures import LOG, read_run_output
+from lasgd.lab.compare.verdict import ChaosLimits, Check, verdict
 from lasgd.lab.emulation.faults import Faults
 from lasgd.recipe.settings import Settings
 from lasgd.run_folder.lock import claimed
@@ -30,7 +30,7 @@ MAX_S = 600.0
 
 
 @dataclass(frozen=True)
-class Trial:
+class ChaosResult:
     """What came of a trial."""
 
     checks: list[Check]
@@ -42,7 +42,7 @@ class Trial:
         return not self.interrupted and all(check.holds for check in self.checks)
 
 
-def try_out(settings: Settings, bars: Bars, out: Path) -> Trial:
+def run_chaos_test(settings: Settings, bars: ChaosLimits, out: Path) -> ChaosResult:
     """Trains with the faults of `settings`, whose budget is in seconds, and then without, in the new folder `out`.
 
     Raises LasgdError if one of the runs fails.
@@ -52,13 +52,13 @@ def try_out(settings: Settings, bars: Bars, out: Path) -> Trial:
     with claimed(out), interrupts.caught():
         run = _run(settings, out / "faulty", interrupts, limit_s)
         if run is None:
-            return Trial([], interrupted=True)
+            return ChaosResult([], interrupted=True)
         as_long = settings.model_dump(exclude_unset=True) | {"samples": run["samples"], "seconds": None}
         # Without faults, more ranks may be at work, so it takes no longer.
         calm = _run(Settings.model_validate(as_long | {"faults": Faults()}), out / "calm", interrupts, limit_s)
         if calm is None:
-            return Trial([], interrupted=True)
-    trial = Trial(verdict(run, out / "faulty", calm, bars, settings.world_size))
+            return ChaosResult([], interrupted=True)
+    trial = ChaosResult(verdict(run, out / "faulty", calm, bars, settings.world_size))
     written = {
         "holds": trial.holds,
         "checks": [asdict(check) for check in trial.checks],
@@ -80,7 +80,7 @@ def _run(settings: Settings, folder: Path, interrupts: Interrupts, limit_s: floa
     if interrupts.count:
         return None
     if code != 0 and not _lacks_only_faults(folder):
-        raise LasgdError(f"the run in {folder} has failed: {read_folder(folder).error or last_line(folder / LOG)}")
+        raise LasgdError(f"the run in {folder} has failed: {read_run_output(folder).error or last_line(folder / LOG)}")
     return read_json(folder / "run.json")
 
 

@@ -51,13 +51,13 @@ def simulate(settings: Settings, folder: Path) -> list[str]:
 
 
 @dataclass(frozen=True)
-class Entry:
+class ComparisonEntry:
     """An algorithm with its settings, as one of those that are compared."""
 
     label: str
     """The name in results and report, which no other entry has."""
     algorithm: str
-    own: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    overrides: Mapping[str, Any] = field(default_factory=dict, hash=False)
     """The settings in which the entry differs from the others, by field name."""
     command: Command = field(default=train, compare=False, repr=False)
     can_be_simulated: bool = True
@@ -75,16 +75,16 @@ class Entry:
     @property
     def is_yardstick(self) -> bool:
         """Whether retention can be measured against this entry, because it never communicates."""
-        return self.algorithm == YARDSTICK and self.own.keys() <= {"evaluations"}
+        return self.algorithm == YARDSTICK and self.overrides.keys() <= {"evaluations"}
 
     @property
     def may_be_tuned(self) -> bool:
         """Whether the learning rate may be chosen from the grid."""
-        return "lr" not in self.own and self.algorithm != YARDSTICK
+        return "lr" not in self.overrides and self.algorithm != YARDSTICK
 
     def described(self) -> dict[str, Any]:
         """The entry as compare.json and results.json hold it."""
-        own = Settings.model_construct(**self.own).model_dump(mode="json", include=set(self.own))
+        own = Settings.model_construct(**self.overrides).model_dump(mode="json", include=set(self.overrides))
         return {"label": self.label, "algorithm": self.algorithm, "own": own}
 
     def settings(self, shared: Settings, condition: str, seed: int, lr: float | None = None) -> Settings:
@@ -92,11 +92,11 @@ class Entry:
 
         Raises pydantic's ValidationError where they contradict each other.
         """
-        values = shared.model_dump(exclude_unset=True) | dict(self.own)
+        values = shared.model_dump(exclude_unset=True) | dict(self.overrides)
         values |= {"algorithm": self.algorithm, "condition": condition, "seed": seed}
         return Settings.model_validate(values if lr is None else values | {"lr": lr})
 
 
-def yardstick() -> Entry:
+def yardstick() -> ComparisonEntry:
     """The entry that retention is measured against if no other can be: it is never evaluated, only its speed counts."""
-    return Entry(YARDSTICK, YARDSTICK, {"evaluations": 0})
+    return ComparisonEntry(YARDSTICK, YARDSTICK, {"evaluations": 0})

@@ -24,7 +24,7 @@ ENDED = Path("logs") / "ended.json"
 
 
 @dataclass(frozen=True)
-class Folder:
+class RunOutput:
     """The content of a run folder, whether the run has finished or not."""
 
     run: Mapping[str, Any] | None
@@ -38,7 +38,7 @@ class Folder:
     """Seconds from the start of the run's process to its end; None where they are not known."""
 
 
-def read_folder(folder: Path) -> Folder:
+def read_run_output(folder: Path) -> RunOutput:
     """Reads one run folder. A folder that cannot be read counts as a failed run, with the reason as its error."""
     try:
         ended = read_json(folder / ENDED)
@@ -52,22 +52,22 @@ def read_folder(folder: Path) -> Folder:
         metrics = sorted(map(_by_its_clock, read_metrics(folder / "metrics.jsonl")), key=lambda line: line["samples"])
     except (LasgdError, KeyError, TypeError, OSError, UnicodeDecodeError) as error:
         if not (folder / "logs").exists():
-            return Folder(None, (), status="missing", error=None, took_s=took_s)
+            return RunOutput(None, (), status="missing", error=None, took_s=took_s)
         if reason:
-            return Folder(None, (), status="failed", error=reason, took_s=took_s)
+            return RunOutput(None, (), status="failed", error=reason, took_s=took_s)
         if code in (130, -2):
-            return Folder(
+            return RunOutput(
                 None, (), status="interrupted", error="interrupted before anything was written", took_s=took_s
             )
         if code is None and not (folder / "run.json").exists():
-            return Folder(
+            return RunOutput(
                 None, (), status="interrupted", error="the comparison ended before this run did", took_s=took_s
             )
         said = last_line(folder / LOG) or (str(error) if (folder / "run.json").exists() else "no output")
-        return Folder(None, (), status="failed", error=f"exit code {code}: {said}", took_s=took_s)
+        return RunOutput(None, (), status="failed", error=f"exit code {code}: {said}", took_s=took_s)
     if reason and run["status"] != "finished":
-        return Folder(run, metrics, status="failed", error=reason, took_s=took_s)
-    return Folder(run, metrics, run["status"], error=run.get("error"), took_s=took_s)
+        return RunOutput(run, metrics, status="failed", error=reason, took_s=took_s)
+    return RunOutput(run, metrics, run["status"], error=run.get("error"), took_s=took_s)
 
 
 def crossing(metrics: Sequence[Mapping[str, Any]], target: float, over: str) -> float | None:
@@ -110,7 +110,7 @@ def steps_per_s(run: Mapping[str, Any]) -> float | None:
     return total or None
 
 
-def figures(found: Folder) -> dict[str, Any]:
+def figures(found: RunOutput) -> dict[str, Any]:
     """The figures of a run in results.json that do not depend on other runs."""
     run: Mapping[str, Any] = found.run or {}
     ranks, final = run.get("ranks") or (), run.get("final") or {}

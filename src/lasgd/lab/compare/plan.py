@@ -18,25 +18,25 @@ from pathlib import Path
 from typing import Any, Literal
 
 from lasgd.errors import ConfigurationError
-from lasgd.lab.compare.entry import Entry, yardstick
+from lasgd.lab.compare.entry import ComparisonEntry, yardstick
 from lasgd.recipe.settings import Settings, option
 from lasgd.run_folder.records import read_json, write_json_atomically
 
 FILE = "compare.json"
-TARGET_SHARE = 0.95
+TARGET_FRACTION = 0.95
 """The default target, as a share of the final accuracy that the reference reaches."""
 
-Tune = Literal["real", "virtual"]
+TuningMode = Literal["real", "virtual"]
 
 _MAY_CHANGE = frozenset({"timeout_s", "start_timeout_s", "workers"})
 """Settings that do not affect any figure, so they may differ between the calls of a comparison."""
 
 
 @dataclass(frozen=True)
-class Cell:
+class PlannedRun:
     """One run of the comparison."""
 
-    entry: Entry
+    entry: ComparisonEntry
     condition: str
     seed: int
     lr: float | None = None
@@ -52,19 +52,19 @@ class Cell:
 
 
 @dataclass(frozen=True)
-class Plan:
+class ComparisonPlan:
     """What a comparison consists of."""
 
     shared: Settings
-    entries: tuple[Entry, ...]
+    entries: tuple[ComparisonEntry, ...]
     conditions: tuple[str, ...]
     seeds: tuple[int, ...]
     reference: str
     """The label of the entry that the others are compared with, and that gives the default target."""
     target: float | None = None
-    """The top-1 accuracy to be reached; None: under each condition, TARGET_SHARE of the reference's final one."""
+    """The top-1 accuracy to be reached; None: under each condition, TARGET_FRACTION of the reference's final one."""
     lr_grid: tuple[float, ...] = ()
-    tune: Tune = "real"
+    tune: TuningMode = "real"
     tuning_seed: int = 0
     command: str = ""
     """The command line that asks for this plan."""
@@ -80,13 +80,13 @@ class Plan:
                 raise ConfigurationError(f"two entries would share the folder {entry.slug!r}: give them other labels.")
 
     @property
-    def with_yardstick(self) -> tuple[Entry, ...]:
+    def with_yardstick(self) -> tuple[ComparisonEntry, ...]:
         """The entries, with the yardstick at the end unless it is one of them."""
         if any(entry.is_yardstick for entry in self.entries):
             return self.entries
         return (*self.entries, yardstick())
 
-    def order(self, number: int) -> tuple[Entry, ...]:
+    def order(self, number: int) -> tuple[ComparisonEntry, ...]:
         """The entries and the yardstick in the order of round `number`: each round begins with the next entry."""
         entries = self.with_yardstick
         begin = number % len(entries)
@@ -98,15 +98,15 @@ class Plan:
         entries = [entry.described() for entry in self.entries]
         return [*self.earlier, {"entries": entries, "conditions": list(self.conditions), "seeds": list(self.seeds)}]
 
-    def is_tuned(self, entry: Entry) -> bool:
+    def is_tuned(self, entry: ComparisonEntry) -> bool:
         """Whether the entry's learning rate is chosen from the grid."""
         return bool(self.lr_grid) and entry.may_be_tuned
 
-    def lr_of(self, entry: Entry, condition: str) -> float | None:
+    def lr_of(self, entry: ComparisonEntry, condition: str) -> float | None:
         """The chosen learning rate; None before the choice, and for entries that are not tuned."""
         return self.chosen.get(condition, {}).get(entry.label) if self.is_tuned(entry) else None
 
-    def borrowed_lr(self, entry: Entry, condition: str) -> float | None:
+    def borrowed_lr(self, entry: ComparisonEntry, condition: str) -> float | None:
         """The learning rate that the entry takes over from another condition or entry; None where there is none."""
         of_all = [self.chosen.get(condition, {})]
         if entry.is_tuned_once:
@@ -117,12 +117,12 @@ class Plan:
                     return of_condition[label]
         return None
 
-    def is_tried(self, entry: Entry, condition: str) -> bool:
+    def is_tried(self, entry: ComparisonEntry, condition: str) -> bool:
         """Whether the entry still has to try the grid under this condition."""
         waits = any(entry.tuned_as == other.label and self.is_tuned(other) for other in self.entries)
         return self.is_tuned(entry) and not waits and self.borrowed_lr(entry, condition) is None
 
-    def tries(self, condition: str) -> Iterator[Cell]:
+    def tries(self, condition: str) -> Iterator[PlannedRun]:
         """The runs that are needed to choose learning rates under one condition.
 
         Each value of the grid is tried with all entries before the next one. Entries that need no choice run with the
@@ -132,20 +132,20 @@ class Plan:
         for index, lr in enumerate(self.lr_grid):
             for entry in self.order(index):
                 if self.is_tried(entry, condition):
-                    yield Cell(entry, condition, seed, lr, is_virtual=not real and entry.can_be_simulated)
+                    yield PlannedRun(entry, condition, seed, lr, is_virtual=not real and entry.can_be_simulated)
                 elif not self.is_tuned(entry) and index == 0 and seed in self.seeds and real:
-                    yield Cell(entry, condition, seed)
+                    yield PlannedRun(entry, condition, seed)
 
-    def cells(self, seed: int, condition: str) -> Iterator[Cell]:
+    def cells(self, seed: int, condition: str) -> Iterator[PlannedRun]:
         """The runs of one seed under one condition, in order; `lr` is None where no learning rate has been chosen."""
         for entry in self.order(self.seeds.index(seed)):
-            yield Cell(entry, condition, seed, lr=self.lr_of(entry, condition))
+            yield PlannedRun(entry, condition, seed, lr=self.lr_of(entry, condition))
 
-    def typed_as(self, command: str) -> Plan:
+    def typed_as(self, command: str) -> ComparisonPlan:
         """The same plan with its command line."""
         return replace(self, command=command)
 
-    def with_choice(self, condition: str, label: str, lr: float) -> Plan:
+    def with_choice(self, condition: str, label: str, lr: float) -> ComparisonPlan:
         """The same plan with one more chosen learning rate."""
         chosen = {name: dict(of_entry) for name, of_entry in self.chosen.items()}
         chosen.setdefault(condition, {})[label] = lr
@@ -160,7 +160,7 @@ def condition_slug(condition: str) -> str:
 # What is stored
 
 
-def store(plan: Plan, out: Path) -> None:
+def store(plan: ComparisonPlan, out: Path) -> None:
     """Writes compare.json into the folder. Raises LasgdError."""
     write_json_atomically(
         out / FILE,
@@ -178,7 +178,7 @@ def store(plan: Plan, out: Path) -> None:
     )
 
 
-def going_on(plan: Plan, out: Path) -> Plan:
+def resume_plan(plan: ComparisonPlan, out: Path) -> ComparisonPlan:
     """`plan`, with the earlier calls and chosen learning rates that are stored in the folder `out`, if there are any.
 
     Raises ConfigurationError, which names the differences, where the folder's comparison has other shared settings.
@@ -215,7 +215,7 @@ def read_stored(out: Path) -> dict[str, Any]:
     return stored
 
 
-def _differences(stored: Mapping[str, Any], plan: Plan) -> Iterable[str]:
+def _differences(stored: Mapping[str, Any], plan: ComparisonPlan) -> Iterable[str]:
     before, now = stored["shared"], plan.shared.model_dump(mode="json")
     defaults = Settings().model_dump(mode="json")
     for name in now:

@@ -14,8 +14,8 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from lasgd.lab.compare.figures import Folder, percent, seconds
-from lasgd.lab.compare.plan import Cell
+from lasgd.lab.compare.figures import RunOutput, percent, seconds
+from lasgd.lab.compare.plan import PlannedRun
 from lasgd.processes.terminal import Terminal
 from lasgd.recipe.display.progress_view import duration
 
@@ -24,23 +24,23 @@ ROWS = 12  # of the table while the comparison runs; the report has all runs
 _SHARE = re.compile(r"\((\d+)%\)")
 
 
-class Progress:
+class ComparisonProgress:
     """Shows one comparison; a context manager. A terminal gets a moving display, and a file a line for each event."""
 
     def __init__(self, console: Console | None = None) -> None:
         self._console = console or Terminal()
         self._live: Live | None = None
-        self._left: Sequence[Cell] = ()
+        self._left: Sequence[PlannedRun] = ()
         self._done = 0
-        self._took_s: dict[Cell, float] = {}
-        self._present: Cell | None = None
+        self._took_s: dict[PlannedRun, float] = {}
+        self._present: PlannedRun | None = None
         self._since_s = time.monotonic()
         self._tail: Callable[[], str] = str
         self._said_last = ""
         self._results: Mapping[str, Any] = {"runs": []}
         self._failed = 0
 
-    def __enter__(self) -> Progress:
+    def __enter__(self) -> ComparisonProgress:
         if self._console.is_terminal:
             self._live = Live(console=self._console, get_renderable=self.render, refresh_per_second=4, transient=True)
             self._live.start()
@@ -57,11 +57,11 @@ class Progress:
         """Sets the number of runs that earlier calls have finished."""
         self._done = finished
 
-    def plan(self, left: Sequence[Cell]) -> None:
+    def plan(self, left: Sequence[PlannedRun]) -> None:
         """Sets the runs that are left, with the one that begins next."""
         self._left = left
 
-    def begin(self, cell: Cell, tail: Callable[[], str]) -> None:
+    def begin(self, cell: PlannedRun, tail: Callable[[], str]) -> None:
         """Shows that a run begins; `tail` returns the last line that the run has printed."""
         self._present, self._tail, self._since_s = cell, tail, time.monotonic()
         if self._live is None:
@@ -72,7 +72,7 @@ class Progress:
         """Updates the last line of the present run; called a few times a second."""
         self._said_last = self._tail()
 
-    def end(self, cell: Cell, found: Folder) -> None:
+    def end(self, cell: PlannedRun, found: RunOutput) -> None:
         """Shows that a run has ended, and how."""
         self._present, self._said_last = None, ""
         self._done += found.status in ("finished", "failed")
@@ -136,7 +136,7 @@ class Progress:
             seconds -= min(time.monotonic() - self._since_s, self._expected_s(self._present))
         return f"about {duration(seconds)} left"
 
-    def _expected_s(self, cell: Cell) -> float:
+    def _expected_s(self, cell: PlannedRun) -> float:
         """The mean duration of runs with the same entry and condition, else with the same condition, else of all."""
         groups: dict[int, list[float]] = defaultdict(list)
         for other, took_s in self._took_s.items():
@@ -146,7 +146,7 @@ class Progress:
         return sum(nearest) / len(nearest)
 
 
-def named(cell: Cell) -> str:
+def named(cell: PlannedRun) -> str:
     """Names one run for people."""
     lr = "" if cell.lr is None else f", lr {cell.lr:g}"
     return f"{cell.entry.label}, {cell.condition}, seed {cell.seed}{lr}{', virtual' if cell.is_virtual else ''}"

@@ -9,25 +9,25 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from lasgd.lab.compare.entry import Entry, yardstick
-from lasgd.lab.compare.figures import Folder, figures, mean, read_folder, to_target
-from lasgd.lab.compare.plan import TARGET_SHARE, Cell, Plan
+from lasgd.lab.compare.entry import ComparisonEntry, yardstick
+from lasgd.lab.compare.figures import RunOutput, figures, mean, read_run_output, to_target
+from lasgd.lab.compare.plan import TARGET_FRACTION, ComparisonPlan, PlannedRun
 from lasgd.run_folder.records import environment
 
 FILE = "results.json"
 
 
-class Folders:
+class RunOutputCache:
     """Reads the run folders of a comparison, and those of finished runs only once."""
 
     def __init__(self, out: Path) -> None:
         self._out = out
-        self._finished: dict[Path, Folder] = {}
+        self._finished: dict[Path, RunOutput] = {}
 
-    def read(self, cell: Cell) -> Folder:
+    def read(self, cell: PlannedRun) -> RunOutput:
         """The present content of the cell's run folder."""
         if cell.folder not in self._finished:
-            found = read_folder(self._out / cell.folder)
+            found = read_run_output(self._out / cell.folder)
             if found.status != "finished":
                 return found
             self._finished[cell.folder] = found
@@ -38,8 +38,8 @@ class Folders:
 class LearningRateTrial:
     """A run that tries a learning rate of the grid, and its folder."""
 
-    cell: Cell
-    found: Folder
+    cell: PlannedRun
+    found: RunOutput
 
     @property
     def loss(self) -> float:
@@ -60,14 +60,16 @@ def is_at_edge(lr: float, grid: Sequence[float]) -> bool:
     return len(grid) > 1 and lr in (min(grid), max(grid))
 
 
-def results(plan: Plan, folders: Folders) -> dict[str, Any]:
+def results(plan: ComparisonPlan, folders: RunOutputCache) -> dict[str, Any]:
     """The object in results.json."""
     entries = _entries(plan)
     found = {cell: folders.read(cell) for cell in dict.fromkeys(_cells(plan, entries))}
     conditions = list(dict.fromkeys(cell.condition for cell in found))
     targets = {condition: _target(plan, condition, found) for condition in conditions}
     own = next((entry for entry in entries.values() if entry.is_yardstick), yardstick())
-    yardsticks = {cell: folders.read(cell) for cell in dict.fromkeys(Cell(own, c.condition, c.seed) for c in found)}
+    yardsticks = {
+        cell: folders.read(cell) for cell in dict.fromkeys(PlannedRun(own, c.condition, c.seed) for c in found)
+    }
     run_state = {(cell.condition, cell.seed): figures(folder)["steps_per_s"] for cell, folder in yardsticks.items()}
     return {
         "runs": [
@@ -92,30 +94,33 @@ def results(plan: Plan, folders: Folders) -> dict[str, Any]:
     }
 
 
-def _entries(plan: Plan) -> dict[str, Entry]:
+def _entries(plan: ComparisonPlan) -> dict[str, ComparisonEntry]:
     """The entries of all calls by label, in the order in which they were first asked for."""
     own = {entry.label: entry for entry in plan.entries}
     asked = {entry["label"]: entry for call in plan.asked for entry in call["entries"]}
-    return {label: own.get(label) or Entry(label, entry["algorithm"], entry["own"]) for label, entry in asked.items()}
+    return {
+        label: own.get(label) or ComparisonEntry(label, entry["algorithm"], entry["own"])
+        for label, entry in asked.items()
+    }
 
 
-def _cells(plan: Plan, entries: Mapping[str, Entry]) -> Iterator[Cell]:
+def _cells(plan: ComparisonPlan, entries: Mapping[str, ComparisonEntry]) -> Iterator[PlannedRun]:
     """Every run that any call has asked for, condition by condition."""
     for call in plan.asked:
         for condition in call["conditions"]:
             for described in call["entries"]:
                 entry = entries[described["label"]]
                 for seed in call["seeds"]:
-                    yield Cell(entry, condition, seed, lr=plan.lr_of(entry, condition))
+                    yield PlannedRun(entry, condition, seed, lr=plan.lr_of(entry, condition))
 
 
-def _rule(plan: Plan) -> str:
+def _rule(plan: ComparisonPlan) -> str:
     if plan.target is not None:
         return f"top-1 of {plan.target:g}, as given"
-    return f"{TARGET_SHARE:g} of the mean final top-1 of {plan.reference} under the same condition"
+    return f"{TARGET_FRACTION:g} of the mean final top-1 of {plan.reference} under the same condition"
 
 
-def _target(plan: Plan, condition: str, found: Mapping[Cell, Folder]) -> float | None:
+def _target(plan: ComparisonPlan, condition: str, found: Mapping[PlannedRun, RunOutput]) -> float | None:
     if plan.target is not None:
         return plan.target
     reached = mean(
@@ -123,10 +128,12 @@ def _target(plan: Plan, condition: str, found: Mapping[Cell, Folder]) -> float |
         for cell, folder in found.items()
         if cell.condition == condition and cell.entry.label == plan.reference
     )
-    return None if reached is None else TARGET_SHARE * reached
+    return None if reached is None else TARGET_FRACTION * reached
 
 
-def _run(plan: Plan, cell: Cell, found: Folder, target: float | None, run_state: float | None) -> dict[str, Any]:
+def _run(
+    plan: ComparisonPlan, cell: PlannedRun, found: RunOutput, target: float | None, run_state: float | None
+) -> dict[str, Any]:
     known = figures(found)
     error = known.pop("error")
     if plan.is_tuned(cell.entry) and cell.lr is None:
@@ -136,7 +143,7 @@ def _run(plan: Plan, cell: Cell, found: Folder, target: float | None, run_state:
         "algorithm": cell.entry.label,
         "condition": cell.condition,
         "seed": cell.seed,
-        "lr": cell.lr if cell.lr is not None else cell.entry.own.get("lr", plan.shared.lr),
+        "lr": cell.lr if cell.lr is not None else cell.entry.overrides.get("lr", plan.shared.lr),
         **known,
         "retention": rate / run_state if rate and run_state else None,
         **to_target(found.metrics, target if known["status"] == "finished" else None),
@@ -146,7 +153,7 @@ def _run(plan: Plan, cell: Cell, found: Folder, target: float | None, run_state:
 
 
 def _grid(
-    plan: Plan, entries: Mapping[str, Entry], conditions: Sequence[str], folders: Folders
+    plan: ComparisonPlan, entries: Mapping[str, ComparisonEntry], conditions: Sequence[str], folders: RunOutputCache
 ) -> Iterator[dict[str, Any]]:
     """The learning rates that have been tried, with their results."""
     tuned = [entry for entry in entries.values() if plan.is_tuned(entry)]
@@ -171,8 +178,10 @@ def _grid(
             }
 
 
-def trials(plan: Plan, entry: Entry, condition: str, folders: Folders) -> list[LearningRateTrial]:
+def trials(
+    plan: ComparisonPlan, entry: ComparisonEntry, condition: str, folders: RunOutputCache
+) -> list[LearningRateTrial]:
     """A trial for each learning rate of the grid, for one entry under one condition; some may not have run yet."""
     is_virtual = plan.tune == "virtual" and entry.can_be_simulated
-    cells = [Cell(entry, condition, plan.tuning_seed, lr, is_virtual) for lr in plan.lr_grid]
+    cells = [PlannedRun(entry, condition, plan.tuning_seed, lr, is_virtual) for lr in plan.lr_grid]
     return [LearningRateTrial(cell, folders.read(cell)) for cell in cells]

@@ -15,7 +15,7 @@ from lasgd.run_folder.step_log import Step, read_steps
 
 
 @dataclass(frozen=True)
-class Bars:
+class ChaosLimits:
     """What the faults may cost."""
 
     gap_s: float = 0.1
@@ -36,13 +36,15 @@ class Check:
     holds: bool
 
 
-def verdict(run: Mapping[str, Any], folder: Path, calm: Mapping[str, Any], bars: Bars, ranks: int) -> list[Check]:
+def verdict(
+    run: Mapping[str, Any], folder: Path, calm: Mapping[str, Any], bars: ChaosLimits, ranks: int
+) -> list[Check]:
     """The checks of a finished run with faults that began with `ranks`, and the `calm` run's run.json."""
     steps, faults = read_steps(folder), run["faults"]
     happened = sum(fault["happened_s"] is not None for fault in faults)
     usual_s = statistics.median(later.at - earlier.at for log in steps.values() for earlier, later in pairwise(log))
     gap_s, who = max(_gaps(steps, _windows(faults, folder)), default=(0.0, 0))
-    pause_s = stall_timeout_s(steps)
+    pause_s = longest_round_gap_s(steps)
     points = 100 * (run["final"]["top1"] - calm["final"]["top1"])
     there, expected = _there_at_end(run), _expected_at_end(faults, ranks)
     is_identical = run["replicas_identical"] is True
@@ -79,7 +81,7 @@ def _listed(ranks: Sequence[int]) -> str:
     return ", ".join(map(str, ranks)) or "none"
 
 
-def stall_timeout_s(steps: Mapping[int, Sequence[Step]]) -> float:
+def longest_round_gap_s(steps: Mapping[int, Sequence[Step]]) -> float:
     """The longest time in which no rank has seen a new round, from the first one on.
 
     Time in which the machine had no core for a rank does not count.

@@ -8,14 +8,14 @@ from typing import Any
 import numpy as np
 
 from lasgd.lab.compare.figures import percent
+from lasgd.lab.report.comparison_data import ComparisonData, Run, spread
 from lasgd.lab.report.looks import FAINT, INK, Look, figure, svg
-from lasgd.lab.report.source import Run, Source, spread
 
 POINTS = 80  # of a curve that is a mean over seeds
 _AXES = {"wall_s": "seconds of training", "samples": "samples of all ranks"}
 
 
-def curves(source: Source, condition: str, looks: dict[str, Look], over: str) -> str | None:
+def curves(source: ComparisonData, condition: str, looks: dict[str, Look], over: str) -> str | None:
     """Top-1 accuracy over seconds or samples under one condition; None where no run was evaluated."""
     made, axes = figure(5.2, 3.4)
     labels = source.labels(condition)
@@ -49,7 +49,7 @@ def curves(source: Source, condition: str, looks: dict[str, Look], over: str) ->
     return svg(made, f"Top-1 against {_AXES[over]}, condition {condition}, with a line for each algorithm.")
 
 
-def consensus(source: Source, condition: str, looks: dict[str, Look]) -> str | None:
+def consensus(source: ComparisonData, condition: str, looks: dict[str, Look]) -> str | None:
     """The distance of the replicas from their mean over samples; None where no run has measured it."""
     made, axes = figure(5.2, 3.0)
     drawn = False
@@ -73,7 +73,7 @@ def consensus(source: Source, condition: str, looks: dict[str, Look]) -> str | N
     return svg(made, f"Consensus distance against samples, condition {condition}.")
 
 
-def histogram(source: Source, condition: str, looks: dict[str, Look]) -> str | None:
+def histogram(source: ComparisonData, condition: str, looks: dict[str, Look]) -> str | None:
     """The share of merges with each staleness; None where no run has counted them."""
     made, axes = figure(5.2, 3.0)
     drawn = False
@@ -100,7 +100,7 @@ def histogram(source: Source, condition: str, looks: dict[str, Look]) -> str | N
     return svg(made, f"Histogram of staleness, condition {condition}.")
 
 
-def bars(source: Source, looks: dict[str, Look], of: Callable[[Run], float | None], name: str) -> str | None:
+def bars(source: ComparisonData, looks: dict[str, Look], of: Callable[[Run], float | None], name: str) -> str | None:
     """A bar with the share `of(run)` for each entry and condition; None where no run has it."""
     conditions = [condition for condition in source.conditions if source.labels(condition)]
     most = max((len(source.labels(condition)) for condition in conditions), default=0)

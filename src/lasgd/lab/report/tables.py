@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from lasgd.lab.compare.figures import mean, n_bytes, percent, seconds
-from lasgd.lab.report.source import Run, Source, spread
+from lasgd.lab.report.comparison_data import ComparisonData, Run, spread
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,7 @@ class Ratio:
         return f"{self.value:.2f} x"
 
 
-def ratio(source: Source, condition: str, label: str) -> Ratio | None:
+def ratio(source: ComparisonData, condition: str, label: str) -> Ratio | None:
     """Compares an entry with the reference; None where there is no seed with which both reached the target."""
     own, other = (
         {
@@ -84,7 +84,7 @@ def ratio(source: Source, condition: str, label: str) -> Ratio | None:
     return Ratio(sum(other[seed] for seed in both) / sum(own[seed] for seed in both), len(both))
 
 
-def to_target(source: Source, condition: str) -> Table:
+def to_target(source: ComparisonData, condition: str) -> Table:
     """The time to the target under one condition, with a row for each entry, the fastest first."""
     rows = []
     for label in source.labels(condition):
@@ -110,7 +110,7 @@ def to_target(source: Source, condition: str) -> Table:
     return Table.of([row for _, row in sorted(rows, key=lambda found: found[0])], left=["algorithm"])
 
 
-def run_state(source: Source) -> Table:
+def run_state(source: ComparisonData) -> Table:
     """Retention and waiting, with a row for each entry and condition."""
     rows = [
         {
@@ -133,7 +133,7 @@ def waited_share(run: Run) -> float | None:
     return waited_s / wall_s if wall_s and waited_s is not None else None
 
 
-def traffic(source: Source) -> Table:
+def traffic(source: ComparisonData) -> Table:
     """Staleness and bytes, with a row for each entry and condition."""
     rows = []
     for label, condition, runs in source.groups():
@@ -159,7 +159,7 @@ def _bytes_per_1000(run: Run) -> float | None:
     return 1000 * sum(rank["bytes_sent"] for rank in ranks) / samples if samples and ranks else None
 
 
-def grid(source: Source) -> Table:
+def grid(source: ComparisonData) -> Table:
     """The final loss by learning rate, with a row for each entry and condition, and the chosen one in brackets."""
     values = sorted({trial["lr"] for trial in source.grid})
     cells: dict[tuple[str, str], dict[float, Mapping[str, Any]]] = {}
@@ -178,7 +178,7 @@ def _trial(trial: Mapping[str, Any] | None) -> str:
     return f"[{said}]" if trial["chosen"] else said
 
 
-def all_runs(source: Source) -> Table:
+def all_runs(source: ComparisonData) -> Table:
     """All runs, with the reason why a run did not finish."""
     rows = []
     for run in source.runs:
@@ -202,14 +202,14 @@ def all_runs(source: Source) -> Table:
     return Table.of(rows, left=["algorithm", "condition", "status", "folder"], marked=unfinished)
 
 
-def settings(source: Source) -> Table:
+def settings(source: ComparisonData) -> Table:
     """The settings that all runs shared."""
     hidden = {"algorithm", "condition", "seed"}
     rows = [(name.replace("_", "-"), value) for name, value in _shared(source, "settings") if name not in hidden]
     return Table(("setting", "value"), rows, frozenset({0, 1}))
 
 
-def own_settings(source: Source) -> Table:
+def own_settings(source: ComparisonData) -> Table:
     """The settings in which entries differ from the others."""
     rows = [
         [label, entry["algorithm"], ", ".join(f"{k.replace('_', '-')} {_value(v)}" for k, v in entry["own"].items())]
@@ -218,7 +218,7 @@ def own_settings(source: Source) -> Table:
     return Table(("entry", "algorithm", "settings of its own"), rows, frozenset({0, 1, 2}))
 
 
-def machine(source: Source) -> Table:
+def machine(source: ComparisonData) -> Table:
     """The machine and the versions on which the figures depend."""
     rows = [(name.replace("_", " "), value) for name, value in _shared(source, "environment")]
     emulation = sorted({run.figures["link_emulation"] for run in source.runs if run.figures["link_emulation"]})
@@ -226,7 +226,7 @@ def machine(source: Source) -> Table:
     return Table(("machine", ""), rows, frozenset({0, 1}))
 
 
-def _shared(source: Source, part: str) -> Iterator[tuple[str, str]]:
+def _shared(source: ComparisonData, part: str) -> Iterator[tuple[str, str]]:
     """(name, value) of what `part` of results.json holds; where comparisons differ, with the value of each."""
     for name in dict.fromkeys(name for found in source.results for name in found[part]):
         values = [_value(found[part].get(name)) for found in source.results]

@@ -46,7 +46,7 @@ _FLOATING_POINT = frozenset({"F64", "F32", "F16", "BF16"})
 
 
 @dataclass(frozen=True)
-class Measured:
+class ClusterProfile:
     """A cluster and the model that it trains, measured by a run or described by the user."""
 
     ranks: int
@@ -54,11 +54,11 @@ class Measured:
     network: Network
     vector: Vector
     batch_size: int
-    said: Sequence[str] = ()
+    notes: Sequence[str] = ()
     """A sentence for each figure that says where it comes from."""
 
 
-def read_measured(run_folder: Path, ranks: int | None = None) -> Measured:
+def read_cluster_profile(run_folder: Path, ranks: int | None = None) -> ClusterProfile:
     """The cluster and model of the finished run in `run_folder`, with `ranks` ranks (None: as many as the run had).
 
     Raises ConfigurationError, naming the folder or file, where there is no finished run or it says nothing about the
@@ -116,7 +116,7 @@ def read_measured(run_folder: Path, ranks: int | None = None) -> Measured:
         )
     elif ranks < run.world_size:
         said.append(f"ranks: {ranks}, the first of {run.world_size} that were measured")
-    return Measured(ranks, Trace(_repeated(times, ranks)), network, vector, batch_size, said)
+    return ClusterProfile(ranks, Trace(_repeated(times, ranks)), network, vector, batch_size, said)
 
 
 # Step times

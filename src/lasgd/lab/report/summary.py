@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from lasgd.errors import counted
 from lasgd.lab.compare.entry import YARDSTICK
 from lasgd.lab.compare.figures import percent, seconds
-from lasgd.lab.report.source import Run, Source, spread
+from lasgd.lab.report.comparison_data import ComparisonData, Run, spread
 from lasgd.lab.report.tables import ratio
 from lasgd.recipe.display.live import OVERRUN_LIMIT
 
@@ -17,7 +17,7 @@ NEAR = 1.05
 LATER_SHOWN = 3
 
 
-def compared(source: Source) -> str:
+def compared(source: ComparisonData) -> str:
     """A sentence about what was compared."""
     settings = source.results[0]["settings"]
     seeds = sorted({run.seed for run in source.runs})
@@ -36,13 +36,13 @@ def compared(source: Source) -> str:
     )
 
 
-def targets(source: Source) -> str:
+def targets(source: ComparisonData) -> str:
     """A sentence about the target accuracy."""
     reached = ", ".join(f"{percent(top1)} in {condition}" for condition, top1 in source.targets.items())
     return f"Target: {'; '.join(source.rules)}: {reached}."
 
 
-def reading(source: Source, condition: str) -> str:
+def reading(source: ComparisonData, condition: str) -> str:
     """A sentence about who reached the target first under one condition."""
     if source.targets[condition] is None:
         return f"there is no target, because no run of {source.reference} has finished."
@@ -80,12 +80,12 @@ def reading(source: Source, condition: str) -> str:
     return f"{'; '.join(said) or 'no run has finished'}."
 
 
-def warnings(source: Source) -> list[str]:
+def warnings(source: ComparisonData) -> list[str]:
     """Reasons not to rely on some of the figures, the most serious first."""
     return [*_failures(source), *_doubts(source), *_grid(source), *_spread(source)]
 
 
-def _failures(source: Source) -> Iterator[str]:
+def _failures(source: ComparisonData) -> Iterator[str]:
     for run in source.runs:
         status = run.figures["status"]
         if status in ("failed", "interrupted") or (status == "missing" and run.figures["error"]):
@@ -96,7 +96,7 @@ def _failures(source: Source) -> Iterator[str]:
         yield f"{counted(missing, 'run')} of {len(source.runs):,} not started: the same command continues with them."
 
 
-def _doubts(source: Source) -> Iterator[str]:
+def _doubts(source: ComparisonData) -> Iterator[str]:
     for label, condition, runs in source.groups():
         where = f"{label}, {condition}"
         if overruns := _overruns(runs):
@@ -127,7 +127,7 @@ def _overruns(runs: Iterable[Run]) -> list[float]:
     return [share for share in shares if share > OVERRUN_LIMIT]
 
 
-def _grid(source: Source) -> Iterator[str]:
+def _grid(source: ComparisonData) -> Iterator[str]:
     at_edge: dict[str, list[str]] = {}
     for trial in source.grid:
         if trial["at_edge"]:
@@ -139,7 +139,7 @@ def _grid(source: Source) -> Iterator[str]:
         )
 
 
-def _spread(source: Source) -> Iterator[str]:
+def _spread(source: ComparisonData) -> Iterator[str]:
     for label, condition, runs in source.groups():
         asked = len(source.of(condition, label))
         if len(runs) < asked:

@@ -12,7 +12,7 @@ import torch
 from helpers import alone, small_model, train_step
 from lasgd.cli.app import main
 from lasgd.errors import ConfigurationError
-from lasgd.lab.report.write import write
+from lasgd.lab.report.writer import write
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from lasgd.lab.report.source import Run
+from lasgd.lab.report.comparison_data import Run
 
 SECONDS = 10.0
 COLUMNS = 800

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 from lasgd.errors import ConfigurationError, counted
-from lasgd.lab.compare.figures import figures, n_bytes, percent, read_folder, seconds
+from lasgd.lab.compare.figures import figures, n_bytes, percent, read_run_output, seconds
+from lasgd.lab.report.comparison_data import Run
 from lasgd.lab.report.looks import DARK, LIGHT, css_variables, figure, looks, svg
-from lasgd.lab.report.source import Run
-from lasgd.lab.report.strips import strip
 from lasgd.lab.report.tables import Table, number
+from lasgd.lab.report.timeline_chart import strip
 from lasgd.recipe.display.live import warnings
 from lasgd.run_folder.progress import read_progress
 
@@ -29,7 +29,7 @@ class RunPage:
 
     def __init__(self, folder: Path):
         """Raises ConfigurationError if the folder has no run that has ended."""
-        found = read_folder(folder)
+        found = read_run_output(folder)
         if found.run is None:
             raise ConfigurationError(
                 f"{folder} holds no results.json of a comparison, and no run that has ended. While a run lasts, look "

@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 
-import lasgd.lab.compare.engine as engine
+import lasgd.lab.compare.runner as engine
 from compare_folders import plan, write_run_folder
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.lab.compare.engine import Compared, Comparison
-from lasgd.lab.compare.entry import Entry
+from lasgd.lab.compare.entry import ComparisonEntry
 from lasgd.lab.compare.figures import LOG
-from lasgd.lab.compare.plan import Cell, Plan
-from lasgd.lab.compare.progress import Progress
+from lasgd.lab.compare.plan import ComparisonPlan, PlannedRun
+from lasgd.lab.compare.progress import ComparisonProgress
+from lasgd.lab.compare.runner import ComparisonResult, ComparisonRunner
 from lasgd.run_folder.lock import claimed
 
 
@@ -41,25 +41,27 @@ class Runs:
             log.write_text("what it said last\n")
             return how
         write_run_folder(
-            Path(folder), Cell(Entry("x", settings.algorithm), str(settings.condition), settings.seed), **how
+            Path(folder),
+            PlannedRun(ComparisonEntry("x", settings.algorithm), str(settings.condition), settings.seed),
+            **how,
         )
         return 0 if how.get("status", "finished") == "finished" else 1
 
-    def entry(self, label: str, **own: Any) -> Entry:
+    def entry(self, label: str, **own: Any) -> ComparisonEntry:
         def command(settings: Any, folder: Path) -> list[Any]:
             lr = f" lr {settings.lr:g}" if "lr" in settings.model_fields_set else ""
             return [f"{label} {settings.condition} {settings.seed}{lr}", settings, str(folder)]
 
-        return Entry(label, label, own, command)
+        return ComparisonEntry(label, label, own, command)
 
 
-class Quiet(Progress):
+class Quiet(ComparisonProgress):
     def __init__(self) -> None:
         super().__init__()
-        self.said: list[str] = []
+        self.notes: list[str] = []
 
     def say(self, text: str, style: str = "") -> None:
-        self.said.append(text)
+        self.notes.append(text)
 
 
 @pytest.fixture
@@ -70,11 +72,11 @@ def runs(monkeypatch):
     return runs
 
 
-def compared(runs: Runs, out: Path, labels: str = "a,independent", **changes: Any) -> Compared:
-    return Comparison(asked(runs, labels, **changes), out, Quiet()).run()
+def compared(runs: Runs, out: Path, labels: str = "a,independent", **changes: Any) -> ComparisonResult:
+    return ComparisonRunner(asked(runs, labels, **changes), out, Quiet()).run()
 
 
-def asked(runs: Runs, labels: str = "a,independent", **changes: Any) -> Plan:
+def asked(runs: Runs, labels: str = "a,independent", **changes: Any) -> ComparisonPlan:
     return replace(plan(labels, **changes), entries=tuple(map(runs.entry, labels.split(","))))
 
 
@@ -188,7 +190,7 @@ def test_a_rate_from_elsewhere_is_used_without_trying(runs, tmp_path):
     runs.how = lambda name, settings: {"loss": abs(settings.lr - 0.2) + 0.1}
     entries = (same, once, runs.entry("independent"))
     wanted = replace(plan("a", conditions=("fast", "slow"), lr_grid=(0.1, 0.2)), entries=entries)
-    outcome = Comparison(wanted, tmp_path / "out", Quiet()).run()
+    outcome = ComparisonRunner(wanted, tmp_path / "out", Quiet()).run()
     assert sorted(runs.started) == [
         *("independent fast 0", "independent slow 0", "once fast 0 lr 0.1", "once fast 0 lr 0.2"),
         *("once slow 0 lr 0.2", "same fast 0 lr 0.2", "same slow 0 lr 0.2"),
@@ -235,7 +237,7 @@ def test_an_interrupt_in_the_grid_chooses_nothing(runs, tmp_path, trial):
 
 
 def test_what_is_left_counts_each_run_once(runs, tmp_path):
-    comparison = Comparison(asked(runs, "a,independent", seeds=(0, 1), lr_grid=(0.1, 0.2)), tmp_path, Quiet())
+    comparison = ComparisonRunner(asked(runs, "a,independent", seeds=(0, 1), lr_grid=(0.1, 0.2)), tmp_path, Quiet())
     left = [(cell.entry.label, cell.seed, cell.lr) for cell in comparison._left()]
     assert sorted(left, key=str) == sorted(
         [("a", 0, 0.1), ("a", 0, 0.2), ("a", 1, None), ("independent", 0, None), ("independent", 1, None)], key=str

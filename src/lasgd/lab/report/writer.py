@@ -12,11 +12,12 @@ import markupsafe
 from lasgd.errors import ConfigurationError
 from lasgd.lab.compare.results import FILE as COMPARISON
 from lasgd.lab.emulation.conditions import parse
-from lasgd.lab.report import charts, tables, words
+from lasgd.lab.report import charts, tables
+from lasgd.lab.report import summary as words
+from lasgd.lab.report.comparison_data import ComparisonData, read_comparisons
 from lasgd.lab.report.looks import DARK, LIGHT, Look, css_variables, looks
-from lasgd.lab.report.run_page import RunPage
-from lasgd.lab.report.source import Source, read_source
-from lasgd.lab.report.strips import strip
+from lasgd.lab.report.run_report import RunPage
+from lasgd.lab.report.timeline_chart import strip
 from lasgd.processes.visible import visible
 from lasgd.run_folder.records import replacing
 
@@ -35,7 +36,7 @@ def write(folders: Sequence[Path], out: Path) -> list[Path]:
     if len(folders) == 1 and folders[0].is_dir() and not (folders[0] / COMPARISON).exists():
         page = RunPage(folders[0])
         return _written(out, page.html(_template("run.html.j2").render), page.markdown())
-    source = read_source(folders)
+    source = read_comparisons(folders)
     return _written(out, html(source), markdown(source))
 
 
@@ -54,7 +55,7 @@ def _written(out: Path, page: str, text: str) -> list[Path]:
 
 def _template(name: str) -> jinja2.Template:
     environment = jinja2.Environment(
-        loader=jinja2.PackageLoader("lasgd.report", ""),
+        loader=jinja2.PackageLoader("lasgd.lab.report", ""),
         autoescape=True,
         trim_blocks=True,
         lstrip_blocks=True,
@@ -64,7 +65,7 @@ def _template(name: str) -> jinja2.Template:
     return environment.get_template(name)
 
 
-def html(source: Source) -> str:
+def html(source: ComparisonData) -> str:
     """The content of report.html."""
     of_entry = looks(list(source.entries))
     return _template("report.html.j2").render(
@@ -78,7 +79,7 @@ def html(source: Source) -> str:
         machine=_machine_line(source),
         looks=of_entry,
         conditions=[_condition(source, condition, of_entry) for condition in source.conditions],
-        run_state=tables.run_state(source),
+        pace=tables.run_state(source),
         pace_says=PACE,
         bars=[
             charts.bars(source, of_entry, lambda run: run.figures["retention"], name="retention"),
@@ -96,7 +97,7 @@ def html(source: Source) -> str:
     )
 
 
-def _condition(source: Source, condition: str, of_entry: dict[str, Look]) -> dict[str, Any]:
+def _condition(source: ComparisonData, condition: str, of_entry: dict[str, Look]) -> dict[str, Any]:
     """The tables and figures of one condition."""
     labels = source.labels(condition)
     found = [(label, next(iter(source.finished(condition, label)), None)) for label in labels]
@@ -113,7 +114,7 @@ def _condition(source: Source, condition: str, of_entry: dict[str, Look]) -> dic
     }
 
 
-def markdown(source: Source) -> str:
+def markdown(source: ComparisonData) -> str:
     """The content of report.md."""
     parts = [f"# {title(source)}", words.compared(source) + "\n" + words.targets(source)]
     parts.append("\n".join(f"- **{condition}**: {words.reading(source, condition)}" for condition in source.conditions))
@@ -134,7 +135,7 @@ def markdown(source: Source) -> str:
     return "\n\n".join(part for part in parts if part) + "\n"
 
 
-def title(source: Source) -> str:
+def title(source: ComparisonData) -> str:
     """The title of the report."""
     settings = source.results[0]["settings"]
     return f"{settings['model']} on {Path(settings['data']).name}: {len(source.entries)} algorithms compared"
@@ -149,7 +150,7 @@ def meaning(condition: str) -> str:
     return "" if set(spelt.split("+")) == set(condition.split("+")) else f"`{spelt}`"
 
 
-def grid_says(source: Source) -> str:
+def grid_says(source: ComparisonData) -> str:
     """A sentence about how the learning rates were chosen."""
     found = source.results[0]["grid"]
     where = "in virtual time" if found["tune"] == "virtual" else "in real runs"
@@ -159,6 +160,6 @@ def grid_says(source: Source) -> str:
     )
 
 
-def _machine_line(source: Source) -> str:
+def _machine_line(source: ComparisonData) -> str:
     found = source.results[0]["environment"]
     return f"{found.get('cpu_count')} cores, {found.get('cpu')}; torch {found.get('torch')}, lasgd {found.get('lasgd')}"

@@ -20,7 +20,7 @@ from lasgd.core.delay import Delay
 from lasgd.core.header import Column
 from lasgd.core.momentum import MIN_FRAGMENTS
 from lasgd.core.wire_choice import WireChoice
-from lasgd.lab.compare.measured import Measured
+from lasgd.lab.compare.cluster_profile import ClusterProfile
 from lasgd.lab.simulator.compute_models import CHUNK, ComputeModel
 from lasgd.lab.simulator.simulation import Simulation, cluster_of, outcome, replicas_of
 from lasgd.transport.cost import ring_bytes_sent
@@ -47,7 +47,7 @@ _HEADERS = 500  # about the most rounds that may pass while a rank waits for a s
 _JOINED_ROUND_STEPS = 25  # simulated steps that a round takes at least, if each stands for several
 
 
-class KeptTimes:
+class CachedStepTimes:
     """The step times of `model`, drawn once and kept, so that all algorithms meet the same steps."""
 
     def __init__(self, model: ComputeModel, ranks: int):
@@ -134,7 +134,7 @@ class Estimate:
     """The result of a simulation; `Advice` describes the figures that both have."""
 
     algorithm: Algorithm
-    share_of_limit: float
+    retention: float
     staleness_steps: float
     waited_share: float
     bytes_per_s: float
@@ -168,8 +168,8 @@ class Estimate:
 class Estimator:
     """Simulates algorithms on one cluster."""
 
-    cluster: Measured
-    compute: KeptTimes
+    cluster: ClusterProfile
+    compute: CachedStepTimes
     all_reduce: str
     step_s: float
     """The median step time of the median rank."""
@@ -179,10 +179,10 @@ class Estimator:
     """Whether all steps of a rank take the same time."""
 
     @classmethod
-    def of(cls, cluster: Measured, all_reduce: str) -> Estimator:
+    def of(cls, cluster: ClusterProfile, all_reduce: str) -> Estimator:
         """An estimator for `cluster`, which first measures how fast the ranks are without communication."""
         ranks = cluster.ranks
-        kept, n_steps = KeptTimes(cluster.compute, ranks), max(CHUNK, min(4096, 4 * _EVENTS // ranks))
+        kept, n_steps = CachedStepTimes(cluster.compute, ranks), max(CHUNK, min(4096, 4 * _EVENTS // ranks))
         drawn = [kept.first(rank, n_steps) for rank in range(ranks)]
         return cls(
             cluster,
@@ -271,7 +271,7 @@ class Estimator:
         between = median_steps * joined / agreed if agreed else math.inf
         return Estimate(
             algorithm,
-            share_of_limit=min(1.0, run.samples_per_s / alone_per_s),
+            retention=min(1.0, run.samples_per_s / alone_per_s),
             staleness_steps=between if algorithm.name in LATE_BY_A_ROUND else run.staleness_steps * joined,
             waited_share=run.waited_share,
             bytes_per_s=bytes_sent / run.virtual_s,

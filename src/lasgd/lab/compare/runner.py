@@ -16,17 +16,17 @@ from typing import Any
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.lab.compare import entry as entries
 from lasgd.lab.compare.child import Interrupts, last_line, run_child
-from lasgd.lab.compare.figures import ENDED, LOG, read_folder
-from lasgd.lab.compare.plan import FILE, Cell, Plan, going_on, store
-from lasgd.lab.compare.progress import Progress
+from lasgd.lab.compare.figures import ENDED, LOG, read_run_output
+from lasgd.lab.compare.plan import FILE, ComparisonPlan, PlannedRun, resume_plan, store
+from lasgd.lab.compare.progress import ComparisonProgress
 from lasgd.lab.compare.results import FILE as RESULTS
-from lasgd.lab.compare.results import Folders, best, results, trials
+from lasgd.lab.compare.results import RunOutputCache, best, results, trials
 from lasgd.run_folder.lock import claimed
 from lasgd.run_folder.records import write_json_atomically
 
 
 @dataclass(frozen=True)
-class Compared:
+class ComparisonResult:
     """The result of a comparison."""
 
     results: dict[str, Any]
@@ -39,21 +39,23 @@ class Compared:
         return [run for run in self.results["runs"] if run["status"] != "finished"]
 
 
-class Comparison:
+class ComparisonRunner:
     """One call of a comparison in the folder `out`, which goes on with the runs of earlier calls if there are any.
 
     Raises ConfigurationError where `out` cannot be used or holds a comparison with other settings.
     """
 
-    def __init__(self, plan: Plan, out: Path, progress: Progress, run_limit_s: float | None = None) -> None:
+    def __init__(
+        self, plan: ComparisonPlan, out: Path, progress: ComparisonProgress, run_limit_s: float | None = None
+    ) -> None:
         prepare(out)
-        self.plan = going_on(plan, out)
+        self.plan = resume_plan(plan, out)
         self.out, self.progress, self.run_limit_s = out, progress, run_limit_s
-        self.folders = Folders(out)
+        self.folders = RunOutputCache(out)
         self.interrupts = Interrupts()
-        self._started: set[Cell] = set()
+        self._started: set[PlannedRun] = set()
 
-    def run(self) -> Compared:
+    def run(self) -> ComparisonResult:
         """Does all runs that have not finished. Raises LasgdError where files cannot be written."""
         with claimed(self.out) as claim, self.interrupts.caught(), self.progress:
             store(self.plan, self.out)
@@ -65,9 +67,9 @@ class Comparison:
                 self.progress.plan(self._left())
                 self._run(cell, claim)
                 self.progress.finished(self._write())
-            return Compared(self._write(), bool(self.interrupts.count))
+            return ComparisonResult(self._write(), bool(self.interrupts.count))
 
-    def _cells(self) -> Iterator[Cell]:
+    def _cells(self) -> Iterator[PlannedRun]:
         """The runs that are left, in order. Learning rates are chosen as soon as their trials are over."""
         for number, seed in enumerate(self.plan.seeds):
             for condition in self.plan.conditions:
@@ -78,12 +80,12 @@ class Comparison:
                     if self._is_left(cell) and not (cell.lr is None and self.plan.is_tuned(cell.entry)):
                         yield cell
 
-    def _is_left(self, cell: Cell) -> bool:
+    def _is_left(self, cell: PlannedRun) -> bool:
         return cell not in self._started and self.folders.read(cell).status != "finished"
 
-    def _planned(self) -> list[Cell]:
+    def _planned(self) -> list[PlannedRun]:
         """All runs of this call. Where a learning rate has still to be chosen, the run's `lr` is None."""
-        planned: dict[Cell, None] = {}
+        planned: dict[PlannedRun, None] = {}
         for condition in self.plan.conditions:
             tries = dict.fromkeys(self.plan.tries(condition))
             is_tried = {cell.entry for cell in tries if not cell.is_virtual and self.plan.is_tuned(cell.entry)}
@@ -95,7 +97,7 @@ class Comparison:
                         planned[cell] = None
         return list(planned)
 
-    def _left(self) -> list[Cell]:
+    def _left(self) -> list[PlannedRun]:
         return list(filter(self._is_left, self._planned()))
 
     def _choose(self, condition: str) -> None:
@@ -114,7 +116,7 @@ class Comparison:
                     store(self.plan, self.out)
                     self.progress.say(f"{entry.label}, {condition}: learning rate {lr:g}")
 
-    def _run(self, cell: Cell, claim: int) -> None:
+    def _run(self, cell: PlannedRun, claim: int) -> None:
         """Runs one cell. Its process inherits `claim`: as long as it lives, no other comparison can use the folder."""
         self._started.add(cell)
         folder = self.out / cell.folder
@@ -140,7 +142,7 @@ class Comparison:
         took_s = time.monotonic() - begin_s
         (folder / LOG).parent.mkdir(parents=True, exist_ok=True)
         write_json_atomically(folder / ENDED, {"code": code, "took_s": took_s, "reason": reason})
-        self.progress.end(cell, read_folder(folder))
+        self.progress.end(cell, read_run_output(folder))
 
     def _write(self) -> dict[str, Any]:
         found = results(self.plan, self.folders)

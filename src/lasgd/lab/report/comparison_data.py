@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from lasgd.errors import ConfigurationError, DataError
-from lasgd.lab.compare.figures import read_folder, to_target
+from lasgd.lab.compare.figures import read_run_output, to_target
 from lasgd.lab.compare.results import FILE
 from lasgd.run_folder.records import read_json
 from lasgd.run_folder.timeline import read_chrome_trace
@@ -46,12 +46,12 @@ class Run:
     @cached_property
     def metrics(self) -> Sequence[Mapping[str, Any]]:
         """The run's evaluations; none where the folder has been deleted."""
-        return read_folder(self.path).metrics if self.is_finished else ()
+        return read_run_output(self.path).metrics if self.is_finished else ()
 
     @cached_property
     def record(self) -> Mapping[str, Any]:
         """The run's run.json; empty where the folder has been deleted."""
-        return read_folder(self.path).run or {}
+        return read_run_output(self.path).run or {}
 
     def intervals(self) -> list[dict[str, Any]]:
         """The intervals of the run's timeline; none where it is missing or damaged."""
@@ -61,7 +61,7 @@ class Run:
 
 
 @dataclass(frozen=True)
-class Source:
+class ComparisonData:
     """All data of a report."""
 
     results: Sequence[Mapping[str, Any]]
@@ -97,7 +97,7 @@ class Source:
                     yield label, condition, runs
 
 
-def read_source(folders: Sequence[Path]) -> Source:
+def read_comparisons(folders: Sequence[Path]) -> ComparisonData:
     """Reads the folders of comparisons. Raises ConfigurationError for a folder that holds no comparison."""
     results = [_read_results(folder) for folder in folders]
     entries: dict[str, Mapping[str, Any]] = {}
@@ -119,7 +119,7 @@ def read_source(folders: Sequence[Path]) -> Source:
         for index, run in enumerate(runs):
             reached = to_target(run.metrics, targets[run.condition] if run.is_finished else None)
             runs[index] = replace(run, figures={**run.figures, **reached})
-    return Source(
+    return ComparisonData(
         results=results,
         entries=entries,
         conditions=list(targets),

@@ -13,8 +13,8 @@ from lasgd.core.codec import piece_bytes, wire
 from lasgd.core.header import Column
 from lasgd.core.momentum import MIN_FRAGMENTS
 from lasgd.errors import ConfigurationError
-from lasgd.lab.compare import estimates
-from lasgd.lab.compare.advise import (
+from lasgd.lab.compare import throughput_estimator as estimates
+from lasgd.lab.compare.advisor import (
     ABOUT_EQUAL,
     MAX_WRITING_RANKS,
     SAME_TIME,
@@ -24,8 +24,8 @@ from lasgd.lab.compare.advise import (
     ranked,
     rounds_to_hear_of_all,
 )
-from lasgd.lab.compare.estimates import Estimator, KeptTimes
-from lasgd.lab.compare.measured import Measured
+from lasgd.lab.compare.cluster_profile import ClusterProfile
+from lasgd.lab.compare.throughput_estimator import CachedStepTimes, Estimator
 from lasgd.lab.simulator.compute_models import Constant, LogNormal, Stalls, Stragglers
 from lasgd.lab.simulator.network_models import Network, Nodes
 from lasgd.lab.simulator.simulation import Simulation, cluster_of, simulated
@@ -42,7 +42,7 @@ THREE = ("lasgd", "local_sgd", "sync_sgd")
 def advices(
     compute=STEP, bytes_per_s=SLOW_LINK, ranks=8, vector=MODEL, network=None, algorithms=THREE, **more
 ) -> list[Advice]:
-    cluster = Measured(ranks, compute, network or Network(ranks, bytes_per_s), vector, batch_size=32)
+    cluster = ClusterProfile(ranks, compute, network or Network(ranks, bytes_per_s), vector, batch_size=32)
     return advise(cluster, algorithms=algorithms, **more)
 
 
@@ -64,7 +64,7 @@ def printed(found: list[Advice], width: int = 80, ranks: int = 8) -> str:
 def test_on_a_fast_lan_synchronous_sgd_comes_first_because_nothing_is_stale():
     found = advices(bytes_per_s=FAST_LAN)
     assert found[0].algorithm == "sync_sgd"
-    assert found[0].share_of_limit > 1 - ABOUT_EQUAL
+    assert found[0].retention > 1 - ABOUT_EQUAL
     assert found[0].samples_per_s == pytest.approx(8 * 32 / 0.2, rel=ABOUT_EQUAL)
     assert found[0].staleness_steps == found[0].age_steps == 0
 
@@ -76,18 +76,18 @@ def test_lasgd_is_cut_as_a_training_would_cut_it_with_its_momentum_of_the_mean(b
 
 def test_a_network_that_costs_nothing_makes_all_equally_fast():
     found = advices(bytes_per_s=math.inf, algorithms=None)
-    assert [advice.share_of_limit for advice in found] == pytest.approx([1.0] * len(found))
+    assert [advice.retention for advice in found] == pytest.approx([1.0] * len(found))
     assert [(found[0].algorithm, found[0].age_steps), found[1].setting] == [("sync_sgd", 0), "steps-per-round=1"]
 
 
 def test_on_a_slow_link_what_never_waits_comes_first_and_the_others_pay_what_the_link_takes():
     found = advices()
     assert found[0].algorithm == "lasgd"
-    assert found[0].share_of_limit == 1 and found[0].waited_share == 0
+    assert found[0].retention == 1 and found[0].waited_share == 0
     whole_s = 2 * 7 / 8 * (MODEL.nbytes + HEADER_BYTES) / SLOW_LINK  # 6.3 s
     for steps in (1, 4, 16, 64):
         local = of(found, "local_sgd", f"steps-per-round={steps}")
-        assert local.share_of_limit == pytest.approx(steps * 0.2 / (steps * 0.2 + whole_s), rel=1e-6)
+        assert local.retention == pytest.approx(steps * 0.2 / (steps * 0.2 + whole_s), rel=1e-6)
         assert local.steps_between_averages == steps
     # Gradients overlap with the backward pass from the first full bucket on.
     overlapped_s = 2 / 3 * 0.2 * (1 - 2**20 / MODEL.nbytes)
@@ -109,22 +109,22 @@ def test_a_number_of_steps_that_nobody_would_use_is_not_proposed():
 
 def test_a_straggler_holds_up_only_those_who_wait_and_is_named():
     found = advices(Stragglers(STEP, {3: 4.0}), bytes_per_s=FAST_LAN)
-    assert found[0].algorithm == "lasgd" and found[0].share_of_limit == 1
+    assert found[0].algorithm == "lasgd" and found[0].retention == 1
     assert found[0].samples_per_s == pytest.approx(32 * (7 / 0.2 + 1 / 0.8))
     # Everybody at 0.8 s a step: 10 steps a second where 36.25 are possible.
-    assert of(found, "sync_sgd").share_of_limit == pytest.approx(10 / 36.25, rel=0.01)
+    assert of(found, "sync_sgd").retention == pytest.approx(10 / 36.25, rel=0.01)
     assert "up to 600 ms for rank 3" in of(found, "sync_sgd").reason
     assert "up to 2.4 s for rank 3" in of(found, "local_sgd", "steps-per-round=4").reason
 
 
 def test_stalls_hold_up_those_who_wait_the_less_the_more_steps_are_in_a_round():
     found = advices(Stalls(Constant(0.055), 1.0, 0.01, seed=0), bytes_per_s=FAST_LAN, vector=Vector(391_466))
-    assert found[0].algorithm == "lasgd" and found[0].share_of_limit == 1
+    assert found[0].algorithm == "lasgd" and found[0].retention == 1
     sync = of(found, "sync_sgd")
     # A step takes 1.055 s where any of 8 ranks stalls: 55 ms + (1 - 0.99^8) s, of which a rank's own are 65 ms.
-    assert sync.share_of_limit == pytest.approx(0.065 / (0.055 + 1 - 0.99**8), rel=0.1)
+    assert sync.retention == pytest.approx(0.065 / (0.055 + 1 - 0.99**8), rel=0.1)
     assert "for whichever rank is last" in sync.reason
-    shares = [of(found, "local_sgd", f"steps-per-round={steps}").share_of_limit for steps in (1, 4, 16, 64)]
+    shares = [of(found, "local_sgd", f"steps-per-round={steps}").retention for steps in (1, 4, 16, 64)]
     assert shares == sorted(shares)
 
 
@@ -140,7 +140,7 @@ def test_late_means_are_as_late_as_a_round_takes():
 
 def test_one_rank_has_nobody_to_wait_for():
     found = advices(ranks=1, algorithms=None)
-    assert all(advice.share_of_limit == pytest.approx(1) for advice in found)
+    assert all(advice.retention == pytest.approx(1) for advice in found)
     assert found[0].algorithm == "sync_sgd"
 
 
@@ -167,7 +167,7 @@ def test_nodes_and_other_all_reduces_are_taken_into_account():
     ring, hierarchical = (
         of(advices(network=network, all_reduce=method), "sync_sgd") for method in ("ring", "hierarchical")
     )
-    assert ring.share_of_limit != hierarchical.share_of_limit
+    assert ring.retention != hierarchical.retention
     with pytest.raises(ConfigurationError, match="needs a network with nodes"):
         advices(all_reduce="hierarchical")
 
@@ -216,7 +216,7 @@ def test_a_server_is_as_slow_as_its_link_that_all_share():
     # Fifteen workers' vectors cross the server's link both ways, at once: 5.4 s for 64 steps of 0.2 s.
     assert server.samples_per_s < 16 * 32 * 64 / (64 * 0.2 + 15 * MODEL.nbytes / 1.25e8) * 1.15
     assert "for messages" in server.reason
-    assert of(found, "osgp").share_of_limit == pytest.approx(1)
+    assert of(found, "osgp").retention == pytest.approx(1)
 
 
 @pytest.mark.parametrize(
@@ -232,7 +232,7 @@ def test_the_limit_is_what_independent_reaches():
     compute = Stragglers(STEP, {3: 4.0})
     simulation = Simulation(registry.find("independent"), 8, compute, Network(8, 1e6), MODEL, samples=8 * 32 * 50)
     first = advices(compute)[0]
-    assert first.samples_per_s / first.share_of_limit == pytest.approx(simulated(simulation).samples_per_s)
+    assert first.samples_per_s / first.retention == pytest.approx(simulated(simulation).samples_per_s)
 
 
 @pytest.mark.parametrize("bytes_per_s, latency_s", [(SLOW_LINK, 0.0), (1.25e8, 0.0), (1.25e8, 5e-3), (2.5e6, 0.02)])
@@ -245,7 +245,7 @@ def test_the_number_of_fragments_is_the_one_that_auto_comes_to(bytes_per_s, late
 
 
 def test_steps_joined_into_one_change_little_of_what_a_long_round_shows():
-    cluster = Measured(8, STEP, Network(8, 1.25e5), MODEL, batch_size=32)  # a fragment takes 160 steps
+    cluster = ClusterProfile(8, STEP, Network(8, 1.25e5), MODEL, batch_size=32)  # a fragment takes 160 steps
     estimator = Estimator.of(cluster, "ring")
     algorithm = registry.find("lasgd")
     alone, joined = (
@@ -255,13 +255,13 @@ def test_steps_joined_into_one_change_little_of_what_a_long_round_shows():
     assert joined.steps_per_round == pytest.approx(alone.steps_per_round, rel=0.03)
     local = registry.find("local_sgd")
     alone, joined = (estimator._simulated(local, 16, steps=160 // joined, joined=joined) for joined in (1, 16))
-    assert joined.share_of_limit == pytest.approx(alone.share_of_limit)
+    assert joined.retention == pytest.approx(alone.retention)
     assert (joined.steps_per_round, joined.waits.rounds) == (alone.steps_per_round, alone.waits.rounds)
 
 
 def test_step_times_that_are_kept_are_those_of_the_model():
     model = LogNormal(0.1, 0.5, seed=3)
-    kept = KeptTimes(model, 2)
+    kept = CachedStepTimes(model, 2)
     assert kept.first(1, 10) == kept.first(1, 600)[:10]
     ours, theirs = kept.durations(1), model.durations(1)
     assert [next(ours) for _ in range(1500)] == [next(theirs) for _ in range(1500)]

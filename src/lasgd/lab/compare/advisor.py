@@ -26,9 +26,9 @@ from rich.text import Text
 
 from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
-from lasgd.lab.compare.estimates import ABOUT_EQUAL, Estimate, Estimator, Waits
+from lasgd.lab.compare.cluster_profile import ClusterProfile, with_unit
 from lasgd.lab.compare.figures import n_bytes
-from lasgd.lab.compare.measured import Measured, with_unit
+from lasgd.lab.compare.throughput_estimator import ABOUT_EQUAL, Estimate, Estimator, Waits
 from lasgd.lab.compare.worth import worth_of_a_sample
 from lasgd.recipe.display.live import whole
 
@@ -58,7 +58,7 @@ class Advice:
     """The setting that was simulated, as `lasgd compare` writes it, such as `steps-per-round=16`; may be empty."""
     samples_per_s: float
     """Samples per second of all ranks together."""
-    share_of_limit: float
+    retention: float
     """`samples_per_s` as a share of the samples per second without any communication."""
     staleness_steps: float
     """Mean number of local steps between snapshot and merge; 0 where ranks wait for their averages."""
@@ -88,7 +88,7 @@ class Advice:
 
 
 def advise(
-    cluster: Measured,
+    cluster: ClusterProfile,
     *,
     all_reduce: str = "ring",
     algorithms: Sequence[str] | None = None,
@@ -157,7 +157,7 @@ def advice_table(advices: Sequence[Advice], ranks: int = 1) -> Group:
             advice.algorithm,
             advice.setting,
             _number(advice.samples_per_s),
-            f"{advice.share_of_limit:.0%}" if advice.share_of_limit >= 0.01 else "< 1%",
+            f"{advice.retention:.0%}" if advice.retention >= 0.01 else "< 1%",
             f"{advice.waited_share:.0%}",
             _plain(advice.staleness_steps),
             _plain(advice.age_steps),
@@ -263,8 +263,8 @@ def _advice(estimator: Estimator, found: Estimate, steps_per_round: int | None, 
     return Advice(
         algorithm=found.algorithm.name,
         setting="" if steps_per_round is None else f"steps-per-round={steps_per_round}",
-        samples_per_s=found.share_of_limit * estimator.limit_samples_per_s,
-        share_of_limit=found.share_of_limit,
+        samples_per_s=found.retention * estimator.limit_samples_per_s,
+        retention=found.retention,
         staleness_steps=found.staleness_steps,
         waited_share=found.waited_share,
         bytes_per_s=found.bytes_per_s,
