@@ -26,6 +26,6 @@ NAMES = [
 gc.disable()  # nothing is garbage here, and each search for some goes through all that is there already
 for name in NAMES:
     importlib.import_module(name)
-importlib.import_module("lasgd.recipe.data.batches")._load_digits()  # which most of them train with
+importlib.import_module("lasgd.recipe.data.dataset")._load_digits()  # which most of them train with
 gc.enable()
 gc.freeze()  # else a search in a new process copies all this: for half a second everything waits

@@ -44,7 +44,7 @@ from lasgd.lab.simulator.network_models import Network
 from lasgd.lab.simulator.simulation import Simulation, simulated
 from lasgd.lab.simulator.timing_replica import Vector
 from lasgd.processes.cores import usable_cores
-from lasgd.recipe.data.batches import open_data
+from lasgd.recipe.data.dataset import open_data
 from shared.reporting import RESULTS, Bar, Report, arguments_for, run_card, where_to_store
 from shared.virtual_training import Loop, mean_of_run
 

@@ -29,10 +29,10 @@ sys.path.insert(0, str(FOLDER.parent))
 from pydantic import ValidationError  # noqa: E402
 
 from lasgd.cli.checks import check_data_and_model  # noqa: E402
-from lasgd.cli.surprises import explaining_surprises  # noqa: E402
+from lasgd.cli.unexpected_errors import report_unexpected_errors  # noqa: E402
 from lasgd.errors import ConfigurationError, LasgdError  # noqa: E402
 from lasgd.lab.emulation import links  # noqa: E402
-from lasgd.processes.interrupt import raising_interrupts  # noqa: E402
+from lasgd.processes.signals import raise_on_sigint  # noqa: E402
 from lasgd.recipe.launcher.launch import launch  # noqa: E402
 from lasgd.recipe.settings import Settings  # noqa: E402
 from lasgd.recipe.setup import budget  # noqa: E402
@@ -123,7 +123,7 @@ def train(name: str, settings: Settings, out: Path, ranks: int, options: Mapping
     paths = (str(FOLDER.parent), os.environ.get("PYTHONPATH", ""))
     os.environ["PYTHONPATH"] = os.pathsep.join(path for path in paths if path)  # where the ranks find `peers`
     command = ("-m", "lasgd.processes.rank_process", "peers.rank", name, json.dumps(options))
-    with explaining_surprises(out), raising_interrupts():  # an emulated network is removed in any case
+    with report_unexpected_errors(out), raise_on_sigint():  # an emulated network is removed in any case
         if (asked_s := settings.seconds) is not None:
             found = pace(settings, out / PACE_FOLDER, ranks, command, options.get("sync_every", 1))
             if found is None:

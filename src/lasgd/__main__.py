@@ -15,7 +15,7 @@ from lasgd.extras import require
 def main() -> int:
     """Runs the command and returns its exit status. Ctrl-C ends it at once, even while packages are being imported."""
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # else the caller has it ignored
-        signal.signal(signal.SIGINT, signal.SIG_DFL)  # see lasgd.processes.interrupt.ending_at_once
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # see lasgd.processes.signals.exit_on_sigint
     command = sys.argv[1:2]
     try:
         require("compare" if command in (["compare"], ["report"]) else "train", f"'{' '.join(['lasgd', *command])}'")

@@ -355,7 +355,7 @@ def test_ctrl_c_ends_the_command_at_once_but_raises_where_something_is_tidied_aw
         seen["open_data"] = signal.getsignal(signal.SIGINT)
 
     monkeypatch.setattr(lasgd.cli.train, "check", noting)
-    monkeypatch.setattr("lasgd.recipe.data.batches.open_data", open_data)
+    monkeypatch.setattr("lasgd.recipe.data.dataset.open_data", open_data)
     (tmp_path / "images.tar").touch()
     assert main(["train", "--data", "images.tar"]) == 0
     assert seen == {"check": signal.SIG_DFL, "open_data": signal.default_int_handler}

@@ -10,9 +10,9 @@ import pytest
 
 import lasgd.lab.compare.runner as engine
 from compare_folders import write_run_folder
+from lasgd.cli.algorithm_specs import parse_entries
 from lasgd.cli.app import main
 from lasgd.cli.compare import Scope, _announced, planned
-from lasgd.cli.entries import parse_entries
 from lasgd.errors import ConfigurationError
 from lasgd.lab.compare.entry import ComparisonEntry
 from lasgd.lab.compare.plan import PlannedRun

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from lasgd.recipe.data.batches import Batch, TrainingSource
+from lasgd.recipe.data.batches import Batch, TrainingBatchDataset
 from lasgd.recipe.loop import Trainer
 from lasgd.run_folder.records import has_checkpoint, read_run
 from training_runs import Command, Ranks, finished, positions, record_positions, running, wait_cut, wait_until
@@ -95,14 +95,14 @@ def lose_a_worker(rank: int) -> None:
 
 def lose_all_workers(rank: int) -> None:
     """In a rank: from its tenth batch on, whoever reads images for rank 1 is killed."""
-    read = TrainingSource.__getitem__
+    read = TrainingBatchDataset.__getitem__
 
-    def dying(self: TrainingSource, position: int) -> Any:
+    def dying(self: TrainingBatchDataset, position: int) -> Any:
         if rank == 1 and position >= 9 * 32:
             os.kill(os.getpid(), signal.SIGKILL)
         return read(self, position)
 
-    TrainingSource.__getitem__ = dying  # type: ignore[method-assign]
+    TrainingBatchDataset.__getitem__ = dying  # type: ignore[method-assign]
 
 
 WITH_WORKERS = (*WIDE, "--samples", "2000", "--evaluations", "0", "--checkpoints", "0", "--out", "run")

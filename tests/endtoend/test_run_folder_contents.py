@@ -10,7 +10,7 @@ import pytest
 import safetensors.torch
 import torch
 
-from lasgd.recipe.data.batches import open_data
+from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.evaluation import evaluate
 from lasgd.recipe.models import build_model
 from lasgd.run_folder.records import read_metrics, read_run

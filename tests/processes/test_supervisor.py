@@ -41,7 +41,7 @@ def test_a_signal_that_is_no_ctrl_c_often_comes_twice_and_counts_once(supervisor
 
 @pytest.mark.processes
 def test_sigterm_that_comes_twice_makes_ranks_leave_and_does_not_end_the_run_of_the_others(supervisor):
-    supervisor.hands_on_terminate = True
+    supervisor.forwards_sigterm = True
     send_twice(signal.SIGTERM)
     assert not supervisor.wait_ended(30).interrupted
 

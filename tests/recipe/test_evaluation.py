@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from lasgd.recipe.data.batches import open_data
+from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.evaluation import evaluate
 from lasgd.recipe.models import build_model
 

@@ -6,7 +6,7 @@ import signal
 from pathlib import Path
 from types import SimpleNamespace
 
-from lasgd.processes.rank_process import SUPERVISOR
+from lasgd.processes.rank_process import SUPERVISOR_PID_VARIABLE
 from lasgd.recipe import rank
 from lasgd.recipe.settings import Settings
 
@@ -15,7 +15,7 @@ def test_ctrl_c_does_not_kill_a_rank_that_is_done_while_others_still_write(monke
     run = SimpleNamespace(shared=None, stop=lambda: None, train=lambda: None, finish=lambda: 0)
     monkeypatch.setattr(rank, "_Run", lambda *_: run)
     monkeypatch.setenv("RANK", "1")
-    monkeypatch.setenv(SUPERVISOR, "1")
+    monkeypatch.setenv(SUPERVISOR_PID_VARIABLE, "1")
     before = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     try:
         assert rank.run_rank(Settings(), Path(tmp_path), None, "none") == 0

@@ -9,7 +9,7 @@ from torch import nn
 from lasgd.cli import config
 from lasgd.errors import ConfigurationError
 from lasgd.recipe import local_step
-from lasgd.recipe.data.batches import open_data
+from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.models import build_model
 from lasgd.recipe.moving_average import MovingAverage
 from lasgd.recipe.presets import IMAGENET, preset

@@ -11,7 +11,7 @@ from PIL import Image
 
 from helpers import wait_all
 from lasgd.errors import ConfigurationError
-from lasgd.recipe.data.batches import open_data
+from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.dataset_check import wait_same_data
 from lasgd.transport.scripted import ScriptedNetwork
 

@@ -7,7 +7,7 @@ import torch
 from PIL import Image
 
 from lasgd.errors import ConfigurationError
-from lasgd.recipe.data.batches import open_data
+from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.settings import Settings
 from lasgd.recipe.setup import budget, images_for, make_model
 

@@ -14,7 +14,7 @@ from lasgd.lab.compare.advisor import advice_table, advise
 from lasgd.lab.compare.cluster_profile import ClusterProfile, read_cluster_profile
 from lasgd.lab.emulation.conditions import Condition
 from lasgd.lab.simulator.recipe_setup import DEFAULT_STEP_S, cluster, opened, says_no_step, step_time
-from lasgd.processes.interrupt import raising_interrupts
+from lasgd.processes.signals import raise_on_sigint
 from lasgd.recipe.settings import SimulationSettings, option
 
 _READ = frozenset(
@@ -50,7 +50,7 @@ def print_advice(settings: SimulationSettings, given: frozenset[str], run: Path 
 
     `given` holds the names of the settings that the user has chosen, `run` the folder of a run to take the others from.
     """
-    with raising_interrupts():
+    with raise_on_sigint():
         measured = _from_settings(settings) if run is None else _from_run(settings, given, run)
         for line in measured.notes:
             console.print(Text(line, style="dim"), soft_wrap=True)

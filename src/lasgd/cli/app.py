@@ -24,14 +24,14 @@ from lasgd.cli import report as reporting
 from lasgd.cli import simulate as simulating
 from lasgd.cli import watch as watching
 from lasgd.cli.config import problems
-from lasgd.cli.surprises import keep_traceback, surprise
 from lasgd.cli.train import HELP, train
+from lasgd.cli.unexpected_errors import keep_traceback, surprise
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.lab.emulation import faults
 from lasgd.lab.emulation.conditions import Condition, parse
-from lasgd.processes.interrupt import ending_at_once
-from lasgd.processes.terminal import Terminal
-from lasgd.processes.visible import visible
+from lasgd.processes.console import EscapingConsole
+from lasgd.processes.output import escape_controls
+from lasgd.processes.signals import exit_on_sigint
 
 # A condition is one word on the command line, and an object in the settings. So are faults.
 Parameter(n_tokens=1, accepts_keys=False, metavar="STR", converter=lambda _, tokens: parse(tokens[0].value))(Condition)
@@ -59,14 +59,16 @@ app.command(meeting.lighthouse, help=meeting.HELP)
 def main(tokens: Sequence[str] | None = None) -> int:
     """Runs `lasgd` with these arguments, by default those of the process, and returns the exit code."""
     _open_standard_streams()
-    with ending_at_once():
+    with exit_on_sigint():
         return _run(sys.argv[1:] if tokens is None else list(tokens))
 
 
 def _run(tokens: list[str]) -> int:
     for token in tokens:
         if not token.isascii() and token != token.encode(errors="replace").decode():
-            return _complain([f"{visible(token)}: names of files and folders have to be in UTF-8. Rename it."], 2)
+            return _complain(
+                [f"{escape_controls(token)}: names of files and folders have to be in UTF-8. Rename it."], 2
+            )
     try:
         command, bound, _ = app.parse_args(tokens, exit_on_error=False, print_error=False)
         return command(*bound.args, **bound.kwargs) or 0
@@ -95,7 +97,7 @@ def _misuse(error: CycloptsError) -> list[str]:
 
 
 def _complain(lines: list[str], code: int) -> int:
-    console, rank = Terminal(stderr=True), os.environ.get("RANK", "0")
+    console, rank = EscapingConsole(stderr=True), os.environ.get("RANK", "0")
     who = "lasgd:" if rank == "0" else f"lasgd: rank {rank}:"
     for line in lines:
         console.print(Text.assemble((who, "bold red"), " ", line), soft_wrap=not console.is_terminal)

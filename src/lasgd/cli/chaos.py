@@ -19,10 +19,10 @@ from lasgd.lab.compare.verdict import ChaosLimits
 from lasgd.lab.emulation.conditions import parse
 from lasgd.lab.emulation.drawn_faults import drawn
 from lasgd.lab.emulation.faults import KINDS, Faults, Kind
-from lasgd.processes.interrupt import raising_interrupts
-from lasgd.processes.lasting_output import say
+from lasgd.processes.console import EscapingConsole
+from lasgd.processes.output import print_line
 from lasgd.processes.rank_process import INTERRUPTED
-from lasgd.processes.terminal import Terminal
+from lasgd.processes.signals import raise_on_sigint
 from lasgd.recipe.settings import Positive, Settings, WrittenCondition
 from lasgd.run_folder.lock import new_folder
 
@@ -88,13 +88,13 @@ def chaos(
     if out.exists() and any(out.iterdir()):
         raise ConfigurationError(f"--out: {out} is not empty. Name another folder or remove it.")
     prepare(out)
-    say(
+    print_line(
         f"{counted(len(merged.faults.planned), 'fault')} in {merged.seconds:g} s of {merged.model} on "
         f"{counted(merged.world_size, 'rank')}, then a calm run; results go to {out}"
     )
     for fault in merged.faults.planned:
-        say(f"  {fault}")
-    with raising_interrupts():
+        print_line(f"  {fault}")
+    with raise_on_sigint():
         trial = run_chaos_test(merged, ChaosLimits(most_gap_s, most_pause_s, most_points), out)
     if trial.interrupted:
         return INTERRUPTED
@@ -133,5 +133,5 @@ def _print(trial: ChaosResult, out: Path) -> None:
     table = Table("", "found", "expected", "", box=None, pad_edge=False)
     for each in trial.checks:
         table.add_row(each.claim, each.found, each.expected, "holds" if each.holds else "[red]does not hold[/red]")
-    Terminal().print(table)
-    say(f"{'everything holds' if trial.holds else 'not everything holds'}; see {out / FILE}")
+    EscapingConsole().print(table)
+    print_line(f"{'everything holds' if trial.holds else 'not everything holds'}; see {out / FILE}")

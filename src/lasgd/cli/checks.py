@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from lasgd.errors import ConfigurationError
-from lasgd.processes.interrupt import raising_interrupts
-from lasgd.processes.lasting_output import say
+from lasgd.processes.output import print_line
+from lasgd.processes.signals import raise_on_sigint
 from lasgd.recipe.settings import BUILT_IN_MODELS, Settings, SimulationSettings
 
 
@@ -61,11 +61,11 @@ def check_data_and_model(settings: Settings) -> None:
 
         pick_device(settings.device)
     if settings.data != "digits" or settings.image_size is not None or settings.augmentation == "crop":
-        from lasgd.recipe.data.batches import open_data
+        from lasgd.recipe.data.dataset import open_data
 
         if Path(settings.data).is_file():
-            say(f"opening {settings.data}; the first time, this unpacks the archive")
-        with raising_interrupts():  # so that Ctrl-C removes a half unpacked archive
+            print_line(f"opening {settings.data}; the first time, this unpacks the archive")
+        with raise_on_sigint():  # so that Ctrl-C removes a half unpacked archive
             open_data(settings.data, settings.image_size, settings.augmentation)
 
 

@@ -16,20 +16,19 @@ from rich.console import Console
 from rich.text import Text
 
 from lasgd.cli import config as sources
+from lasgd.cli.algorithm_specs import parse_entries
 from lasgd.cli.checks import check, check_data_and_model
-from lasgd.cli.entries import parse_entries
 from lasgd.cli.nodes import refuse_nodes
-from lasgd.cli.surprises import explaining_surprises
+from lasgd.cli.unexpected_errors import report_unexpected_errors
 from lasgd.errors import ConfigurationError, unknown
 from lasgd.lab.compare.entry import ComparisonEntry, options
 from lasgd.lab.compare.plan import FILE, TARGET_FRACTION, ComparisonPlan, TuningMode, read_stored
 from lasgd.lab.compare.progress import ComparisonProgress, table
 from lasgd.lab.compare.runner import ComparisonResult, ComparisonRunner
 from lasgd.lab.emulation.conditions import Condition, parse
-from lasgd.processes.lasting_output import lasting_output
+from lasgd.processes.console import EscapingConsole
+from lasgd.processes.output import escape_controls, fail_safe_output
 from lasgd.processes.rank_process import INTERRUPTED
-from lasgd.processes.terminal import Terminal
-from lasgd.processes.visible import visible
 from lasgd.recipe.settings import Positive, Settings, WrittenCondition
 from lasgd.run_folder.lock import new_folder
 
@@ -110,8 +109,8 @@ def compare(
         raise ConfigurationError("lasgd compare starts its own local ranks; it does not run under torchrun.")
     out, scope = out or new_folder("compare"), scope or Scope()
     plan = planned(out, scope, config, settings, preset)
-    console = Terminal()
-    with explaining_surprises(out), lasting_output():
+    console = EscapingConsole()
+    with report_unexpected_errors(out), fail_safe_output():
         check_data_and_model(plan.shared)  # once, before any run: it unpacks an archive
         comparison = ComparisonRunner(plan, out, ComparisonProgress(console), scope.run_limit_s)
         console.print(Text(_announced(comparison.plan, out)), soft_wrap=True)
@@ -260,7 +259,7 @@ def _conclude(outcome: ComparisonResult, plan: ComparisonPlan, out: Path, consol
     paths = write([out], out)
     console.print(Text(f"report: {', '.join(map(str, paths))}"), soft_wrap=True)
     if outcome.interrupted:
-        print(visible(f"interrupted; go on with: {plan.command}"), file=sys.stderr)
+        print(escape_controls(f"interrupted; go on with: {plan.command}"), file=sys.stderr)
         return INTERRUPTED
     if failed := outcome.failed:
         first = failed[0]
@@ -269,6 +268,6 @@ def _conclude(outcome: ComparisonResult, plan: ComparisonPlan, out: Path, consol
             f"{first['condition']}, seed {first['seed']}: {first['error'] or first['status']}. Give the same command "
             "again to repeat them."
         )
-        print(visible(complaint), file=sys.stderr)
+        print(escape_controls(complaint), file=sys.stderr)
         return 1
     return 0

@@ -14,9 +14,9 @@ from lasgd.diagnostics.finding import Finding
 from lasgd.diagnostics.host_checks import findings
 from lasgd.errors import ConfigurationError
 from lasgd.network.secret import Secret
-from lasgd.processes.interrupt import raising_interrupts
-from lasgd.processes.lasting_output import say
-from lasgd.processes.terminal import Terminal
+from lasgd.processes.console import EscapingConsole
+from lasgd.processes.output import print_line
+from lasgd.processes.signals import raise_on_sigint
 
 HELP = (
     "Check this host, and the network between hosts.\n\n"
@@ -50,7 +50,7 @@ def doctor(
     if there is not None and secret is not None:
         from lasgd.diagnostics.network_checks import visit
 
-        say(f"\nbetween this host and {there}")
+        print_line(f"\nbetween this host and {there}")
         is_healthy &= show(visit(there, secret))
     if listen:
         is_healthy &= _listen(port)
@@ -59,7 +59,7 @@ def doctor(
 
 def show(found: Iterable[Finding]) -> bool:
     """Prints each finding as soon as it is there. Returns whether nothing is wrong."""
-    console, is_healthy = Terminal(highlight=False), True
+    console, is_healthy = EscapingConsole(highlight=False), True
     for finding in found:
         is_healthy &= not finding.is_wrong
         word, style = (
@@ -77,19 +77,19 @@ def _listen(port: int) -> bool:
 
     given, is_healthy = Secret.from_environment(), True
     secret = given or Secret.generate()
-    with raising_interrupts(), Listener(secret, port) as listener:
+    with raise_on_sigint(), Listener(secret, port) as listener:
         variables = "" if given else secret.shell_prefix()
-        say(f"\nRun on each of the other hosts{', with the same secret' if given else ''}:\n")
-        say(f"    {variables}lasgd doctor {listener.address}\n")
-        say(f"TCP connections to the ports {port} and {ports()} must be let in on every host. Ctrl-C ends this.")
+        print_line(f"\nRun on each of the other hosts{', with the same secret' if given else ''}:\n")
+        print_line(f"    {variables}lasgd doctor {listener.address}\n")
+        print_line(f"TCP connections to the ports {port} and {ports()} must be let in on every host. Ctrl-C ends this.")
         try:
             while (visitor := listener.wait_visitor(LISTEN_S)) is not None:
                 name, found = visitor
-                say(f"\n{name}, {time.strftime('%H:%M:%S')}")
+                print_line(f"\n{name}, {time.strftime('%H:%M:%S')}")
                 is_healthy &= show(found)
-            say(f"nobody has come for {LISTEN_S / 60:.0f} minutes")
+            print_line(f"nobody has come for {LISTEN_S / 60:.0f} minutes")
         except KeyboardInterrupt:
-            say("")
+            print_line("")
     return is_healthy
 
 

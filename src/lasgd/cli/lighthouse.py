@@ -12,8 +12,8 @@ from lasgd.errors import counted
 from lasgd.network.interfaces import configured_interface, local_address
 from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
-from lasgd.processes.interrupt import raising_interrupts
-from lasgd.processes.lasting_output import say
+from lasgd.processes.output import print_line
+from lasgd.processes.signals import raise_on_sigint
 from lasgd.rendezvous.membership_service import MembershipService
 
 HELP = (
@@ -39,16 +39,16 @@ def lighthouse(
     given = Secret.from_environment()
     secret, roster = given or Secret.generate(), MembershipService(ranks)
     host = host or local_address("", configured_interface())
-    with raising_interrupts(), StoreServer(host, port, secret, [roster]) as server:
+    with raise_on_sigint(), StoreServer(host, port, secret, [roster]) as server:
         variables = "" if given else secret.shell_prefix()
-        say(f"On each host{', with the same LASGD_SECRET' if given else ''}, now or at any time:\n")
-        say(f"    {variables}lasgd train --join {server.address} --ranks 4\n")
-        say("Give all of them the same settings, such as --data. Ctrl-C ends this, and not the run.")
+        print_line(f"On each host{', with the same LASGD_SECRET' if given else ''}, now or at any time:\n")
+        print_line(f"    {variables}lasgd train --join {server.address} --ranks 4\n")
+        print_line("Give all of them the same settings, such as --data. Ctrl-C ends this, and not the run.")
         try:
             _wait_ended(roster)
         except KeyboardInterrupt:
             return 0
-    say("the run has ended")
+    print_line("the run has ended")
     return 0
 
 
@@ -58,5 +58,7 @@ def _wait_ended(roster: MembershipService) -> None:
     while not (roster.has_ended and not roster.present):
         if roster.present != shown:
             shown = roster.present
-            say(f"{time.strftime('%H:%M:%S')}  {counted(len(shown), 'rank')}: {', '.join(map(str, shown)) or 'none'}")
+            print_line(
+                f"{time.strftime('%H:%M:%S')}  {counted(len(shown), 'rank')}: {', '.join(map(str, shown)) or 'none'}"
+            )
         time.sleep(POLL_INTERVAL_S)

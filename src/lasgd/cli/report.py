@@ -8,7 +8,7 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from lasgd.errors import ConfigurationError
-from lasgd.processes.lasting_output import say
+from lasgd.processes.output import print_line
 
 HELP = (
     "Write report.html and report.md from the folder of a run, or of one or more comparisons.\n\n"
@@ -33,5 +33,5 @@ def report(
     from lasgd.lab.report.writer import write  # needs the extra `compare`, which `lasgd train` does without
 
     for path in write(given, out or given[0]):
-        say(f"report: {path}")
+        print_line(f"report: {path}")
     return 0

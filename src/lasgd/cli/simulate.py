@@ -11,13 +11,12 @@ from cyclopts import Group, Parameter
 from lasgd.cli import config as sources
 from lasgd.cli.checks import check, check_simulation
 from lasgd.cli.nodes import with_a_rank_for_each_node
-from lasgd.cli.surprises import explaining_surprises
+from lasgd.cli.unexpected_errors import report_unexpected_errors
 from lasgd.errors import ConfigurationError, counted
-from lasgd.processes.interrupt import raising_interrupts
-from lasgd.processes.lasting_output import lasting_output, say
+from lasgd.processes.console import EscapingConsole
+from lasgd.processes.output import escape_controls, fail_safe_output, print_line
 from lasgd.processes.rank_process import INTERRUPTED
-from lasgd.processes.terminal import Terminal
-from lasgd.processes.visible import visible
+from lasgd.processes.signals import raise_on_sigint
 from lasgd.recipe.settings import SimulationSettings, run_name
 from lasgd.run_folder.lock import new_folder, prepared_folder
 
@@ -53,14 +52,14 @@ def simulate(
             raise ConfigurationError("--advise writes nothing, so --out has no meaning with it. Leave one of them out.")
         check_is_read(() if settings is None else settings.model_fields_set)
         check(merged)
-        print_advice(merged, chosen, run, Terminal())
+        print_advice(merged, chosen, run, EscapingConsole())
         return 0
     if run is not None:
         raise ConfigurationError("--run works only with --advise, which reads the figures of that run.")
     check_simulation(merged)
     out = out or new_folder(run_name(merged))
     with prepared_folder(out, None):
-        say(
+        print_line(
             f"simulating {merged.algorithm} on {counted(merged.world_size, 'virtual rank')}: {described(merged)}; "
             f"results go to {out}"
         )
@@ -68,11 +67,14 @@ def simulate(
 
 
 def _run(settings: SimulationSettings, out: Path) -> int:
-    with explaining_surprises(out), lasting_output():
+    with report_unexpected_errors(out), fail_safe_output():
         from lasgd.lab.simulator.recipe_run import run_simulation
 
-        with raising_interrupts():
+        with raise_on_sigint():
             code = run_simulation(settings, out)
     if code == INTERRUPTED:
-        print(visible(f"interrupted; {out} holds the results so far. A simulation cannot be resumed"), file=sys.stderr)
+        print(
+            escape_controls(f"interrupted; {out} holds the results so far. A simulation cannot be resumed"),
+            file=sys.stderr,
+        )
     return code

@@ -15,13 +15,12 @@ from cyclopts import Group, Parameter
 from lasgd.cli import config as sources
 from lasgd.cli.checks import check, check_data_and_model, check_faults
 from lasgd.cli.nodes import with_nodes
-from lasgd.cli.surprises import explaining_surprises
+from lasgd.cli.unexpected_errors import report_unexpected_errors
 from lasgd.errors import ConfigurationError, LasgdError, counted
 from lasgd.network.sockets import parse_address
-from lasgd.processes.interrupt import raising_interrupts
-from lasgd.processes.lasting_output import lasting_output, say
+from lasgd.processes.output import escape_controls, fail_safe_output, print_line
 from lasgd.processes.rank_process import INTERRUPTED
-from lasgd.processes.visible import visible
+from lasgd.processes.signals import raise_on_sigint
 from lasgd.recipe.settings import Settings, run_name
 from lasgd.run_folder.lock import new_folder, prepared_folder
 from lasgd.run_folder.records import LinkEmulation, has_checkpoint, is_finished, write_json_atomically, write_unfinished
@@ -87,19 +86,19 @@ def train(
     with contextlib.ExitStack() as stack:
         if rank in (None, 0):
             stack.enter_context(prepared_folder(out, resume, on_several_hosts))
-            say(
+            print_line(
                 f"training {merged.model} on {merged.data} with {merged.algorithm}: "
                 f"{counted(merged.world_size, 'rank')}{_on_nodes(merged)}, condition {merged.condition}; "
                 f"results go to {out}"
             )
-        stack.enter_context(explaining_surprises(out))
-        stack.enter_context(lasting_output())
+        stack.enter_context(report_unexpected_errors(out))
+        stack.enter_context(fail_safe_output())
         if rank is None:
             code = _run_all_ranks(merged, out, resume, named, join)
         else:
             code = _run_one_rank(merged, out, resume, rank=rank, trackers=named)
         if code == INTERRUPTED and rank in (None, 0):
-            print(visible(_how_to_go_on(out, on_several_hosts)), file=sys.stderr)
+            print(escape_controls(_how_to_go_on(out, on_several_hosts)), file=sys.stderr)
         return code
 
 
@@ -142,7 +141,7 @@ def _run_all_ranks(
 ) -> int:
     from lasgd.recipe.launcher.launch import launch
 
-    with raising_interrupts():  # so that Ctrl-C removes an emulated network before and after the supervisor's time
+    with raise_on_sigint():  # so that Ctrl-C removes an emulated network before and after the supervisor's time
         code = launch(settings, out, resume, trackers=trackers, join=join)
     return 0 if code == INTERRUPTED and is_finished(out) else code  # Ctrl-C came after the end
 
@@ -157,7 +156,7 @@ def _run_one_rank(settings: Settings, out: Path, resume: Path | None, *, rank: i
             write_json_atomically(out / "settings.json", stored)
         from lasgd.recipe.rank import run_rank
 
-        with raising_interrupts():  # so that Ctrl-C removes a half unpacked archive and shows the cursor again
+        with raise_on_sigint():  # so that Ctrl-C removes a half unpacked archive and shows the cursor again
             return run_rank(settings, out, resume, emulation, trackers)
     except Exception as error:
         record_error(error)  # torchrun shows it

@@ -10,8 +10,8 @@ from typing import Annotated, Any
 
 from cyclopts import Parameter
 
-from lasgd.processes.interrupt import raising_interrupts
-from lasgd.processes.lasting_output import say
+from lasgd.processes.output import print_line
+from lasgd.processes.signals import raise_on_sigint
 from lasgd.recipe.display.live import Display, print_summary
 from lasgd.recipe.display.run_watcher import LOOK_EVERY_S, show
 from lasgd.run_folder.records import as_json
@@ -37,14 +37,14 @@ def watch(
     """Watches the run until it ends; returns the exit code. Raises ConfigurationError."""
     folder = newest_run(Path("runs")) if run is None else run
     if json:
-        say(_as_text(folder, look(folder)))
+        print_line(_as_text(folder, look(folder)))
         return 0
-    with raising_interrupts():  # so that Ctrl-C shows the cursor again
+    with raise_on_sigint():  # so that Ctrl-C shows the cursor again
         seen = _wait_end(folder)
     if seen.run is not None:
         print_summary(seen.run, out=str(folder))
     else:
-        say(f"the training in {folder} is gone: none of its processes is left, and none has said why")
+        print_line(f"the training in {folder} is gone: none of its processes is left, and none has said why")
     return 0 if seen.status == "finished" else 1
 
 

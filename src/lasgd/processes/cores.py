@@ -6,7 +6,7 @@ import os
 from collections.abc import Mapping
 
 
-def ranks_on_these_cores(environment: Mapping[str, str] = os.environ) -> int:
+def ranks_sharing_cores(environment: Mapping[str, str] = os.environ) -> int:
     """How many of the ranks that a launcher has started share this process' cores, this one included.
 
     torchrun lets all of a host share them, and srun gives each rank its own.

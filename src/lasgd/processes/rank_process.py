@@ -20,9 +20,9 @@ import traceback
 from dataclasses import dataclass
 from pathlib import Path
 
-from lasgd.processes.visible import visible
+from lasgd.processes.output import escape_controls
 
-SUPERVISOR = "LASGD_SUPERVISOR_PID"
+SUPERVISOR_PID_VARIABLE = "LASGD_SUPERVISOR_PID"
 ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
 INTERRUPTED = 130
 """Exit code of a rank, or of a command, that ended cleanly after Ctrl-C; the same as in a shell."""
@@ -60,7 +60,7 @@ def record_error(error: BaseException) -> None:
     if not path:
         return
     now_s = time.time()
-    text, callstack = visible(str(error)), visible("".join(traceback.format_exception(error)))
+    text, callstack = escape_controls(str(error)), escape_controls("".join(traceback.format_exception(error)))
     report = {
         "message": {
             "message": f"{type(error).__name__}: {text}",
@@ -88,7 +88,7 @@ def read_error(path: Path) -> RecordedError | None:
 
 def main(argv: list[str]) -> None:
     """Runs module `argv[0]` as `__main__` with the remaining arguments, and ends the process if the module fails."""
-    supervisor = os.environ.get(SUPERVISOR)
+    supervisor = os.environ.get(SUPERVISOR_PID_VARIABLE)
     if supervisor:
         die_with_parent(int(supervisor))
     signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # ranks run in the terminal's background, but may write to it

@@ -4,7 +4,7 @@
                 running -> terminating -> ended     one fails: the others get SIGTERM, and some seconds later SIGKILL
                 running -> interrupting -> ended    Ctrl-C: each gets SIGINT; after a second Ctrl-C, SIGKILL
 
-Where ranks may be lost (`Supervisor.outlives`), a failure ends the others only if nothing else can follow from it.
+Where ranks may be lost (`Supervisor.tolerate_failure`), a failure ends the others only if nothing else can follow from it.
 
 Why not torch.distributed.elastic.multiprocessing? Its `SubprocessContext` takes every exit code but 0 for a failure, so
 if a rank ended cleanly after Ctrl-C, the others would be terminated during their own clean end. It reports the first
@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
 
-from lasgd.processes.rank_process import ERROR_FILE, INTERRUPTED, SUPERVISOR, RecordedError, read_error
+from lasgd.processes.rank_process import ERROR_FILE, INTERRUPTED, SUPERVISOR_PID_VARIABLE, RecordedError, read_error
 
 _POLL_S = 0.05
 _CAUSE_GRACE_S = 2.0  # if a rank blames another one, the time in which that one's own error may appear
@@ -44,7 +44,7 @@ class RankCommand:
 
 
 @dataclass(frozen=True)
-class Ended:
+class RankExit:
     """How one rank ended."""
 
     rank: int
@@ -60,7 +60,7 @@ class Ended:
         return self.error is not None and self.error.kind == "PeerError"
 
     @property
-    def how(self) -> str:
+    def description(self) -> str:
         """The end of a sentence that begins with the rank."""
         if self.error is not None:
             return f"failed: {self.error.text.strip().partition(chr(10))[0] or self.error.kind}"
@@ -68,11 +68,11 @@ class Ended:
 
 
 @dataclass
-class Outcome:
+class SupervisorResult:
     """How all ranks ended."""
 
-    ended: dict[int, Ended] = field(default_factory=dict)
-    cause: Ended | None = None
+    ended: dict[int, RankExit] = field(default_factory=dict)
+    cause: RankExit | None = None
     """The first failure that does not blame another rank, else the first of all; None if no rank failed."""
     interrupted: bool = False
 
@@ -87,15 +87,15 @@ class Supervisor:
 
     def __init__(self, commands: Mapping[int, RankCommand], grace_s: float = 5.0) -> None:
         """`commands`: by rank. `grace_s` is the time between SIGTERM and SIGKILL."""
-        self.on_look: list[Callable[[], None]] = []
+        self.poll_callbacks: list[Callable[[], None]] = []
         """Called some twenty times a second, as long as ranks run and none of them has failed."""
-        self.outlives: Callable[[Ended], bool] = lambda end: False
+        self.tolerate_failure: Callable[[RankExit], bool] = lambda end: False
         """Asked once about each rank that is lost: whether the others go on without it. May `start` another one."""
-        self.hands_on_terminate = False
+        self.forwards_sigterm = False
         """SIGTERM to this process goes to the ranks, which may leave a run that others go on with."""
         self._commands, self._grace_s = dict(commands), grace_s
         self._running: dict[int, subprocess.Popen[bytes]] = {}
-        self._outcome = Outcome()
+        self._outcome = SupervisorResult()
         self._outlived: set[int] = set()
         self._interrupts = 0
         self._is_leaving = False
@@ -114,13 +114,13 @@ class Supervisor:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def wait_ended(self, timeout_s: float | None = None) -> Outcome:
+    def wait_ended(self, timeout_s: float | None = None) -> SupervisorResult:
         """Waits until all ranks have ended. Raises TimeoutError; None sets no limit, as runs have none."""
         deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
         first_failure_s: float | None = None
         while self._running:
             for end in self._reap():
-                if end.code not in (0, INTERRUPTED) and self.outlives(end):
+                if end.code not in (0, INTERRUPTED) and self.tolerate_failure(end):
                     self._outlived.add(end.rank)
             if self._killed_by_hand() or self._nothing_to_wait_for():
                 break
@@ -134,7 +134,7 @@ class Supervisor:
             if deadline_s is not None and time.monotonic() > deadline_s:
                 raise TimeoutError(f"ranks {sorted(self._running)} still run after {timeout_s} s")
             if self._running:
-                for look in self.on_look:
+                for look in self.poll_callbacks:
                     look()
                 time.sleep(_POLL_S)
         self._terminate()
@@ -175,7 +175,7 @@ class Supervisor:
 
     def _count_interrupt(self, signum: int, frame: FrameType | None) -> None:
         # Only Ctrl-C counts again: `timeout` sends SIGTERM twice, and a closed terminal SIGHUP.
-        if signum == signal.SIGTERM and self.hands_on_terminate:
+        if signum == signal.SIGTERM and self.forwards_sigterm:
             if not self._is_leaving:
                 self._is_leaving = True
                 self._signal(signal.SIGTERM)
@@ -197,7 +197,7 @@ class Supervisor:
         killed = {end.rank for end in self._outcome.ended.values() if end.code == -signal.SIGINT}
         return self._outcome.interrupted and bool(killed - self._outlived)
 
-    def _failures(self) -> list[Ended]:
+    def _failures(self) -> list[RankExit]:
         """Those that end the run: of ranks that the others do not outlive, or of all, if none has ended well."""
         ended = self._outcome.ended.values()
         failures = [end for end in ended if self._has_failed(end)]
@@ -205,12 +205,12 @@ class Supervisor:
             return [end for end in failures if end.rank not in self._outlived]
         return failures
 
-    def _has_failed(self, end: Ended) -> bool:
+    def _has_failed(self, end: RankExit) -> bool:
         """SIGINT and SIGTERM kill a rank that has not begun to train. That is no failure if this process sent them."""
         sent = -signal.SIGINT if self._outcome.interrupted else -signal.SIGTERM if self._is_leaving else 0
         return end.code not in (0, INTERRUPTED, sent)
 
-    def _reap(self) -> list[Ended]:
+    def _reap(self) -> list[RankExit]:
         """Notes the ranks that have ended since the last call, and returns them."""
         found = []
         for rank, process in list(self._running.items()):
@@ -222,7 +222,7 @@ class Supervisor:
                 _signal_group(process.pid, signal.SIGKILL)
                 error = read_error(self._commands[rank].error_file)
                 seen_s = time.time() if error is None else error.time_s
-                found.append(Ended(rank, code, seen_s, error))
+                found.append(RankExit(rank, code, seen_s, error))
                 self._outcome.ended[rank] = found[-1]
         return found
 
@@ -253,7 +253,7 @@ class Supervisor:
 def _start(command: RankCommand) -> subprocess.Popen[bytes]:
     command.error_file.unlink(missing_ok=True)
     environment = os.environ | command.environment
-    environment |= {SUPERVISOR: str(os.getpid()), ERROR_FILE: str(command.error_file)}
+    environment |= {SUPERVISOR_PID_VARIABLE: str(os.getpid()), ERROR_FILE: str(command.error_file)}
     # If SIGINT came while the rank's Python starts, it would end with a traceback. So the rank starts with the signal
     # blocked, until rank_process unblocks it.
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from lasgd.errors import ConfigurationError, counted
-from lasgd.recipe.data.batches import ImageData
+from lasgd.recipe.data.dataset import ImageData
 from lasgd.recipe.data.images import ArrayImages, ImageFiles, Images
 from lasgd.rendezvous.lighthouse import ElasticGroup
 from lasgd.transport.base import Transport

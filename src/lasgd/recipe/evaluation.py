@@ -18,7 +18,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from lasgd.recipe.data.batches import PHOTOGRAPH_SIZE, ImageData, validation_batches
+from lasgd.recipe.data.batches import validation_batches
+from lasgd.recipe.data.dataset import DEFAULT_IMAGE_SIZE, ImageData
 from lasgd.run_folder.records import Final, replacing
 
 BATCH = 250
@@ -93,7 +94,7 @@ def evaluate(
     try:
         for model in models:
             model.eval()
-        at_once = max(1, min(BATCH, BATCH * PHOTOGRAPH_SIZE**2 // data.image_size**2))
+        at_once = max(1, min(BATCH, BATCH * DEFAULT_IMAGE_SIZE**2 // data.image_size**2))
         with validation_batches(data, at_once, workers, device) as batches:
             for images, labels in batches:
                 for model, counters in zip(models, tallies, strict=True):

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.lab.emulation.padding import StepPadding
-from lasgd.processes.visible import visible
+from lasgd.processes.output import escape_controls
 from lasgd.recipe import local_step
 from lasgd.recipe.checkpoint import Checkpoints, copied
 from lasgd.recipe.data.batches import Batch
@@ -37,7 +37,7 @@ class Notes:
 
     def add(self, trouble: str) -> None:
         """Notes something that was left out, such as a checkpoint on a full disk."""
-        trouble = visible(trouble)  # it may name a file, and names may be no text
+        trouble = escape_controls(trouble)  # it may name a file, and names may be no text
         self.lines.append(trouble)
         self.troubles.append(trouble)
         if self.say is not None:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from lasgd.errors import ConfigurationError, unknown
-from lasgd.processes.cores import ranks_on_these_cores, usable_cores
+from lasgd.processes.cores import ranks_sharing_cores, usable_cores
 from lasgd.recipe.settings import DEFAULT_RANKS
 
 IMAGENET: dict[str, Any] = {
@@ -54,5 +54,5 @@ def preset(name: str, given: Mapping[str, Any], environment: Mapping[str, str], 
     values = PRESETS[name]
     ranks = int(environment.get("WORLD_SIZE") or given.get("ranks") or DEFAULT_RANKS)
     in_a_step = ranks * given.get("batch_size", values["batch_size"])
-    workers = usable_cores() // (ranks_on_these_cores(environment) if "WORLD_SIZE" in environment else ranks)
+    workers = usable_cores() // (ranks_sharing_cores(environment) if "WORLD_SIZE" in environment else ranks)
     return values | {"lr": LR_OF_256 * max(1.0, in_a_step / 256), "workers": max(1, min(MAX_WORKERS, workers))}

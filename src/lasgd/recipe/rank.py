@@ -29,10 +29,9 @@ from lasgd.core.run_state import EndReason
 from lasgd.errors import LasgdError, PeerError
 from lasgd.lab.emulation.injection import TriedRank
 from lasgd.lab.emulation.padding import StepPadding
-from lasgd.processes.interrupt import ENDS, asking
-from lasgd.processes.lasting_output import LastingOutput, lasting_output
-from lasgd.processes.rank_process import INTERRUPTED, SUPERVISOR
-from lasgd.processes.visible import visible
+from lasgd.processes.output import FailSafeStream, escape_controls, fail_safe_output
+from lasgd.processes.rank_process import INTERRUPTED, SUPERVISOR_PID_VARIABLE
+from lasgd.processes.signals import STOP_SIGNALS, graceful_stop
 from lasgd.recipe import nodes
 from lasgd.recipe.checkpoint import Checkpoints
 from lasgd.recipe.data.batches import training_batches
@@ -79,7 +78,7 @@ def run_rank(
     begin_s = time.monotonic()
     rank = int(os.environ.get("RANK", "0"))
     with ExitStack() as stack:
-        output = stack.enter_context(lasting_output())
+        output = stack.enter_context(fail_safe_output())
         shows = rank == 0 and not settings.elastic
         display = stack.enter_context(Display(_title(settings))) if shows else None
         if display:
@@ -94,11 +93,11 @@ def run_rank(
             for open_tracker in tracked:
                 run.averaging.metrics_logger.add_sink(LeaderOnlySink(run.is_first, open_tracker))
         if settings.elastic:
-            stack.enter_context(asking(run.leave, [signal.SIGTERM]))
-        with asking(run.stop, [signal.SIGINT] if SUPERVISOR in os.environ else ENDS):
+            stack.enter_context(graceful_stop(run.leave, [signal.SIGTERM]))
+        with graceful_stop(run.stop, [signal.SIGINT] if SUPERVISOR_PID_VARIABLE in os.environ else STOP_SIGNALS):
             run.train()
             code = run.finish()
-            if SUPERVISOR in os.environ:
+            if SUPERVISOR_PID_VARIABLE in os.environ:
                 # This rank is done. If Ctrl-C ended it from here on, the others would seem to be unable to finish.
                 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
             return code
@@ -115,7 +114,7 @@ class _Run:
         link_emulation: LinkEmulation,
         begin_s: float,
         display: Display | None,
-        output: LastingOutput | None,
+        output: FailSafeStream | None,
     ):
         self.out, self.output = out, output
         self.link_emulation: LinkEmulation = link_emulation
@@ -358,7 +357,7 @@ class _Run:
 
     def _print_note(self, note: str) -> None:
         # Into logs/rank-N.log, unless torchrun started the rank.
-        print(visible(f"rank {self.rank}: {note}"), flush=True)
+        print(escape_controls(f"rank {self.rank}: {note}"), flush=True)
 
     def _report(self) -> RankReport:
         if self.output is not None and self.output.lost:

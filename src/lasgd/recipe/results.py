@@ -20,7 +20,7 @@ from lasgd.core.layout import Layout
 from lasgd.core.run_state import RunState
 from lasgd.errors import LasgdError
 from lasgd.processes.cores import usable_cores
-from lasgd.recipe.data.batches import ImageData
+from lasgd.recipe.data.dataset import ImageData
 from lasgd.recipe.display.live import Display
 from lasgd.recipe.evaluation import SavedMeans, evaluate
 from lasgd.recipe.resume import StartingPoint

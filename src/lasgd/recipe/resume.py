@@ -144,7 +144,7 @@ def _own_part(stored: Checkpoints, number: int, ranks: int, part_of: PartOf) -> 
 def _part_of_others(stored: Checkpoints, number: int, ranks: int, part_of: PartOf, sick: list[str]) -> dict[str, Any]:
     """What this rank makes of the parts of another number of ranks; `sick` gets a note for each that was sick.
 
-    A rank with a new number draws its data in an order of its own (recipe/data/order.py). It begins as far on as any rank was,
+    A rank with a new number draws its data in an order of its own (recipe/data/sample_order.py). It begins as far on as any rank was,
     because there may have been a rank of that number earlier in the run.
     """
     positions: list[int] = []

@@ -15,7 +15,7 @@ from lasgd.core.layout import Layout
 from lasgd.errors import ConfigurationError
 from lasgd.lab.emulation.link_cost import EmulatedLink
 from lasgd.lab.emulation.padded_group import PaddedTransport
-from lasgd.recipe.data.batches import ImageData, open_data
+from lasgd.recipe.data.dataset import ImageData, open_data
 from lasgd.recipe.dataset_check import wait_same_data
 from lasgd.recipe.models import build_model, check_model, check_single_images
 from lasgd.recipe.nodes import wait_agreed_nodes, wait_joined

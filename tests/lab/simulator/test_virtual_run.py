@@ -22,8 +22,9 @@ from lasgd.lab.simulator.conditions import from_condition
 from lasgd.lab.simulator.recipe_run import SimulatedRun, run_simulation
 from lasgd.lab.simulator.simulation import simulated
 from lasgd.recipe import local_step
-from lasgd.recipe.data.batches import open_data, training_batches
-from lasgd.recipe.data.shared_batches import SharedBatches
+from lasgd.recipe.data.batches import training_batches
+from lasgd.recipe.data.dataset import open_data
+from lasgd.recipe.data.shared_batches import MultiRankBatchLoader
 from lasgd.recipe.display.live import Display
 from lasgd.recipe.settings import SimulationSettings
 from lasgd.recipe.setup import make_model, make_optimizer
@@ -228,7 +229,7 @@ def test_memory_that_is_free_is_counted():
 def test_ranks_that_share_workers_draw_what_they_would_draw_alone_in_any_order(workers):
     data = open_data("digits")
     alone = [training_batches(data, seed=5, rank=rank, batch_size=4, position=0, workers=0) for rank in range(3)]
-    shared = SharedBatches(data, seed=5, ranks=3, batch_size=4, workers=workers)
+    shared = MultiRankBatchLoader(data, seed=5, ranks=3, batch_size=4, workers=workers)
     for rank in [0, 1, 2, 2, 2, 2, 0, 1, 1, 0, 2, 0, 0, 0]:
         ours, theirs = shared.take(rank), next(alone[rank])
         assert torch.equal(ours.pixels, theirs.pixels) and torch.equal(ours.labels, theirs.labels)

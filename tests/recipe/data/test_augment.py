@@ -4,8 +4,8 @@ import torch
 from PIL import Image
 
 from lasgd.recipe.data import augment
-from lasgd.recipe.data.augment import augmenter, drawing_from, stacked
-from lasgd.recipe.data.batches import Scale, open_data
+from lasgd.recipe.data.augment import augmenter, drawing_from, stack_images
+from lasgd.recipe.data.dataset import Scale, open_data
 
 KINDS = ["shift", "shift and flip", "crop and flip", "large crop and flip"]
 
@@ -107,7 +107,7 @@ def test_a_part_lies_within_the_image_and_has_the_area_and_sides_that_are_asked_
 
 def test_stacking_keeps_every_pixel_and_makes_a_contiguous_copy():
     images = pictures(3, 5)
-    batch = stacked(images)
+    batch = stack_images(images)
     assert batch.is_contiguous()
     assert np.array_equal(batch.permute(0, 2, 3, 1).numpy(), np.stack(images))
 

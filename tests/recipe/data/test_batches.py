@@ -13,7 +13,8 @@ from PIL import Image
 from lasgd.errors import DataError
 from lasgd.recipe.data import augment
 from lasgd.recipe.data import batches as data_module
-from lasgd.recipe.data.batches import Batch, ImageData, open_data, training_batches, validation_batches
+from lasgd.recipe.data.batches import Batch, training_batches, validation_batches
+from lasgd.recipe.data.dataset import ImageData, open_data
 from lasgd.recipe.data.images import Fit, Listing, list_images
 
 EXAMPLES = Path(os.environ.get("LASGD_TEST_DATA", Path(__file__).parents[4] / "shared" / "data"))

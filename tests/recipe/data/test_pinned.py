@@ -9,7 +9,8 @@ import torch
 
 from helpers import LIMIT_S
 from lasgd.errors import DataError
-from lasgd.recipe.data.batches import open_data, training_batches
+from lasgd.recipe.data.batches import training_batches
+from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.data.pinned import PinnedBatches
 from lasgd.recipe.data.workers import InOrder
 

@@ -12,7 +12,8 @@ from PIL import Image
 
 from lasgd.errors import DataError
 from lasgd.recipe.data import shards as shards_module
-from lasgd.recipe.data.batches import ImageData, open_data, training_batches
+from lasgd.recipe.data.batches import training_batches
+from lasgd.recipe.data.dataset import ImageData, open_data
 from lasgd.recipe.dataset_check import descriptions
 
 

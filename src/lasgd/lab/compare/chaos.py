@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any
 
 from lasgd.errors import LasgdError
-from lasgd.lab.compare.child import Interrupts, last_line, run_child
 from lasgd.lab.compare.entry import train
 from lasgd.lab.compare.figures import LOG, read_run_output
 from lasgd.lab.compare.verdict import ChaosLimits, Check, verdict
 from lasgd.lab.emulation.faults import Faults
+from lasgd.processes.child import InterruptCounter, last_line, run_child
 from lasgd.recipe.settings import Settings
 from lasgd.run_folder.lock import claimed
 from lasgd.run_folder.records import environment, read_json, write_json_atomically
@@ -48,8 +48,8 @@ def run_chaos_test(settings: Settings, bars: ChaosLimits, out: Path) -> ChaosRes
     Raises LasgdError if one of the runs fails.
     """
     assert settings.seconds is not None
-    interrupts, limit_s = Interrupts(), settings.seconds + MAX_S
-    with claimed(out), interrupts.caught():
+    interrupts, limit_s = InterruptCounter(), settings.seconds + MAX_S
+    with claimed(out), interrupts.install():
         run = _run(settings, out / "faulty", interrupts, limit_s)
         if run is None:
             return ChaosResult([], interrupted=True)
@@ -73,7 +73,7 @@ def run_chaos_test(settings: Settings, bars: ChaosLimits, out: Path) -> ChaosRes
     return trial
 
 
-def _run(settings: Settings, folder: Path, interrupts: Interrupts, limit_s: float) -> Mapping[str, Any] | None:
+def _run(settings: Settings, folder: Path, interrupts: InterruptCounter, limit_s: float) -> Mapping[str, Any] | None:
     """The run.json of a finished run; None if it was interrupted."""
     (folder / LOG).parent.mkdir(parents=True)
     code = run_child(train(settings, folder), folder / LOG, interrupts, limit_s=limit_s)

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from lasgd.errors import LasgdError
-from lasgd.lab.compare.child import last_line
 from lasgd.lab.compare.entry import YARDSTICK
+from lasgd.processes.child import last_line
 from lasgd.run_folder.records import read_json, read_metrics
 
 LOG = Path("logs") / "command.log"

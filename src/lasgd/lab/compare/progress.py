@@ -16,7 +16,7 @@ from rich.text import Text
 
 from lasgd.lab.compare.figures import RunOutput, percent, seconds
 from lasgd.lab.compare.plan import PlannedRun
-from lasgd.processes.terminal import Terminal
+from lasgd.processes.console import EscapingConsole
 from lasgd.recipe.display.progress_view import duration
 
 ROWS = 12  # of the table while the comparison runs; the report has all runs
@@ -28,7 +28,7 @@ class ComparisonProgress:
     """Shows one comparison; a context manager. A terminal gets a moving display, and a file a line for each event."""
 
     def __init__(self, console: Console | None = None) -> None:
-        self._console = console or Terminal()
+        self._console = console or EscapingConsole()
         self._live: Live | None = None
         self._left: Sequence[PlannedRun] = ()
         self._done = 0

@@ -15,12 +15,12 @@ from typing import Any
 
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.lab.compare import entry as entries
-from lasgd.lab.compare.child import Interrupts, last_line, run_child
 from lasgd.lab.compare.figures import ENDED, LOG, read_run_output
 from lasgd.lab.compare.plan import FILE, ComparisonPlan, PlannedRun, resume_plan, store
 from lasgd.lab.compare.progress import ComparisonProgress
 from lasgd.lab.compare.results import FILE as RESULTS
 from lasgd.lab.compare.results import RunOutputCache, best, results, trials
+from lasgd.processes.child import InterruptCounter, last_line, run_child
 from lasgd.run_folder.lock import claimed
 from lasgd.run_folder.records import write_json_atomically
 
@@ -52,12 +52,12 @@ class ComparisonRunner:
         self.plan = resume_plan(plan, out)
         self.out, self.progress, self.run_limit_s = out, progress, run_limit_s
         self.folders = RunOutputCache(out)
-        self.interrupts = Interrupts()
+        self.interrupts = InterruptCounter()
         self._started: set[PlannedRun] = set()
 
     def run(self) -> ComparisonResult:
         """Does all runs that have not finished. Raises LasgdError where files cannot be written."""
-        with claimed(self.out) as claim, self.interrupts.caught(), self.progress:
+        with claimed(self.out) as claim, self.interrupts.install(), self.progress:
             store(self.plan, self.out)
             self._write()
             self.progress.before(len(self._planned()) - len(self._left()))

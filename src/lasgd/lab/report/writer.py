@@ -18,7 +18,7 @@ from lasgd.lab.report.comparison_data import ComparisonData, read_comparisons
 from lasgd.lab.report.looks import DARK, LIGHT, Look, css_variables, looks
 from lasgd.lab.report.run_report import RunPage
 from lasgd.lab.report.timeline_chart import strip
-from lasgd.processes.visible import visible
+from lasgd.processes.output import escape_controls
 from lasgd.run_folder.records import replacing
 
 HTML, MARKDOWN = "report.html", "report.md"
@@ -48,7 +48,7 @@ def _written(out: Path, page: str, text: str) -> list[Path]:
     paths = []
     for name, content in ((HTML, page), (MARKDOWN, text)):
         with replacing(out / name) as temporary:
-            temporary.write_text(visible(content), encoding="utf-8")
+            temporary.write_text(escape_controls(content), encoding="utf-8")
         paths.append(out / name)
     return paths
 

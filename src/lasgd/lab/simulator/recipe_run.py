@@ -27,11 +27,12 @@ from lasgd.lab.simulator.recipe_setup import StepTime, check_memory, opened, say
 from lasgd.lab.simulator.simulation import Simulated, cluster_of, outcome, replicas_of
 from lasgd.lab.simulator.spread import consensus_distance
 from lasgd.processes.cores import usable_cores
-from lasgd.processes.interrupt import ENDS, asking
 from lasgd.processes.rank_process import INTERRUPTED
+from lasgd.processes.signals import STOP_SIGNALS, graceful_stop
 from lasgd.recipe import local_step
-from lasgd.recipe.data.batches import Batch, ImageData
-from lasgd.recipe.data.shared_batches import SharedBatches
+from lasgd.recipe.data.batches import Batch
+from lasgd.recipe.data.dataset import ImageData
+from lasgd.recipe.data.shared_batches import MultiRankBatchLoader
 from lasgd.recipe.display.live import Display, print_summary
 from lasgd.recipe.display.progress_view import Snapshot
 from lasgd.recipe.evaluation import SavedMean, SavedMeans
@@ -60,7 +61,7 @@ class RecipeWork:
         rank: int,
         settings: SimulationSettings,
         model: nn.Module,
-        batches: SharedBatches,
+        batches: MultiRankBatchLoader,
         notes: Notes,
         pool: Executor | None,
     ):
@@ -172,7 +173,7 @@ class SimulatedRun:
         settings = self.settings
         self.display.status(f"making {self.ranks:,} replicas")
         models = [model, *(copy.deepcopy(model) for _ in range(1, self.ranks))]
-        self._batches = SharedBatches(
+        self._batches = MultiRankBatchLoader(
             data,
             seed=settings.seed,
             ranks=self.ranks,
@@ -363,7 +364,7 @@ def run_simulation(settings: SimulationSettings, out: Path) -> int:
     try:
         with Display(_title(settings)) as display:
             run = SimulatedRun(settings, out, display)
-            with asking(run.stop, ENDS):
+            with graceful_stop(run.stop, STOP_SIGNALS):
                 return run.finish(run.run())
     except KeyboardInterrupt:
         why = "interrupted before the first local step"

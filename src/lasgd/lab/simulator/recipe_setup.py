@@ -23,7 +23,8 @@ from lasgd.lab.simulator.network_text import parse_network
 from lasgd.lab.simulator.simulation import Simulation
 from lasgd.lab.simulator.timing_replica import Vector
 from lasgd.recipe import local_step
-from lasgd.recipe.data.batches import ImageData, TrainingSource
+from lasgd.recipe.data.batches import TrainingBatchDataset
+from lasgd.recipe.data.dataset import ImageData
 from lasgd.recipe.settings import SimulationSettings
 from lasgd.recipe.setup import algorithm_of, budget, images_for, make_model, make_optimizer, pick_device
 
@@ -138,7 +139,7 @@ def _measured_step_s(settings: SimulationSettings, model: nn.Module, data: Image
     """Median seconds of a local step on this machine. Leaves `model` unchanged."""
     model = copy.deepcopy(model)
     optimizer = make_optimizer(settings, model)
-    batch = TrainingSource(data, settings.seed, rank=0, batch_size=settings.batch_size)[0]
+    batch = TrainingBatchDataset(data, settings.seed, rank=0, batch_size=settings.batch_size)[0]
     if isinstance(batch, Exception):
         raise batch
     device = next(model.parameters()).device

@@ -40,7 +40,7 @@ def augmenter(kind: Augmentation, size: int) -> Callable[[Sequence[np.ndarray]],
     flip = kornia.RandomHorizontalFlip(p=0.5)
     shift = kornia.RandomCrop((size, size), padding=max(1, size // 8))
     change = shift if kind == "shift" else lambda images: flip(shift(images))
-    return lambda images: change(stacked(images).float()).to(torch.uint8)  # exact: both only move pixels
+    return lambda images: change(stack_images(images).float()).to(torch.uint8)  # exact: both only move pixels
 
 
 def _part(image: np.ndarray, size: int, least_area: float) -> Tensor:
@@ -69,7 +69,7 @@ def _place(width: int, height: int, least_area: float) -> tuple[int, int, int, i
     return (width - wide) // 2, (height - high) // 2, wide, high
 
 
-def stacked(images: Sequence[np.ndarray]) -> Tensor:
+def stack_images(images: Sequence[np.ndarray]) -> Tensor:
     """Copies images of one shape (H, W, C) uint8 into a batch (B, C, H, W) uint8."""
     height, width, channels = images[0].shape
     batch = np.empty((len(images), channels, height, width), np.uint8)

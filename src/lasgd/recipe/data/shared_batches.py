@@ -12,13 +12,14 @@ from dataclasses import dataclass
 
 from lasgd.errors import DataError
 from lasgd.recipe.data import augment
-from lasgd.recipe.data.batches import Batch, ImageData, TrainingSource, batches_ahead
+from lasgd.recipe.data.batches import Batch, TrainingBatchDataset, batches_ahead
+from lasgd.recipe.data.dataset import ImageData
 from lasgd.recipe.data.workers import InOrder
 
 _NOTHING = -1  # the key that is sent to a worker when no rank needs a batch
 
 
-class SharedBatches:
+class MultiRankBatchLoader:
     """The training batches of all ranks, for use by one thread."""
 
     def __init__(
@@ -78,4 +79,4 @@ class _Source:
         if key == _NOTHING:
             return None
         number, rank = divmod(key, self.ranks)
-        return TrainingSource(self.data, self.seed, rank, self.batch_size)[number * self.batch_size]
+        return TrainingBatchDataset(self.data, self.seed, rank, self.batch_size)[number * self.batch_size]

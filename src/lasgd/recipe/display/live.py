@@ -18,7 +18,7 @@ from rich.table import Table
 from rich.text import Text
 
 from lasgd.core.health import Health
-from lasgd.processes.terminal import Terminal
+from lasgd.processes.console import EscapingConsole
 from lasgd.recipe.display.progress_view import NOTES_SHOWN, Picture, Snapshot, duration, number, plain_line
 from lasgd.recipe.stability_margin import MIN_ROOM, StabilityMargin, room_of
 
@@ -33,7 +33,7 @@ class Display:
 
     def __init__(self, title: str, console: Console | None = None, plain_every_s: float = 10.0) -> None:
         self.title = title
-        self._console = console or Terminal()
+        self._console = console or EscapingConsole()
         self._plain_every_s = plain_every_s
         self._latest: Snapshot | None = None
         self._status = ""
@@ -105,7 +105,7 @@ class Display:
 
 def print_summary(run: Mapping[str, Any], console: Console | None = None, out: str | None = None) -> None:
     """Prints the results of `run`, which is the object in run.json. `out` is the folder that holds them."""
-    console = console or Terminal()
+    console = console or EscapingConsole()
     final, settings = run.get("final") or {}, run.get("settings") or {}
     virtual_s = run.get("virtual_s")
     clock_s = run["wall_s"] if virtual_s is None else virtual_s

@@ -19,10 +19,9 @@ import lasgd.errors
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.lab.emulation import links
 from lasgd.lab.emulation.injection import Injector, forget_faults, not_happened, what_happened
-from lasgd.processes.lasting_output import say
+from lasgd.processes.output import escape_controls, print_line
 from lasgd.processes.rank_process import INTERRUPTED
-from lasgd.processes.supervisor import Ended, Supervisor
-from lasgd.processes.visible import visible
+from lasgd.processes.supervisor import RankExit, Supervisor
 from lasgd.recipe.display.live import Display, print_summary
 from lasgd.recipe.display.run_watcher import RunWatcher
 from lasgd.recipe.launcher.local_ranks import LocalRanks, log_of
@@ -82,12 +81,12 @@ def launch(
             replacements = None
             if point.lighthouse is not None:
                 replacements = Replacements(ranks, point.lighthouse, local.command, places, settings.restarts)
-                ranks.outlives, ranks.hands_on_terminate = replacements.outlives, join is not None
+                ranks.tolerate_failure, ranks.forwards_sigterm = replacements.tolerate_failure, join is not None
                 display = stack.enter_context(Display(str(out)))
-                ranks.on_look.append(RunWatcher(out, display, replacements.notes).look)
+                ranks.poll_callbacks.append(RunWatcher(out, display, replacements.notes).look)
             if settings.faults:
                 start_rank = None if replacements is None else replacements.start
-                ranks.on_look.append(Injector(settings.faults, out, ranks, network, start_rank).look)
+                ranks.poll_callbacks.append(Injector(settings.faults, out, ranks, network, start_rank).look)
             outcome = ranks.wait_ended()
 
     for end in outcome.ended.values():
@@ -117,7 +116,7 @@ def launch(
     if settings.elastic:
         run = read_json(out / "run.json")
         if run["error"] == LEFT:
-            say(LEFT)
+            print_line(LEFT)
         else:
             print_summary(run, out=str(out))
     return INTERRUPTED if interrupted else 0
@@ -152,13 +151,13 @@ def _tidy_terminal() -> None:
         console.line()
 
 
-def _keep_traceback(out: Path, end: Ended) -> None:
+def _keep_traceback(out: Path, end: RankExit) -> None:
     if end.error is not None:
         with contextlib.suppress(OSError), open(log_of(out, end.rank), "a", encoding="utf-8") as log:
             log.write(end.error.traceback)
 
 
-def _reason(end: Ended, world_size: int, faults: Sequence[FaultRecord]) -> LasgdError:
+def _reason(end: RankExit, world_size: int, faults: Sequence[FaultRecord]) -> LasgdError:
     """Why the run failed: the rank's own error if that is one of lasgd's, otherwise a LasgdError."""
     who = f"rank {end.rank} of {world_size}"
     if end.error is not None:
@@ -177,8 +176,8 @@ def _reason(end: Ended, world_size: int, faults: Sequence[FaultRecord]) -> Lasgd
                 " The system does this when memory runs out; fewer --ranks or --workers, or a smaller --batch-size, "
                 "need less."
             )
-        return LasgdError(f"{who} {end.how}; the other ranks were ended.{hint}")
-    return LasgdError(f"{who} {end.how} and gave no reason; the other ranks were ended.")
+        return LasgdError(f"{who} {end.description}; the other ranks were ended.{hint}")
+    return LasgdError(f"{who} {end.description} and gave no reason; the other ranks were ended.")
 
 
 def _with_hints(reason: LasgdError, out: Path, rank: int, may_go_on: bool) -> LasgdError:
@@ -227,7 +226,7 @@ def _complete_record(
                 faults=faults,
             )
     except LasgdError as unwritten:
-        print(visible(f"lasgd: {unwritten}"), file=sys.stderr)  # the first error matters more
+        print(escape_controls(f"lasgd: {unwritten}"), file=sys.stderr)  # the first error matters more
 
 
 def _stamp(path: Path) -> tuple[int, int] | None:

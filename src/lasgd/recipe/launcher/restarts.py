@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from lasgd.errors import LasgdError
 from lasgd.network.store_client import StoreClient
-from lasgd.processes.supervisor import Ended, RankCommand, Supervisor
+from lasgd.processes.supervisor import RankCommand, RankExit, Supervisor
 from lasgd.rendezvous.lighthouse import allocate_rank
 
 OF_A_MACHINE = frozenset(
@@ -46,8 +46,8 @@ class Replacements:
         self._ranks, self._lighthouse, self._command = ranks, lighthouse, command
         self._place_of, self._left = place_of, most
 
-    def outlives(self, end: Ended) -> bool:
-        """For `Supervisor.outlives`: the others go on, unless a new rank would meet the same error. Starts one."""
+    def tolerate_failure(self, end: RankExit) -> bool:
+        """For `Supervisor.tolerate_failure`: the others go on, unless a new rank would meet the same error. Starts one."""
         if end.error is not None and end.error.kind not in OF_A_MACHINE:
             return False
         if self._ranks.is_ending:  # a signal kills a rank that has not begun to train
@@ -55,7 +55,7 @@ class Replacements:
         new = self.start(self._place_of[end.rank]) if self._left else None
         self._left -= new is not None
         then = "nobody takes its place" if new is None else f"rank {new} takes its place"
-        self.notes.append(f"rank {end.rank} {end.how}; {then}")
+        self.notes.append(f"rank {end.rank} {end.description}; {then}")
         return True
 
     def start(self, place: int | None = None) -> int | None:

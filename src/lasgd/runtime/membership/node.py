@@ -26,7 +26,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lasgd.core.layout import memory_key, own_values
 from lasgd.errors import ConfigurationError, format_ranks
-from lasgd.processes.cores import ranks_on_these_cores, usable_cores
+from lasgd.processes.cores import ranks_sharing_cores, usable_cores
 from lasgd.rendezvous.torchrun import is_single_host, wait_rendezvous
 from lasgd.transport.base import Transport
 from lasgd.transport.gloo_transport import GlooTransport
@@ -116,7 +116,7 @@ class Node:
                 node,
                 len(self.nodes),
                 timeout_s,
-                cores=max(1, usable_cores() // ranks_on_these_cores()),
+                cores=max(1, usable_cores() // ranks_sharing_cores()),
             )
         except BaseException as error:
             within.leave(str(error))

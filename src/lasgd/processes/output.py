@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import sys
 from collections.abc import Iterator
 from typing import Any, TextIO
 
 from lasgd.errors import LasgdError
-from lasgd.processes.visible import visible
 
 
-class LastingOutput:
+class FailSafeStream:
     """A text stream that never fails: after the first error of the system it drops what is written to it.
 
     Everything else is as in the stream that it wraps.
@@ -51,7 +51,7 @@ class LastingOutput:
 
 
 @contextlib.contextmanager
-def lasting_output() -> Iterator[LastingOutput | None]:
+def fail_safe_output() -> Iterator[FailSafeStream | None]:
     """Within the block, errors of `sys.stdout` and `sys.stderr` do not end the process.
 
     Yields the new `sys.stdout`; None if this process was started without standard output.
@@ -68,17 +68,29 @@ def lasting_output() -> Iterator[LastingOutput | None]:
 
 
 def _lasting(stream: TextIO | None) -> Any:
-    return stream if stream is None or isinstance(stream, LastingOutput) else LastingOutput(stream)
+    return stream if stream is None or isinstance(stream, FailSafeStream) else FailSafeStream(stream)
 
 
-def say(line: str) -> None:
-    """Prints a line, made `visible`.
+def print_line(line: str) -> None:
+    """Prints a line, made `escape_controls`.
 
     Raises BrokenPipeError if nobody reads standard output, and LasgdError if it cannot be written.
     """
     try:
-        print(visible(line), flush=True)
+        print(escape_controls(line), flush=True)
     except BrokenPipeError:
         raise
     except OSError as error:
         raise LasgdError(f"standard output cannot be written: {error.strerror or error}") from error
+
+
+_OBEYED = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+
+
+def escape_controls(text: str) -> str:
+    r"""The text with control characters written out, such as \x1b. Line ends and tabs stay as they are.
+
+    The same goes for characters that turn the direction of writing around, and for bytes of a name that are no text,
+    which could not be printed at all.
+    """
+    return _OBEYED.sub(lambda found: found[0].encode("unicode_escape").decode(), text)

@@ -28,7 +28,7 @@ _OF_A_RANK = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_AD
 """Environment variables that would make the child believe to be a rank."""
 
 
-class Interrupts:
+class InterruptCounter:
     """Counts Ctrl-C, and the first SIGTERM or SIGHUP, and passes each of them on to the present child."""
 
     def __init__(self) -> None:
@@ -36,7 +36,7 @@ class Interrupts:
         self._child: subprocess.Popen[bytes] | None = None
 
     @contextmanager
-    def caught(self) -> Iterator[Interrupts]:
+    def install(self) -> Iterator[InterruptCounter]:
         """Within the block, these signals are counted and do not end this process. Ignored signals stay ignored."""
         if threading.current_thread() is not threading.main_thread():
             yield self
@@ -74,7 +74,7 @@ class Interrupts:
 def run_child(
     argv: Sequence[str],
     log: Path,
-    interrupts: Interrupts,
+    interrupts: InterruptCounter,
     watch: Callable[[], None] = lambda: None,
     keep_open: Sequence[int] = (),
     limit_s: float | None = None,

@@ -1,8 +1,8 @@
 """What Ctrl-C does: the first asks all ranks to end cleanly, the second ends this process at once.
 
-Before training there is nothing to save, so Ctrl-C may end a command at once, by `ending_at_once`. Python's own answer,
+Before training there is nothing to save, so Ctrl-C may end a command at once, by `exit_on_sigint`. Python's own answer,
 a KeyboardInterrupt wherever the process happens to be, does not: within `import numpy` or `import torch` it is
-swallowed, or becomes an ImportError. A command uses `raising_interrupts` where it must remove something before it ends,
+swallowed, or becomes an ImportError. A command uses `raise_on_sigint` where it must remove something before it ends,
 such as a half unpacked archive or an emulated network.
 """
 
@@ -15,11 +15,11 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
-ENDS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 """The signals that ask a process to end."""
 
 
-def ending_at_once() -> AbstractContextManager[None]:
+def exit_on_sigint() -> AbstractContextManager[None]:
     """Within the block, SIGINT ends the process at once; a shell then shows exit code 130.
 
     If SIGINT is ignored or has a handler other than Python's own, nothing changes.
@@ -27,7 +27,7 @@ def ending_at_once() -> AbstractContextManager[None]:
     return _replacing_handler(signal.default_int_handler, signal.SIG_DFL)
 
 
-def raising_interrupts() -> AbstractContextManager[None]:
+def raise_on_sigint() -> AbstractContextManager[None]:
     """Within the block, SIGINT raises KeyboardInterrupt, if it would end the process outside."""
     return _replacing_handler(signal.SIG_DFL, signal.default_int_handler)
 
@@ -46,7 +46,7 @@ def _replacing_handler(expected: Any, handler: Any) -> Iterator[None]:
 
 
 @contextmanager
-def asking(ask: Callable[[], None], signals: Iterable[signal.Signals]) -> Iterator[None]:
+def graceful_stop(ask: Callable[[], None], signals: Iterable[signal.Signals]) -> Iterator[None]:
     """Within the block, the first of the `signals` calls `ask`, and a later Ctrl-C ends the process.
 
     Other signals are ignored after the first: `timeout` sends SIGTERM twice, and a closed terminal SIGHUP.

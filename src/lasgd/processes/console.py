@@ -8,13 +8,13 @@ from typing import Any
 from rich.console import Console
 from rich.segment import Segment
 
-from lasgd.processes.visible import visible
+from lasgd.processes.output import escape_controls
 
 
-class Terminal(Console):
-    """A rich console that shows control characters in texts as `visible` writes them."""
+class EscapingConsole(Console):
+    """A rich console that shows control characters in texts as `escape_controls` writes them."""
 
     def render(self, *given: Any, **options: Any) -> Iterator[Segment]:
         """What rich makes of something printable. Its own control codes pass, because they are marked."""
         for text, style, control in super().render(*given, **options):
-            yield Segment(text if control else visible(text), style, control)
+            yield Segment(text if control else escape_controls(text), style, control)

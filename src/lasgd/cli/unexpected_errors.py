@@ -12,7 +12,7 @@ from lasgd.errors import LasgdError
 
 
 @contextlib.contextmanager
-def explaining_surprises(out: Path) -> Iterator[None]:
+def report_unexpected_errors(out: Path) -> Iterator[None]:
     """Turns an unexpected error into a LasgdError that says where its traceback is."""
     try:
         yield

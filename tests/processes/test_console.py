@@ -10,9 +10,9 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from lasgd.processes.console import EscapingConsole
+from lasgd.processes.output import escape_controls
 from lasgd.processes.rank_process import ERROR_FILE, read_error, record_error
-from lasgd.processes.terminal import Terminal
-from lasgd.processes.visible import visible
 
 CLEARS = "cat\x1b[2J\x9b2J\r\x07.jpg"
 SHOWN = r"cat\x1b[2J\x9b2J\r\x07.jpg"
@@ -28,13 +28,13 @@ SHOWN = r"cat\x1b[2J\x9b2J\r\x07.jpg"
     ],
 )
 def test_only_what_a_terminal_would_obey_or_refuse_is_written_out(text, shown):
-    assert visible(text) == shown
-    assert visible(shown) == shown
+    assert escape_controls(text) == shown
+    assert escape_controls(shown) == shown
 
 
 def test_a_console_shows_names_and_still_uses_control_codes_of_its_own():
     file = io.StringIO()
-    console = Terminal(file=file, force_terminal=True, width=100, color_system="standard")
+    console = EscapingConsole(file=file, force_terminal=True, width=100, color_system="standard")
     table = Table("name")
     table.add_row(CLEARS)
     console.print(Text(CLEARS, style="red"))

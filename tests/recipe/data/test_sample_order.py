@@ -3,7 +3,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lasgd.recipe.data.order import AUGMENTATION, ORDER, indices, permutation, seed_of
+from lasgd.recipe.data.sample_order import AUGMENTATION, ORDER, indices, permutation, seed_of
 
 
 def test_every_pass_shows_each_image_once_and_in_a_new_order():

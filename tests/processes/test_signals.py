@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from lasgd.processes.interrupt import ENDS, asking, ending_at_once, raising_interrupts
+from lasgd.processes.signals import STOP_SIGNALS, exit_on_sigint, graceful_stop, raise_on_sigint
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
@@ -16,7 +16,7 @@ def test_the_first_signal_asks_and_interrupts_nothing(number):
     if signal.getsignal(number) is signal.SIG_IGN:
         pytest.skip("the signal is ignored here, as nohup has it, and stays so")
     before, asked = signal.getsignal(number), []
-    with asking(lambda: asked.append(True), ENDS):
+    with graceful_stop(lambda: asked.append(True), STOP_SIGNALS):
         signal.raise_signal(number)
         assert asked == [True]
     assert signal.getsignal(number) is before
@@ -25,7 +25,7 @@ def test_the_first_signal_asks_and_interrupts_nothing(number):
 def test_only_a_later_ctrl_c_ends_the_process_at_once(monkeypatch):
     codes, asked = [], []
     monkeypatch.setattr(os, "_exit", codes.append)
-    with asking(lambda: asked.append(True), ENDS):
+    with graceful_stop(lambda: asked.append(True), STOP_SIGNALS):
         signal.raise_signal(signal.SIGTERM)
         signal.raise_signal(signal.SIGTERM)  # as `timeout` does
         assert (codes, asked) == ([], [True])
@@ -35,7 +35,7 @@ def test_only_a_later_ctrl_c_ends_the_process_at_once(monkeypatch):
 
 def test_under_a_supervisor_sigterm_is_left_to_end_the_rank():
     before = signal.getsignal(signal.SIGTERM)
-    with asking(lambda: None, [signal.SIGINT]):
+    with graceful_stop(lambda: None, [signal.SIGINT]):
         assert signal.getsignal(signal.SIGTERM) is before
         assert callable(signal.getsignal(signal.SIGINT))
 
@@ -43,7 +43,7 @@ def test_under_a_supervisor_sigterm_is_left_to_end_the_rank():
 def test_a_signal_that_is_ignored_stays_ignored():
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        with asking(lambda: None, ENDS):
+        with graceful_stop(lambda: None, STOP_SIGNALS):
             assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     finally:
         signal.signal(signal.SIGHUP, before)
@@ -53,7 +53,7 @@ def test_a_thread_leaves_the_signals_alone():
     before, seen = signal.getsignal(signal.SIGINT), []
 
     def block() -> None:
-        with asking(lambda: None, ENDS):
+        with graceful_stop(lambda: None, STOP_SIGNALS):
             seen.append(signal.getsignal(signal.SIGINT))
 
     thread = threading.Thread(target=block)
@@ -72,9 +72,9 @@ def sigint():
 
 def test_a_command_ends_at_once_but_for_the_parts_that_tidy_up(sigint):
     sigint(signal.default_int_handler)
-    with ending_at_once():
+    with exit_on_sigint():
         assert signal.getsignal(signal.SIGINT) is signal.SIG_DFL
-        with pytest.raises(KeyboardInterrupt), raising_interrupts():
+        with pytest.raises(KeyboardInterrupt), raise_on_sigint():
             signal.raise_signal(signal.SIGINT)
         assert signal.getsignal(signal.SIGINT) is signal.SIG_DFL
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
@@ -83,5 +83,5 @@ def test_a_command_ends_at_once_but_for_the_parts_that_tidy_up(sigint):
 @pytest.mark.parametrize("handler", [signal.SIG_IGN, lambda *_: None])
 def test_a_handler_of_somebody_elses_stays(sigint, handler):
     sigint(handler)
-    with ending_at_once(), raising_interrupts():
+    with exit_on_sigint(), raise_on_sigint():
         assert signal.getsignal(signal.SIGINT) is handler

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from lasgd.errors import LasgdError
-from lasgd.lab.compare.child import Interrupts, last_line, run_child
+from lasgd.processes.child import InterruptCounter, last_line, run_child
 
 PATIENT = """
 import signal, time
@@ -59,7 +59,7 @@ def interrupt_when_on(log: Path, *, times: int = 1, number: int = signal.SIGINT)
 def test_exit_code_and_output_are_kept(tmp_path):
     log = tmp_path / "log"
     code = run_child(
-        python("import sys; print('said'); print('wrong', file=sys.stderr); sys.exit(3)"), log, Interrupts()
+        python("import sys; print('said'); print('wrong', file=sys.stderr); sys.exit(3)"), log, InterruptCounter()
     )
     assert code == 3
     assert sorted(log.read_text().split()) == ["said", "wrong"]
@@ -67,19 +67,19 @@ def test_exit_code_and_output_are_kept(tmp_path):
 
 @pytest.mark.processes
 def test_a_signal_is_its_number_below_zero(tmp_path):
-    assert run_child(python("import os; os.kill(os.getpid(), 9)"), tmp_path / "log", Interrupts()) == -9
+    assert run_child(python("import os; os.kill(os.getpid(), 9)"), tmp_path / "log", InterruptCounter()) == -9
 
 
 def test_a_command_that_is_not_there_is_an_error_of_ours(tmp_path):
     with pytest.raises(LasgdError, match="could not be started"):
-        run_child([str(tmp_path / "none")], tmp_path / "log", Interrupts())
+        run_child([str(tmp_path / "none")], tmp_path / "log", InterruptCounter())
 
 
 @pytest.mark.processes
 @pytest.mark.timeout(40)
 def test_ctrl_c_reaches_the_child_which_ends_cleanly(tmp_path):
-    log, interrupts = tmp_path / "log", Interrupts()
-    with interrupts.caught():
+    log, interrupts = tmp_path / "log", InterruptCounter()
+    with interrupts.install():
         code = run_child(python(CLEAN), log, interrupts, interrupt_when_on(log))
     assert (code, interrupts.count) == (130, 1)
 
@@ -87,10 +87,10 @@ def test_ctrl_c_reaches_the_child_which_ends_cleanly(tmp_path):
 @pytest.mark.processes
 @pytest.mark.timeout(40)
 def test_under_nohup_a_termination_still_ends_the_child_cleanly(tmp_path):
-    log, interrupts = tmp_path / "log", Interrupts()
+    log, interrupts = tmp_path / "log", InterruptCounter()
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)  # as a shell does for what it runs in the background
     try:
-        with interrupts.caught():
+        with interrupts.install():
             watch = interrupt_when_on(log, number=signal.SIGTERM)
             code = run_child(python(ENDING), log, interrupts, watch)
         assert signal.getsignal(signal.SIGINT) is signal.SIG_IGN
@@ -102,8 +102,8 @@ def test_under_nohup_a_termination_still_ends_the_child_cleanly(tmp_path):
 @pytest.mark.processes
 @pytest.mark.timeout(40)
 def test_a_child_that_does_not_listen_is_killed_at_the_third(tmp_path):
-    log, interrupts = tmp_path / "log", Interrupts()
-    with interrupts.caught():
+    log, interrupts = tmp_path / "log", InterruptCounter()
+    with interrupts.install():
         code = run_child(python(PATIENT), log, interrupts, interrupt_when_on(log, times=3))
     assert (code, interrupts.count) == (-signal.SIGKILL, 3)
 
@@ -112,7 +112,7 @@ def test_a_child_that_does_not_listen_is_killed_at_the_third(tmp_path):
 @pytest.mark.timeout(40)
 def test_a_run_over_its_limit_is_ended(tmp_path):
     log = tmp_path / "log"
-    assert run_child(python(CLEAN), log, Interrupts(), limit_s=1.5) in (130, -signal.SIGINT)
+    assert run_child(python(CLEAN), log, InterruptCounter(), limit_s=1.5) in (130, -signal.SIGINT)
 
 
 @pytest.mark.processes
@@ -128,7 +128,10 @@ def test_an_error_of_ours_leaves_no_child_behind(tmp_path):
 
     with pytest.raises(RuntimeError, match="ours"):
         run_child(
-            python("import os, time; print('pid', os.getpid(), flush=True); time.sleep(60)"), log, Interrupts(), watch
+            python("import os, time; print('pid', os.getpid(), flush=True); time.sleep(60)"),
+            log,
+            InterruptCounter(),
+            watch,
         )
     with pytest.raises(ProcessLookupError):
         os.kill(seen[0], 0)
@@ -136,7 +139,7 @@ def test_an_error_of_ours_leaves_no_child_behind(tmp_path):
 
 @pytest.mark.processes
 def test_a_terminals_ctrl_c_does_not_reach_the_child_by_itself(tmp_path):
-    run_child(python("import os; print(os.getsid(0), os.getpid())"), tmp_path / "log", Interrupts())
+    run_child(python("import os; print(os.getsid(0), os.getpid())"), tmp_path / "log", InterruptCounter())
     session, child = (tmp_path / "log").read_text().split()
     assert session == child
 
@@ -144,7 +147,7 @@ def test_a_terminals_ctrl_c_does_not_reach_the_child_by_itself(tmp_path):
 @pytest.mark.processes
 def test_the_child_knows_nothing_of_torchrun(tmp_path, monkeypatch):
     monkeypatch.setenv("RANK", "3")
-    run_child(python("import os; print(os.environ.get('RANK'))"), tmp_path / "log", Interrupts())
+    run_child(python("import os; print(os.environ.get('RANK'))"), tmp_path / "log", InterruptCounter())
     assert (tmp_path / "log").read_text() == "None\n"
 
 
@@ -152,13 +155,13 @@ def test_the_child_knows_nothing_of_torchrun(tmp_path, monkeypatch):
 def test_descriptors_are_kept_open(tmp_path):
     with open(tmp_path / "lock", "w") as lock:
         code = f"import os; os.fstat({lock.fileno()})"
-        assert run_child(python(code), tmp_path / "log", Interrupts(), keep_open=[lock.fileno()]) == 0
-        assert run_child(python(code), tmp_path / "log", Interrupts()) != 0
+        assert run_child(python(code), tmp_path / "log", InterruptCounter(), keep_open=[lock.fileno()]) == 0
+        assert run_child(python(code), tmp_path / "log", InterruptCounter()) != 0
 
 
 def test_signals_are_as_before_afterwards():
     before = signal.getsignal(signal.SIGINT)
-    with Interrupts().caught():
+    with InterruptCounter().install():
         assert signal.getsignal(signal.SIGINT) != before
     assert signal.getsignal(signal.SIGINT) == before
 
@@ -167,7 +170,7 @@ def test_in_another_thread_no_handler_is_touched():
     before, seen = signal.getsignal(signal.SIGINT), []
 
     def run() -> None:
-        with Interrupts().caught():
+        with InterruptCounter().install():
             seen.append(signal.getsignal(signal.SIGINT))
 
     thread = threading.Thread(target=run)
