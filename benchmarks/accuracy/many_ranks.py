@@ -37,8 +37,8 @@ from torch.nn import functional
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.algorithms import registry
+from lasgd.core.autotune import LATE
 from lasgd.core.momentum import settings_of_mean
-from lasgd.core.wire_choice import LATE
 from lasgd.lab.simulator.compute_models import Constant, Stragglers
 from lasgd.lab.simulator.network_models import Network
 from lasgd.lab.simulator.simulation import Simulation, simulated

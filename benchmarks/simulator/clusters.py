@@ -24,7 +24,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.algorithms import registry
-from lasgd.core.delay import Delay
+from lasgd.core.autotune import Delay
 from lasgd.core.header import Column
 from lasgd.lab.simulator.buckets import Buckets
 from lasgd.lab.simulator.compute_models import ComputeModel, Constant, LogNormal, Stragglers

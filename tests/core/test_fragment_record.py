@@ -6,9 +6,9 @@ from itertools import product
 
 import pytest
 
-from lasgd.core.fragment_record import MOVES, FragmentRecord, Holds
+from lasgd.core.fragment_state import MOVES, FragmentRecord, Holds
+from lasgd.core.fragment_views import Window
 from lasgd.core.layout import Layout
-from lasgd.core.window import Window
 from lasgd.errors import ProtocolError
 from scripted_driver import Point
 

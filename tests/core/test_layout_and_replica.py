@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from lasgd.core.counters import RankCounters
-from lasgd.core.fragment_record import Holds
+from lasgd.core.fragment_state import Holds
 from lasgd.core.layout import Layout, Section
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Failure, Mean

@@ -26,7 +26,7 @@ from lasgd.core.fences import HostFences, _CudaFences, _HostedFences
 from lasgd.core.header import HEADER_COLUMNS, Column
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Contribution, Mean
-from lasgd.runtime.engine.rounds import QuantizedAverager
+from lasgd.runtime.engine.averager import QuantizedAverager
 from lasgd.transport.scripted import ScriptedNetwork
 
 STRIDE = 1024

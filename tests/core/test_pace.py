@@ -9,8 +9,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from lasgd.core.autotune import MAX_FRAGMENTS, Delay
 from lasgd.core.counters import RankCounters, Staleness
-from lasgd.core.delay import MAX_FRAGMENTS, Delay
 from lasgd.core.header import Column
 from lasgd.core.requests import Failure, Mean
 from lasgd.core.run_state import IDLE_S, MAX_OF_FIRST_S, MAX_PAUSE_S, EndReason, HealthIncident, RunState

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lasgd.core.wire_choice import LATE, WireChoice
+from lasgd.core.autotune import LATE, WireChoice
 
 
 def formats(*delays):

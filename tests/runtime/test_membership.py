@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from lasgd.algorithms.ending import last_exact_average
+from lasgd.algorithms.common import last_exact_average
 from lasgd.core.counters import RankCounters
 from lasgd.core.header import Column
 from lasgd.core.health import Health

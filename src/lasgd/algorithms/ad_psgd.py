@@ -26,8 +26,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 from lasgd.algorithms import topology
-from lasgd.algorithms.ending import last_exact_average
-from lasgd.algorithms.mixing import WeightedMean
+from lasgd.algorithms.common import WeightedMean, last_exact_average
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Channel, ExchangeEnded, Gradient, NextExchange, Receive, Requests, Send, Stop, Update
 from lasgd.core.run_state import RunState

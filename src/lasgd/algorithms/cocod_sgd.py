@@ -14,7 +14,7 @@ Difference with the paper: the run ends with an exact average.
 
 from __future__ import annotations
 
-from lasgd.algorithms.ending import last_exact_average
+from lasgd.algorithms.common import last_exact_average
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Begin, Gradient, Join, Requests, Update
 from lasgd.core.run_state import RunState

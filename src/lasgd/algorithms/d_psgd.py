@@ -18,8 +18,7 @@ from collections.abc import Generator, Sequence
 from dataclasses import dataclass
 
 from lasgd.algorithms import topology
-from lasgd.algorithms.ending import last_exact_average
-from lasgd.algorithms.mixing import WeightedMean
+from lasgd.algorithms.common import WeightedMean, last_exact_average
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Answer, Channel, Contribution, Gradient, Receive, Request, Requests, Send, Stop, Update
 from lasgd.core.run_state import RunState

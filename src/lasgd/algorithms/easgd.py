@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lasgd.algorithms.ending import last_exact_average
+from lasgd.algorithms.common import last_exact_average
 from lasgd.algorithms.parameter_server import SERVER
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Channel, ExchangeEnded, Gradient, Mean, Receive, Requests, Send, Stop, Update

@@ -32,7 +32,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lasgd.algorithms.ending import last_exact_average
+from lasgd.algorithms.common import last_exact_average
 from lasgd.core.momentum import Strength, boost_of
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Gradient, NextRound, Requests, Stop, Update

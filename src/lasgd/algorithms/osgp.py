@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from itertools import count
 
-from lasgd.algorithms.ending import last_exact_average
+from lasgd.algorithms.common import last_exact_average
 from lasgd.algorithms.sgp import Settings, push_sum
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Channel, ExchangeEnded, Gradient, NextExchange, Requests, Stop, Update

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lasgd.algorithms.ending import last_exact_average
+from lasgd.algorithms.common import last_exact_average
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Begin, Gradient, Join, Mean, Requests, Update
 from lasgd.core.run_state import RunState

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lasgd.algorithms.ending import last_exact_average
+from lasgd.algorithms.common import last_exact_average
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Channel, ExchangeEnded, Gradient, Mean, Receive, Requests, Send, Stop, Update
 from lasgd.core.run_state import RunState

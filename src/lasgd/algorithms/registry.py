@@ -10,8 +10,8 @@ from typing import Any, Literal
 
 from lasgd.algorithms import (
     ad_psgd,
-    agreement,
     cocod_sgd,
+    common,
     d_psgd,
     diloco,
     easgd,
@@ -139,7 +139,7 @@ def _gossip(module: Any) -> Algorithm:
     return Algorithm(
         module.__name__.rpartition(".")[2],
         module.compute,
-        agreement.communicate,
+        common.header_rounds,
         exchange,
         module.Settings(),
         goes_on_without_steps=exchange is None,

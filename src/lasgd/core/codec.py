@@ -20,7 +20,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from lasgd.core.wire_choice import LOW_PRECISION
+from lasgd.core.autotune import LOW_PRECISION
 from lasgd.errors import unknown
 
 BLOCK = 256

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from lasgd.core.boost import Boost
+from lasgd.core.fragment_views import Window
 from lasgd.core.layout import Fragment
-from lasgd.core.window import Window
 
 SCRATCH = 1 << 16
 """Number of elements for which a fragment's drift is computed at a time."""

@@ -38,13 +38,13 @@ from torch import Tensor, nn
 from lasgd.core import merge
 from lasgd.core.counters import RankCounters
 from lasgd.core.fences import fences_for
-from lasgd.core.fragment_record import FragmentRecord, Holds
+from lasgd.core.fragment_state import FragmentRecord, Holds
+from lasgd.core.fragment_views import Window
 from lasgd.core.health import DriftWatch, Health, Neighbours
 from lasgd.core.latest_mean import LatestMean
 from lasgd.core.layout import Fragment, Layout, Section, TensorSlot
 from lasgd.core.requests import Contribution, Failure, Mean
 from lasgd.core.staging import Staging
-from lasgd.core.window import Window
 from lasgd.errors import ConfigurationError, PeerError
 
 

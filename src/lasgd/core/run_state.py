@@ -22,12 +22,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from lasgd.core.autotune import Delay, WireChoice
 from lasgd.core.counters import RankCounters
-from lasgd.core.delay import Delay
 from lasgd.core.header import HEADER_COLUMNS, Column, RankRequest, full_row
 from lasgd.core.health import Health
 from lasgd.core.requests import Failure, Mean
-from lasgd.core.wire_choice import WireChoice
 from lasgd.errors import ConfigurationError
 
 

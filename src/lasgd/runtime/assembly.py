@@ -11,25 +11,25 @@ from torch.optim import Optimizer
 
 from lasgd.algorithms.registry import Algorithm
 from lasgd.core.codec import Codec
+from lasgd.core.counters import Record, Stopwatch
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
-from lasgd.core.stopwatch import Record, Stopwatch
 from lasgd.errors import ConfigurationError
 from lasgd.rendezvous.lighthouse import ElasticGroup
+from lasgd.runtime.engine.averager import Averager, QuantizedAverager
 from lasgd.runtime.engine.communicator import Communicator
 from lasgd.runtime.engine.ddp import DDPModelWrapper, ModelWrapper
 from lasgd.runtime.engine.mean_collector import MeanCollector
 from lasgd.runtime.engine.p2p_worker import P2PWorker
-from lasgd.runtime.engine.rounds import Averager, QuantizedAverager, Rounds
+from lasgd.runtime.engine.rounds import Rounds
 from lasgd.runtime.engine.step_driver import StepDriver
 from lasgd.runtime.lifecycle.component import Component
 from lasgd.runtime.lifecycle.phase import Lifecycle
 from lasgd.runtime.membership.initial_sync import not_averaged
 from lasgd.runtime.membership.intra_node_sync import IntraNodeSync, NodeRunState
 from lasgd.runtime.membership.reconfiguration import Reconfigurer
-from lasgd.runtime.monitoring.loaded_weights import LoadedWeights
 from lasgd.runtime.monitoring.metrics_logger import MetricsLogger
-from lasgd.runtime.monitoring.model_changes import LateParameters
+from lasgd.runtime.monitoring.model_changes import LateParameters, LoadedWeights
 from lasgd.runtime.monitoring.parent_watchdog import ParentWatchdog
 from lasgd.runtime.monitoring.stats import PeerStats, Stats, stats
 from lasgd.transport.base import GradientGroup, P2PTransport, SupportsGradientGroup, SupportsP2P, Transport

@@ -18,10 +18,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lasgd.algorithms.registry import Algorithm
+from lasgd.core.counters import Record
 from lasgd.core.health import Health
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
-from lasgd.core.stopwatch import Record
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.rendezvous.lighthouse import ElasticGroup
 from lasgd.runtime.assembly import Components, Connections

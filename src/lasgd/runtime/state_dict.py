@@ -10,7 +10,7 @@ from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.assembly import Connections
 from lasgd.runtime.data_iterator import Loop
-from lasgd.runtime.engine.rounds import Averager
+from lasgd.runtime.engine.averager import Averager
 from lasgd.runtime.membership.broadcast import wait_broadcast
 from lasgd.runtime.resharding import check_saved_together, is_out_of_proportion
 

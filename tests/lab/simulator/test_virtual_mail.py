@@ -11,7 +11,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lasgd.algorithms import agreement
+from lasgd.algorithms import common
 from lasgd.algorithms.registry import Algorithm
 from lasgd.core.counters import RankCounters
 from lasgd.core.requests import Channel, ExchangeEnded, Gradient, Message, NextExchange, Receive, Send, Stop, Update
@@ -109,7 +109,7 @@ def run(
     vector, trace = Vector(9), []
     ranks = [Rank(TimingReplica(vector, RankCounters(1, rank)), repeat(step_s)) for rank in range(n)]
     cluster = Cluster(
-        Algorithm("writes", compute, agreement.communicate, exchange, uses_p2p=True),
+        Algorithm("writes", compute, common.header_rounds, exchange, uses_p2p=True),
         ranks,
         [RunState(n, samples)],
         Links(lambda n_bytes, share: 0.0, vector.nbytes, network or Network(n, 100.0)),

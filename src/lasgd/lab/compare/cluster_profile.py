@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import Any
 
 from lasgd.algorithms import registry
+from lasgd.core.autotune import Delay
 from lasgd.core.codec import Codec, piece_bytes
 from lasgd.core.codec import wire as wire_named
-from lasgd.core.delay import Delay
 from lasgd.core.header import HEADER_COLUMNS
 from lasgd.core.momentum import MIN_FRAGMENTS
 from lasgd.errors import ConfigurationError, DataError

@@ -13,13 +13,12 @@ from dataclasses import dataclass
 from itertools import count, islice
 
 from lasgd.algorithms.registry import Algorithm
+from lasgd.core.autotune import Delay, WireChoice
 from lasgd.core.codec import piece_bytes
 from lasgd.core.codec import wire as wire_named
 from lasgd.core.counters import RECENT_STEPS
-from lasgd.core.delay import Delay
 from lasgd.core.header import Column
 from lasgd.core.momentum import MIN_FRAGMENTS
-from lasgd.core.wire_choice import WireChoice
 from lasgd.lab.compare.cluster_profile import ClusterProfile
 from lasgd.lab.simulator.compute_models import CHUNK, ComputeModel
 from lasgd.lab.simulator.simulation import Simulation, cluster_of, outcome, replicas_of

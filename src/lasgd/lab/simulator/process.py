@@ -8,10 +8,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol
 
-from lasgd.core.counters import RankCounters
+from lasgd.core.counters import RankCounters, Stopwatch
 from lasgd.core.requests import AllReduceMean, Answer, Mean, Message, Receive, Request
 from lasgd.core.run_state import RunState
-from lasgd.core.stopwatch import Stopwatch
 from lasgd.lab.simulator.clock import Actor
 
 Trace = Callable[[int, str, float, float], None]

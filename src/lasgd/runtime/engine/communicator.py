@@ -10,9 +10,9 @@ import time
 from collections.abc import Callable, Generator
 from typing import Any
 
+from lasgd.core.counters import Stopwatch
 from lasgd.core.requests import AllReduceMean, Answer, Begin, Failure, Join, Mean, NextRound, Request, Stop
 from lasgd.core.run_state import EndReason, RunState
-from lasgd.core.stopwatch import Stopwatch
 from lasgd.errors import DivergenceError, PeerError, ProtocolError
 from lasgd.runtime.engine.rounds import Rounds
 from lasgd.runtime.lifecycle.component import Answers, BackgroundComponent

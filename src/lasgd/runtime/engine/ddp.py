@@ -29,10 +29,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from lasgd.core.counters import Record, Stopwatch
 from lasgd.core.layout import Section
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Contribution, Failure, Mean
-from lasgd.core.stopwatch import Record, Stopwatch
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.runtime.engine.communicator import Communicator
 from lasgd.runtime.lifecycle.component import Answers, Component

@@ -9,9 +9,9 @@ import time
 from collections.abc import Generator
 from typing import Any
 
+from lasgd.core.counters import Record, Stopwatch
 from lasgd.core.requests import Answer, Channel, ExchangeEnded, Message, NextExchange, Receive, Request, Send, Stop
 from lasgd.core.run_state import RunState
-from lasgd.core.stopwatch import Record, Stopwatch
 from lasgd.errors import PeerError, ProtocolError
 from lasgd.runtime.engine.p2p_endpoint import POLL_INTERVAL_S, P2PEndpoint
 from lasgd.runtime.lifecycle.component import Answers, BackgroundComponent

@@ -11,10 +11,10 @@ from __future__ import annotations
 from collections.abc import Generator, Sequence
 from typing import Any
 
+from lasgd.core.counters import Stopwatch
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Answer, Gradient, Request, Update
 from lasgd.core.run_state import RunState
-from lasgd.core.stopwatch import Stopwatch
 from lasgd.errors import ConfigurationError, ProtocolError
 from lasgd.runtime.engine.mean_collector import MeanCollector
 from lasgd.runtime.lifecycle.component import Component

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-from lasgd.core.window import Window
+from lasgd.core.fragment_views import Window
 from lasgd.errors import ProtocolError
 
 
