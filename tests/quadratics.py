@@ -122,7 +122,8 @@ class Run:
             for replica, work, duration in zip(self.replicas, self.works, each, strict=True)
         ]
         self.run_states = [
-            RunState(n, n * steps, steps_per_round, evaluations=evaluations) for _ in range(1 if text.agrees else n)
+            RunState(n, n * steps, steps_per_round, evaluations=evaluations)
+            for _ in range(1 if text.shares_run_state else n)
         ]
         self.trace: list[tuple[int, str, float, float]] = []
         self.cluster = Cluster(

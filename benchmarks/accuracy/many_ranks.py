@@ -38,7 +38,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.algorithms import registry
 from lasgd.core.autotune import LATE
-from lasgd.core.momentum import settings_of_mean
+from lasgd.core.momentum import default_outer_settings
 from lasgd.lab.simulator.compute_models import Constant, Stragglers
 from lasgd.lab.simulator.network_models import Network
 from lasgd.lab.simulator.simulation import Simulation, simulated
@@ -132,7 +132,7 @@ class Run:
         own: dict[str, Any] = {}
         delay = self.delay
         if self.algorithm == OURS:
-            own = settings_of_mean(like.optimizer.param_groups, self.ranks, "auto")
+            own = default_outer_settings(like.optimizer.param_groups, self.ranks, "auto")
             delay /= 1 if delay < LATE else 4
         vector = Vector(sum(parameter.numel() for parameter in like.model.parameters()))
         all_reduced_bytes = 2 * (self.ranks - 1) / self.ranks * vector.nbytes

@@ -299,7 +299,7 @@ def _merge_after_correction(device: torch.device, spinner: Spinner, with_fence: 
     merges = scene.counters.staleness.merges
 
     def communicator() -> None:
-        with replica.fences.communicating():
+        with replica.fences.side_stream():
             spinner.spin(0.3)
         replica.correct(fragment, sent, mean)
 

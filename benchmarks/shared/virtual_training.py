@@ -62,12 +62,12 @@ def mean_of_run(simulation: Simulation, loops: Sequence[Loop], adapt_steps: bool
     """
     if adapt_steps:
         optimizers, algorithm = [loop.optimizer for loop in loops], simulation.algorithm
-        HyperparameterOverride(optimizers, simulation.ranks, algorithm.momentum_of_mean, boost=algorithm.boost)
+        HyperparameterOverride(optimizers, simulation.ranks, algorithm.outer_momentum, boost=algorithm.boost)
     replicas = [
         Replica(
             loop.model,
             RankCounters(simulation.batch_size, rank),
-            simulation.first_fragments,
+            simulation.initial_fragments,
             keeps_mean=simulation.keeps_mean,
         )
         for rank, loop in enumerate(loops)

@@ -137,7 +137,7 @@ def seen(
         waited_share=statistics.fmean(min(seconds / wall_s, 1.0) for seconds in waited_s),
         staleness_mean=statistics.fmean(means),
         staleness_max=max(most),
-        staleness=staleness(intervals, wall_s) if found.takes_fragments else {},
+        staleness=staleness(intervals, wall_s) if found.supports_fragments else {},
     )
 
 

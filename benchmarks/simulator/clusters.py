@@ -24,7 +24,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.algorithms import registry
-from lasgd.core.autotune import Delay
+from lasgd.core.autotune import FragmentCountTuner
 from lasgd.core.header import Column
 from lasgd.lab.simulator.buckets import Buckets
 from lasgd.lab.simulator.compute_models import ComputeModel, Constant, LogNormal, Stragglers
@@ -108,10 +108,10 @@ def round_s(network: Network, parts: int = 1) -> float:
 
 def settled_fragments(delay_steps: Callable[[int], float]) -> int:
     """What `--fragments auto` ends at, if a round with one of F fragments always takes delay_steps(F) local steps."""
-    delay, asked = Delay(), 1
+    delay, asked = FragmentCountTuner(), 1
     for _ in range(20):  # it changes its mind once or twice
         parts = asked
-        for _ in range(max(parts, Delay.MIN_ROUNDS)):
+        for _ in range(max(parts, FragmentCountTuner.MIN_ROUNDS)):
             asked = delay.fragments(asked, parts, delay_steps(parts))
         if asked == parts:
             break
@@ -123,7 +123,7 @@ def run(line: Line, compute: ComputeModel, network: Network, least_steps: int) -
     ranks, fragments = network.world_size, 1
     algorithm = registry.find(line.algorithm)
     steps = line.steps_per_round * -(-least_steps // line.steps_per_round)
-    if algorithm.takes_fragments:
+    if algorithm.supports_fragments:
         fragments = settled_fragments(lambda parts: round_s(network, parts) / STEP_S)
         steps = max(steps, round(MIN_ROUNDS * round_s(network, fragments) / STEP_S))
     method = best_method(network, VECTOR.nbytes / fragments + HEADER_BYTES * ranks)

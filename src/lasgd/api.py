@@ -18,7 +18,7 @@ from lasgd.core.codec import wire as wire_named
 from lasgd.core.counters import RankCounters
 from lasgd.core.layout import Layout
 from lasgd.core.merge import check as check_merge_rule
-from lasgd.core.momentum import MIN_FRAGMENTS, check_momentum, settings_of_mean
+from lasgd.core.momentum import MIN_FRAGMENTS, check_momentum, default_outer_settings
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
@@ -181,13 +181,15 @@ def attach(
         if is_elastic and not found.supports_elastic:
             raise ConfigurationError(f"{algorithm} needs the same ranks to its end; leave out the lighthouse")
         ranks = max(group.world_size, 2 if is_elastic else 1)
-        adapts = adapt_steps and found.shares_momentum and ranks > 1
+        adapts = adapt_steps and found.supports_outer_momentum and ranks > 1
         hyperparameters = [users for one in optimizers for users in one.param_groups]
         if adapts:
             shares = [model] if node is None else node.trained
-            of_mean = settings_of_mean(hyperparameters, ranks, _possible(fragments, shares), given=algorithm_settings)
+            of_mean = default_outer_settings(
+                hyperparameters, ranks, _possible(fragments, shares), given=algorithm_settings
+            )
             found = registry.find(algorithm, of_mean)
-            check_momentum(hyperparameters, found.momentum_of_mean)
+            check_momentum(hyperparameters, found.outer_momentum)
         else:
             found.check_momentum(max((users.get("momentum", 0.0) for users in hyperparameters), default=0))
         if wire == "auto" and not isinstance(group, SupportsAllToAll):
@@ -214,7 +216,7 @@ def attach(
         replica = (MeanGradients if ddp else Replica)(
             model if node is None else node.local_shard,
             RankCounters(batch_size, group.rank),
-            found.first_fragments(fragments),
+            found.initial_fragments(fragments),
             keeps_mean=found.keeps_mean or is_elastic,
             averages_on_host=averages_on == "host",
         )
@@ -239,9 +241,9 @@ def attach(
         if keep_mean:
             parts.means.keep()
         if adapts:  # before the hooks of Averaging, which may raise an error after a step
-            steps = HyperparameterOverride(optimizers, group.world_size, found.momentum_of_mean, boost=found.boost)
+            steps = HyperparameterOverride(optimizers, group.world_size, found.outer_momentum, boost=found.boost)
             parts.all.append(steps)
-            parts.membership_callbacks.append(steps.enter)
+            parts.membership_callbacks.append(steps.set_members)
         averaging = Averaging(model, optimizers, found, replica, run_state, connections, parts)
         opened.push(_told(averaging.close))
         if together is not None:
@@ -251,9 +253,9 @@ def attach(
             averaging.min_ranks_guard = MinRanksGuard(
                 min_ranks, wait_for_ranks, lambda said: parts.metrics_logger.note(said)
             )
-            parts.membership_callbacks.append(averaging.min_ranks_guard.enter)
+            parts.membership_callbacks.append(averaging.min_ranks_guard.set_members)
         seed_per_rank(group.rank, averaging)
-        if is_elastic and group.is_newcomer:
+        if is_elastic and group.is_joining:
             averaging.wait_joined(start_timeout_s)
         return averaging
 
@@ -276,7 +278,7 @@ def _possible(fragments: int | Literal["auto"], shares: Sequence[nn.Module]) -> 
 
 def _check_for_nodes(algorithm: Algorithm, lighthouse: str | None, group: Transport | None) -> None:
     """Raises ConfigurationError for what does not work where the ranks of a node train together."""
-    if not algorithm.takes_fragments:  # the ranks of a node divide the model among them
+    if not algorithm.supports_fragments:  # the ranks of a node divide the model among them
         raise ConfigurationError(
             f"{algorithm.name} averages whole replicas; only lasgd averages nodes of several ranks"
         )

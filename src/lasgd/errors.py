@@ -35,7 +35,7 @@ class DivergenceError(LasgdError):
 class PeerError(LasgdError):
     """Another rank is lost, late, or disagrees."""
 
-    unreached: tuple[int, ...] = ()
+    unreachable_ranks: tuple[int, ...] = ()
     """The ranks to which no connection could be made, if that is why."""
 
 

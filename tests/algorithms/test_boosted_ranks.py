@@ -15,7 +15,7 @@ from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.algorithms import registry
 from lasgd.core.boost import Boost
 from lasgd.core.health import Health
-from lasgd.core.momentum import settings_of_mean
+from lasgd.core.momentum import default_outer_settings
 from lasgd.core.requests import Mean
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
@@ -68,7 +68,7 @@ def test_a_rank_that_has_missed_rounds_works_out_the_same_boost_as_the_others(he
     ranks = descend(ranks_with("auto"), 9)
     newcomer = ranks.replicas[1]
     newcomer._latest = descend(ranks_with("auto"), known).replicas[1]._latest
-    newcomer.rejoin(newcomer.turn, health)
+    newcomer.rejoin(newcomer.cycle_position, health)
     for rounds in (2, 8):
         common_mean(descend(ranks, rounds).replicas)
 
@@ -122,7 +122,7 @@ def test_sgd_has_momentum_of_its_own_only_while_the_members_are_too_few_for_a_bo
     optimizer = torch.optim.SGD([weight], lr=0.1, momentum=0.9, **options)
     steps = HyperparameterOverride([optimizer], ranks=5, of_mean=0.8, boost="auto")
     for members, length in ((5, 0.1), (4, 0.2), (16, 0.1)):
-        steps.enter(range(members))
+        steps.set_members(range(members))
         for _ in range(20):
             weight.data.zero_()
             optimizer.step()
@@ -141,7 +141,7 @@ def test_sgd_has_momentum_of_its_own_only_while_the_members_are_too_few_for_a_bo
     ],
 )
 def test_only_sgd_whose_momentum_is_shared_out_gets_a_boost_unasked(groups, fragments, given, boost):
-    assert settings_of_mean(groups, 16, fragments, given)["boost"] == boost
+    assert default_outer_settings(groups, 16, fragments, given)["boost"] == boost
 
 
 @pytest.mark.parametrize("boost", [-1, 11, math.nan, "on", None])

@@ -14,7 +14,7 @@ from lasgd.lab.simulator.network_models import Network
 from quadratics import Run, decaying
 
 NAMES = registry.names()
-AGREEING = [name for name in NAMES if registry.find(name).agrees]
+AGREEING = [name for name in NAMES if registry.find(name).shares_run_state]
 
 SETTINGS = {"diloco": {"outer_lr": 0.5, "outer_momentum": 0.5}, "easgd": {"pull": 0.3}}
 """Where the defaults are not for one local step at a time, or for so few."""

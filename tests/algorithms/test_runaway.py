@@ -126,7 +126,7 @@ def test_nan_on_all_ranks_after_that_is_still_the_end():
             model.x.fill_(float("nan"))
     ranks.round()
     assert ranks.run_states[0].end is not None
-    assert {sickness.found for sickness in ranks.run_states[0].health_incidents} == {Health.NOT_FINITE}
+    assert {sickness.health for sickness in ranks.run_states[0].health_incidents} == {Health.NOT_FINITE}
 
 
 def test_what_overflows_when_squared_is_found_at_once():

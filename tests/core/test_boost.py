@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.core import boost as boost_module
-from lasgd.core.boost import DAMPING, ROWS, Boost, stacks_of
+from lasgd.core.boost import DAMPING, ROWS, Boost, tile_stacks
 from lasgd.core.layout import Layout
 
 
@@ -63,7 +63,7 @@ def test_the_bits_depend_neither_on_the_order_of_sums_nor_on_how_many_tiles_are_
     usual, bmm, baddbmm = boost_after(*movements), torch.bmm, Tensor.baddbmm_
     monkeypatch.setattr(torch, "bmm", lambda a, b, out: bmm(a.flip(2), b.flip(1), out=out))
     monkeypatch.setattr(Tensor, "baddbmm_", lambda out, a, b, **factors: baddbmm(out, a.flip(2), b.flip(1), **factors))
-    monkeypatch.setattr(boost_module, "stacks_of", lambda fragment, elements, _: stacks_of(fragment, elements, 1))
+    monkeypatch.setattr(boost_module, "tile_stacks", lambda fragment, elements, _: tile_stacks(fragment, elements, 1))
     assert usual.any() and torch.equal(boost_after(*movements), usual)
 
 
@@ -74,7 +74,7 @@ def test_tiles_cover_each_weight_matrix_once_and_nothing_else(fragments):
     layout = Layout(model)
     covered = torch.zeros(layout.size)
     for fragment in layout.cut(fragments):
-        for stack in stacks_of(fragment, 1 << 16, 4):
+        for stack in tile_stacks(fragment, 1 << 16, 4):
             stack.of(covered[fragment.begin : fragment.end]).add_(1)
     for place in layout.slots:
         assert (covered[place.begin : place.end] == (place.name in ("0.weight", "2.weight"))).all(), place.name

@@ -6,16 +6,16 @@ import math
 
 import pytest
 
-from lasgd.core.health import GROWTH, DriftWatch
+from lasgd.core.health import GROWTH, DivergenceDetector
 from lasgd.core.layout import Layout
 from scripted_driver import Point
 
 
 def watched(drifts: list[float], steps: list[int] | None = None) -> list[bool]:
     """What a watch says of one fragment's drifts, of which the first has none before it."""
-    watch = DriftWatch()
+    watch = DivergenceDetector()
     steps = steps or [10 * cycle for cycle in range(len(drifts))]
-    return [watch.grew_too_much(0, drift, step) for drift, step in zip(drifts, steps, strict=True)]
+    return [watch.has_diverged(0, drift, step) for drift, step in zip(drifts, steps, strict=True)]
 
 
 def test_a_drift_that_grows_beyond_the_factor_is_a_runaway_and_one_below_it_is_not():
@@ -48,21 +48,21 @@ def test_a_small_drift_in_between_does_not_make_the_usual_one_a_runaway():
 @pytest.mark.parametrize("momentum", [0.0, 0.8, 0.95])
 @pytest.mark.parametrize("stalled", [20, 1000, 100_000])
 def test_a_network_that_stands_still_makes_no_runaway_then_nor_afterwards(momentum, stalled):
-    watch, velocity, at = DriftWatch(), 0.0, 0
+    watch, velocity, at = DivergenceDetector(), 0.0, 0
     for cycle in range(200):
         steps = stalled if cycle in (5, 50) else 10
         velocity = momentum * velocity + steps  # of the mean: what a correction brings, beside the own steps
         at += steps
-        assert not watch.grew_too_much(0, steps + momentum * velocity, at), cycle
+        assert not watch.has_diverged(0, steps + momentum * velocity, at), cycle
 
 
 @pytest.mark.parametrize("others", [1, 10])
 def test_a_rank_that_becomes_slow_or_stops_taking_steps_has_not_run_away(others):
-    watch, at = DriftWatch(), 0
+    watch, at = DivergenceDetector(), 0
     for cycle in range(100):
         at += 20 if cycle < 30 else (1 if cycle < 60 else 0)
         own = 20 if cycle < 30 else (1 if cycle < 60 else 0)
-        assert not watch.grew_too_much(0, own + others * 20, at), cycle
+        assert not watch.has_diverged(0, own + others * 20, at), cycle
 
 
 def test_a_rank_that_stands_still_has_not_run_away_from_others_who_train_the_faster():
@@ -78,36 +78,36 @@ def test_a_warm_up_from_nothing_is_no_runaway():
 @pytest.mark.parametrize("to", [1, 2, 5, 8])
 def test_fragments_cut_anew_are_measured_by_those_they_are_cut_from(to):
     layout = Layout(Point([0.0] * 40))
-    watch, before, after = DriftWatch(), layout.cut(4), layout.cut(to)
+    watch, before, after = DivergenceDetector(), layout.cut(4), layout.cut(to)
     for cycle in range(3):
         for fragment in before:
-            watch.grew_too_much(fragment.index, 1.0, 10 * cycle)
-    watch.cut_anew(before, after)
+            watch.has_diverged(fragment.index, 1.0, 10 * cycle)
+    watch.remap_fragments(before, after)
     for fragment in after:
         parts = sum(old.begin < fragment.end and fragment.begin < old.end for old in before)
         limit = GROWTH * math.sqrt(parts)
-        assert not watch.grew_too_much(fragment.index, 0.5 * limit, 30)
-    watch = DriftWatch()
+        assert not watch.has_diverged(fragment.index, 0.5 * limit, 30)
+    watch = DivergenceDetector()
     for cycle in range(3):
         for fragment in before:
-            watch.grew_too_much(fragment.index, 1.0, 10 * cycle)
-    watch.cut_anew(before, after)
-    assert all(watch.grew_too_much(fragment.index, 2.1 * GROWTH, 30) for fragment in after)
+            watch.has_diverged(fragment.index, 1.0, 10 * cycle)
+    watch.remap_fragments(before, after)
+    assert all(watch.has_diverged(fragment.index, 2.1 * GROWTH, 30) for fragment in after)
 
 
 def test_what_was_forgotten_is_no_measure_any_more():
-    watch = DriftWatch()
+    watch = DivergenceDetector()
     for cycle in range(3):
-        watch.grew_too_much(0, 1.0, 10 * cycle)
+        watch.has_diverged(0, 1.0, 10 * cycle)
     watch.forget()
-    assert not watch.grew_too_much(0, 100.0, 30)
-    assert not watch.grew_too_much(0, 100.0, 40)
+    assert not watch.has_diverged(0, 100.0, 30)
+    assert not watch.has_diverged(0, 100.0, 40)
 
 
 def test_a_fragment_that_had_hardly_moved_may_come_to_drift_as_all_usually_do():
-    watch = DriftWatch()
+    watch = DivergenceDetector()
     for cycle in range(3):
-        assert not watch.grew_too_much(0, 1.0, 10 * cycle)
-        assert not watch.grew_too_much(1, 1e-6, 10 * cycle)
-    assert watch.grew_too_much(1, 1.0, 30)
-    assert not watch.grew_too_much(1, 0.7, 30)
+        assert not watch.has_diverged(0, 1.0, 10 * cycle)
+        assert not watch.has_diverged(1, 1e-6, 10 * cycle)
+    assert watch.has_diverged(1, 1.0, 30)
+    assert not watch.has_diverged(1, 0.7, 30)

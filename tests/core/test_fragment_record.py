@@ -6,8 +6,8 @@ from itertools import product
 
 import pytest
 
-from lasgd.core.fragment_state import MOVES, FragmentRecord, Holds
-from lasgd.core.fragment_views import Window
+from lasgd.core.fragment_state import MOVES, FragmentState, ResidualState
+from lasgd.core.fragment_views import FragmentViews
 from lasgd.core.layout import Layout
 from lasgd.errors import ProtocolError
 from scripted_driver import Point
@@ -15,13 +15,13 @@ from scripted_driver import Point
 EVENTS = {event for _, event in MOVES}
 
 
-def record(holds: Holds = Holds.EMPTY) -> FragmentRecord:
+def record(holds: ResidualState = ResidualState.EMPTY) -> FragmentState:
     layout = Layout(Point([0.0]))
     [fragment] = layout.cut(1)
-    return FragmentRecord(Window(fragment, *[Point([0.0]).x.detach() for _ in range(2)]), holds)
+    return FragmentState(FragmentViews(fragment, *[Point([0.0]).x.detach() for _ in range(2)]), holds)
 
 
-@pytest.mark.parametrize("holds, event", sorted(product(Holds, EVENTS), key=str))
+@pytest.mark.parametrize("holds, event", sorted(product(ResidualState, EVENTS), key=str))
 def test_a_move_is_in_the_table_or_raises_and_changes_nothing(holds, event):
     one = record(holds)
     if (holds, event) in MOVES:
@@ -48,10 +48,10 @@ def test_a_correction_is_as_old_as_the_first_that_has_not_been_shown():
 @pytest.mark.parametrize(
     "before, after",
     [
-        ((Holds.EMPTY, Holds.EMPTY), Holds.EMPTY),
-        ((Holds.EMPTY, Holds.REST), Holds.REST),
-        ((Holds.REST, Holds.CORRECTION), Holds.CORRECTION),
-        ((Holds.REPLACEMENT, Holds.CORRECTION), Holds.REPLACEMENT),
+        ((ResidualState.EMPTY, ResidualState.EMPTY), ResidualState.EMPTY),
+        ((ResidualState.EMPTY, ResidualState.REST), ResidualState.REST),
+        ((ResidualState.REST, ResidualState.CORRECTION), ResidualState.CORRECTION),
+        ((ResidualState.REPLACEMENT, ResidualState.CORRECTION), ResidualState.REPLACEMENT),
     ],
 )
 def test_a_fragment_of_a_new_cut_holds_what_it_was_cut_from(before, after):
@@ -61,7 +61,7 @@ def test_a_fragment_of_a_new_cut_holds_what_it_was_cut_from(before, after):
 
 
 def test_a_fragment_of_a_new_cut_is_as_old_as_the_oldest_correction_within():
-    old = [record(Holds.CORRECTION), record(Holds.CORRECTION), record(Holds.EMPTY)]
+    old = [record(ResidualState.CORRECTION), record(ResidualState.CORRECTION), record(ResidualState.EMPTY)]
     for one, step in zip(old, (8, 5, 1), strict=True):
         one.unseen_since_step = step
     one = record()

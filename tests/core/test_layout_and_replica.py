@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from lasgd.core.counters import RankCounters
-from lasgd.core.fragment_state import Holds
+from lasgd.core.fragment_state import ResidualState
 from lasgd.core.layout import Layout, Section
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Failure, Mean
@@ -89,7 +89,7 @@ def test_small_bf16_progress_of_many_rounds_is_not_lost_to_rounding():
     ranks = Ranks(models)
     for _ in range(8):  # 8 x 1/1024 is one bf16 step at 1; each alone would be rounded away
         ranks.replicas[0]._residual.add_(1 / 1024)
-        ranks.replicas[0]._records[0].holds = Holds.REST
+        ranks.replicas[0]._records[0].holds = ResidualState.REST
         ranks.round()
         ranks.boundary()
     assert ranks.sum_of_z().item() == pytest.approx(2 + 8 / 1024, abs=1e-6)

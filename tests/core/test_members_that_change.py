@@ -18,9 +18,9 @@ from lasgd.core.run_state import EndReason, HealthIncident, MembershipChange, Ru
 # The agreement
 
 
-def enter(run_states: list[RunState], members: tuple[int, ...], has_newcomers: bool = False) -> None:
+def set_members(run_states: list[RunState], members: tuple[int, ...], has_joining_ranks: bool = False) -> None:
     for run_state in run_states:
-        run_state.enter(members, has_newcomers)
+        run_state.set_members(members, has_joining_ranks)
 
 
 def round_of(run_states: list[RunState], members: tuple[int, ...], samples: tuple[int, ...], sick=()) -> None:
@@ -36,7 +36,7 @@ def round_of(run_states: list[RunState], members: tuple[int, ...], samples: tupl
 def test_what_the_dead_had_counted_stays_counted():
     run_states = [RunState(3, samples=100) for _ in range(3)]
     agree(run_states, [counters(10), counters(20), counters(30)])
-    enter(run_states[:2], (0, 1))
+    set_members(run_states[:2], (0, 1))
     assert run_states[0].samples == 60
     round_of(run_states[:2], (0, 1), (15, 25))
     assert run_states[0].samples == 15 + 25 + 30
@@ -45,10 +45,10 @@ def test_what_the_dead_had_counted_stays_counted():
 def test_one_that_comes_back_is_counted_once():
     run_states = [RunState(2, samples=100) for _ in range(2)]
     agree(run_states, [counters(10), counters(20)])
-    enter(run_states[:1], (0,))
+    set_members(run_states[:1], (0,))
     round_of(run_states[:1], (0,), (15,))
-    run_states[1].set_clock(run_states[0].clock())
-    enter(run_states, (0, 1), has_newcomers=True)
+    run_states[1].load_state_dict(run_states[0].state_dict())
+    set_members(run_states, (0, 1), has_joining_ranks=True)
     round_of(run_states, (0, 1), (16, 29))
     assert [run_state.samples for run_state in run_states] == [45, 45]
 
@@ -60,13 +60,13 @@ def test_a_newcomer_draws_the_same_conclusions_as_the_others():
     members, newcomer = [new(), new()], new()
     for done in range(10, 200, 10):
         round_of(members, (0, 1), (done, done))
-    newcomer.set_clock(json.loads(json.dumps(members[0].clock())))
+    newcomer.load_state_dict(json.loads(json.dumps(members[0].state_dict())))
     everybody = [*members, newcomer]
-    enter(everybody, (0, 1, 7), has_newcomers=True)
+    set_members(everybody, (0, 1, 7), has_joining_ranks=True)
     assert newcomer.changes == [MembershipChange(19, joined=(7,), lost=())]
     for done in range(200, 400, 10):
         round_of(everybody, (0, 1, 7), (done, done, done - 200))
-        clocks = [run_state.clock() for run_state in everybody]
+        clocks = [run_state.state_dict() for run_state in everybody]
         assert clocks[0] == clocks[1] == clocks[2]
     round_of(everybody, (0, 1, 7), (500, 500, 300))
     assert {run_state.end for run_state in everybody} == {EndReason.SAMPLES}
@@ -74,7 +74,7 @@ def test_a_newcomer_draws_the_same_conclusions_as_the_others():
 
 def test_averages_travel_in_fp32_while_a_newcomer_sits_out():
     run_states = [RunState(2, samples=1000, wire="int8") for _ in range(2)]
-    enter(run_states, (0, 1), has_newcomers=True)
+    set_members(run_states, (0, 1), has_joining_ranks=True)
     assert run_states[0].wire == "fp32"
     round_of(run_states, (0, 1), (1, 1), sick={1: Health.JOINING})
     assert run_states[0].wire == "fp32"
@@ -84,7 +84,7 @@ def test_averages_travel_in_fp32_while_a_newcomer_sits_out():
 
 def test_ranks_keep_their_numbers_in_what_is_told_of_them():
     run_states = [RunState(2, samples=1000) for _ in range(2)]
-    enter(run_states, (3, 8))
+    set_members(run_states, (3, 8))
     round_of(run_states, (3, 8), (1, 1), sick={8: Health.JOINING})
     assert run_states[0].health_incidents == [HealthIncident(8, 1, Health.JOINING)]
 
@@ -122,7 +122,7 @@ def values(replica: Replica) -> list[float]:
 def test_a_returning_rank_has_the_others_mean_and_what_it_has_learnt_alone(replica):
     average(replica, 1.0)
     learn(replica, 0.5)
-    replica.rejoin(replica.turn, Health.RETURNING)
+    replica.rejoin(replica.cycle_position, Health.RETURNING)
     assert average(replica, 10.0).tolist() == [0.0] * 3, "it contributes nothing to the first mean"
     assert values(replica) == [10.5] * 3
     assert average(replica, 10.1).tolist() == [10.5] * 3, "and then what it has learnt"
@@ -130,7 +130,7 @@ def test_a_returning_rank_has_the_others_mean_and_what_it_has_learnt_alone(repli
 
 def test_what_it_learns_while_it_comes_back_is_kept_too(replica):
     average(replica, 1.0)
-    replica.rejoin(replica.turn, Health.RETURNING)
+    replica.rejoin(replica.cycle_position, Health.RETURNING)
     fragment = replica.next_fragment(1)
     sent = replica.snapshot(fragment)
     learn(replica, 0.25)
@@ -144,7 +144,7 @@ def test_a_joining_rank_has_the_mean_and_a_clean_optimizer(replica):
     recovered = []
     replica.on_recovery = lambda: recovered.append(True)
     learn(replica, 7.0)
-    replica.rejoin(replica.turn, Health.JOINING)
+    replica.rejoin(replica.cycle_position, Health.JOINING)
     assert replica.health is Health.JOINING
     average(replica, 3.0)
     assert values(replica) == [3.0] * 3
@@ -155,7 +155,7 @@ def test_a_joining_rank_has_the_mean_and_a_clean_optimizer(replica):
 @pytest.mark.parametrize("health", [Health.RETURNING, Health.JOINING])
 def test_the_jump_of_the_mean_is_no_momentum(health, replica):
     average(replica, 0.0)
-    replica.rejoin(replica.turn, health)
+    replica.rejoin(replica.cycle_position, health)
     fragment = replica.next_fragment(1)
     sent = replica.snapshot(fragment)
     replica.correct(fragment, sent, Mean(torch.full((3,), 100.0)), momentum=0.9)
@@ -166,7 +166,7 @@ def test_the_jump_of_the_mean_is_no_momentum(health, replica):
 def test_what_a_rank_has_learnt_alone_counts_once_although_the_mean_has_momentum(replica):
     average(replica, 1.0)
     learn(replica, 8.0)
-    replica.rejoin(replica.turn, Health.RETURNING)
+    replica.rejoin(replica.cycle_position, Health.RETURNING)
     fragment = replica.next_fragment(1)
     sent = replica.snapshot(fragment)
     learn(replica, 8.0)
@@ -181,4 +181,4 @@ def test_members_that_missed_the_end_get_the_mean_that_others_have_adopted(repli
     replica.snapshot(fragment)
     replica.adopt(fragment, Mean(torch.tensor([1.0, 2.0, 3.0])))
     learn(replica, 5.0)
-    assert replica.adopted(fragment).values.tolist() == [1.0, 2.0, 3.0]
+    assert replica.adopted_mean(fragment).values.tolist() == [1.0, 2.0, 3.0]

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lasgd.core.momentum import MAX_OF_RANKS, hyperparameters_of_rank, momentum_of_mean
+from lasgd.core.momentum import MAX_LOCAL_MOMENTUM, default_outer_momentum, local_hyperparameters
 from lasgd.recipe.settings import Settings
 from lasgd.recipe.setup import algorithm_of
 
@@ -14,22 +14,22 @@ from lasgd.recipe.setup import algorithm_of
 @given(st.floats(0.0, 0.99))
 def test_both_momenta_carry_a_gradient_as_far_as_the_users_alone(momentum):
     asked = {"momentum": momentum, "dampening": 0}
-    mean = momentum_of_mean([asked], ranks=4, fragments="auto")
-    ranks = (asked | hyperparameters_of_rank(asked, 4, mean, is_decoupled=False))["momentum"]
-    assert 0 <= ranks <= MAX_OF_RANKS + 1e-6
+    mean = default_outer_momentum([asked], ranks=4, fragments="auto")
+    ranks = (asked | local_hyperparameters(asked, 4, mean, is_decoupled=False))["momentum"]
+    assert 0 <= ranks <= MAX_LOCAL_MOMENTUM + 1e-6
     assert 0 <= mean < 1
     assert (1 - ranks) * (1 - mean) == pytest.approx(1 - momentum, rel=1e-6)
 
 
 def test_a_schedule_of_momentum_changes_the_ranks_share_alone():
     asked = {"lr": 0.1, "momentum": 0.95, "dampening": 0}
-    assert hyperparameters_of_rank(asked, 4, 0.8, is_decoupled=False) == {"momentum": 0.75}
+    assert local_hyperparameters(asked, 4, 0.8, is_decoupled=False) == {"momentum": 0.75}
 
 
 @pytest.mark.parametrize("momentum", [0.01, 0.5, 0.79])
 def test_a_gradient_goes_no_further_where_a_schedule_lowers_momentum_below_the_means(momentum):
     asked = {"lr": 0.1, "momentum": momentum, "dampening": 0}
-    found = hyperparameters_of_rank(asked, 4, 0.8, is_decoupled=False)
+    found = local_hyperparameters(asked, 4, 0.8, is_decoupled=False)
     assert found["momentum"] == 0
     assert found["lr"] / (1 - 0.8) == pytest.approx(0.1 / (1 - momentum))
 
@@ -37,24 +37,24 @@ def test_a_gradient_goes_no_further_where_a_schedule_lowers_momentum_below_the_m
 @pytest.mark.parametrize("ranks", [2, 4, 16])
 def test_adams_steps_grow_with_the_ranks_and_its_decay_stays(ranks):
     asked = {"lr": 0.01, "betas": (0.9, 0.95), "weight_decay": 0.1}
-    mean = momentum_of_mean([asked], ranks, fragments="auto")
-    found = hyperparameters_of_rank(asked, ranks, mean, is_decoupled=True)
+    mean = default_outer_momentum([asked], ranks, fragments="auto")
+    found = local_hyperparameters(asked, ranks, mean, is_decoupled=True)
     assert found["betas"] == (0.5, 0.95)
     assert found["lr"] / (1 - mean) == pytest.approx(0.01 * ranks ** (3 / 8))
     assert found["lr"] * found["weight_decay"] / (1 - mean) == pytest.approx(0.01 * 0.1)
-    assert "weight_decay" not in hyperparameters_of_rank(asked, ranks, mean, is_decoupled=False)
+    assert "weight_decay" not in local_hyperparameters(asked, ranks, mean, is_decoupled=False)
 
 
 def test_the_mean_has_no_momentum_beside_an_optimizer_that_has_none_to_give():
-    assert momentum_of_mean([{"momentum": 0.9, "dampening": 0}, {"betas": (0.9, 0.999)}], 4, "auto") == 0.65
-    assert momentum_of_mean([{"momentum": 0.9, "dampening": 0}, {"lr": 0.1}], 4, "auto") == 0
-    assert hyperparameters_of_rank({"lr": 0.1, "momentum": 0.9}, 4, 0, is_decoupled=False) == {}
+    assert default_outer_momentum([{"momentum": 0.9, "dampening": 0}, {"betas": (0.9, 0.999)}], 4, "auto") == 0.65
+    assert default_outer_momentum([{"momentum": 0.9, "dampening": 0}, {"lr": 0.1}], 4, "auto") == 0
+    assert local_hyperparameters({"lr": 0.1, "momentum": 0.9}, 4, 0, is_decoupled=False) == {}
 
 
 def test_momentum_that_lengthens_no_step_is_left_alone():
     muon = {"lr": 0.02, "momentum": 0.95, "ns_steps": 5}
-    assert momentum_of_mean([muon], 4, "auto") == 0
-    assert hyperparameters_of_rank(muon, 4, 0.8, is_decoupled=True) == {}
+    assert default_outer_momentum([muon], 4, "auto") == 0
+    assert local_hyperparameters(muon, 4, 0.8, is_decoupled=True) == {}
 
 
 def of_mean(settings: Settings) -> float:

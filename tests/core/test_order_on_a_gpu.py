@@ -22,7 +22,7 @@ from fake_gpu import NONSENSE, FakeGpu
 from lasgd.core import replica as replica_module
 from lasgd.core.codec import wire as wire_named
 from lasgd.core.counters import RankCounters
-from lasgd.core.fences import HostFences, _CudaFences, _HostedFences
+from lasgd.core.fences import StreamFences, _CudaFences, _OffloadFences
 from lasgd.core.header import HEADER_COLUMNS, Column
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Contribution, Mean
@@ -38,20 +38,20 @@ MOST = 3000
 """Schedules that are tried after them."""
 
 NEEDED = {
-    ("__init__", "trained"),
+    ("__init__", "after_training"),
     ("_recut", "before_reading"),
-    ("_recut", "used_residual"),
+    ("_recut", "after_residual_access"),
     ("correct", "before_reading"),
-    ("correct", "used_residual"),
+    ("correct", "after_residual_access"),
     ("correct", "wait_copied"),
     ("gradient", "before_reading"),
-    ("gradient", "trained"),
+    ("gradient", "after_training"),
     ("merge", "before_merge"),
     ("merge", "merged"),
     ("apply_final_average", "merged"),
     ("snapshot", "before_reading"),
-    ("snapshot", "used_residual"),
-    ("step", "trained"),
+    ("snapshot", "after_residual_access"),
+    ("step", "after_training"),
     ("to_host", "wait_copied"),
     ("wait_state", "before_saving"),
 }
@@ -61,7 +61,7 @@ NEEDED_ON_HOST = {
     ("correct", "before_reading"),
     ("merge", "merged"),
     ("snapshot", "before_reading"),
-    ("step", "trained"),
+    ("step", "after_training"),
     ("wait_state", "before_saving"),
 }
 """Those that are needed if the averages lie in the host's memory. The others do nothing there, or too much."""
@@ -103,7 +103,7 @@ class Run:
         with torch.no_grad():
             for parameter in self.model.parameters():
                 parameter.add_(1)
-        self.replica.fences.trained()
+        self.replica.fences.after_training()
         self.counters.local_steps += 1
         self.replica.merge()
 
@@ -140,7 +140,7 @@ class Run:
         self.replica.freeze()
         means = []
         for _ in self.replica.fragments:
-            fragment = self.replica.next_fragment(self.replica.turn[0])
+            fragment = self.replica.next_fragment(self.replica.cycle_position[0])
             sent = self.replica.snapshot(fragment)
             mean = self.mean_of(sent)
             means.append((fragment, mean.values.clone()))
@@ -203,7 +203,7 @@ class WaitingRun:
         with torch.no_grad():
             for parameter in self.model.parameters():
                 parameter.add_(parameter.grad if change is None else change)
-        self.replica.fences.trained()
+        self.replica.fences.after_training()
         self.expected += change or 0
 
     def mean_of(self, sent: Contribution) -> Mean:
@@ -238,23 +238,31 @@ def watched(kind: type[_CudaFences]) -> type[Watched]:
         return call
 
     @contextlib.contextmanager
-    def communicating(self: Any) -> Iterator[None]:
-        with kind.communicating(self):
+    def side_stream(self: Any) -> Iterator[None]:
+        with kind.side_stream(self):
             torch.cuda.current_stream().gpu.give_way()  # before the communicator takes the lock
             yield
 
-    fences = ("used_residual", "before_merge", "trained", "merged", "before_saving", "before_reading", "wait_copied")
+    fences = (
+        "after_residual_access",
+        "before_merge",
+        "after_training",
+        "merged",
+        "before_saving",
+        "before_reading",
+        "wait_copied",
+    )
     made = {fence: carried_out(fence) for fence in fences}
-    return type(kind.__name__, (Watched, kind), made | {"communicating": communicating})
+    return type(kind.__name__, (Watched, kind), made | {"side_stream": side_stream})
 
 
-OnDevice, OnHost = watched(_CudaFences), watched(_HostedFences)
+OnDevice, OnHost = watched(_CudaFences), watched(_OffloadFences)
 
 
 def run(seed: int, monkeypatch: pytest.MonkeyPatch, kind: type[Watched] = OnDevice) -> None:
     gpu = FakeGpu(seed)
     gpu.installed(monkeypatch)
-    monkeypatch.setattr(replica_module, "fences_for", lambda device, averages_on_host: kind(device))
+    monkeypatch.setattr(replica_module, "create_fences", lambda device, averages_on_host: kind(device))
     with gpu:
         one = WaitingRun(gpu) if gpu.random.random() < 0.3 else Run(gpu)
         for _ in range(gpu.random.choice((1, 2, 5))):
@@ -295,7 +303,7 @@ def test_averages_in_a_wire_format_lose_no_step_wherever_they_are_coded(kind, mo
     for seed in range(SCHEDULES // 2):
         gpu = FakeGpu(seed)
         gpu.installed(monkeypatch)
-        monkeypatch.setattr(replica_module, "fences_for", lambda device, averages_on_host: kind(device))
+        monkeypatch.setattr(replica_module, "create_fences", lambda device, averages_on_host: kind(device))
         header = gpu.host_zeros(HEADER_COLUMNS).view(1, -1)
         header[0, Column.WEIGHT] = 1.0
         run_state: Any = SimpleNamespace(wire=gpu.random.choice(("int8", "bf16")))
@@ -309,7 +317,7 @@ def test_averages_in_a_wire_format_lose_no_step_wherever_they_are_coded(kind, mo
                 sent = one.replica.snapshot(fragment)
                 if gpu.random.random() < 0.2:
                     run_state.wire = "fp32"
-                with one.replica.fences.communicating():
+                with one.replica.fences.side_stream():
                     mean, _ = averager.wait_mean(AllReduceMean(sent), header, 1.0)
                 one.replica.correct(fragment, sent, mean, momentum=0.0)
                 one.step()
@@ -333,7 +341,7 @@ def test_without_any_one_of_the_fences_something_is_learnt_wrongly(kind, place, 
 
 def test_the_hooks_mark_each_local_step(monkeypatch):
     marks = []
-    monkeypatch.setattr(HostFences, "trained", lambda self: marks.append(1))
+    monkeypatch.setattr(StreamFences, "after_training", lambda self: marks.append(1))
     model = Model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     averaging = lasgd.attach(

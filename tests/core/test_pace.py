@@ -9,11 +9,18 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lasgd.core.autotune import MAX_FRAGMENTS, Delay
+from lasgd.core.autotune import MAX_FRAGMENTS, FragmentCountTuner
 from lasgd.core.counters import RankCounters, Staleness
 from lasgd.core.header import Column
 from lasgd.core.requests import Failure, Mean
-from lasgd.core.run_state import IDLE_S, MAX_OF_FIRST_S, MAX_PAUSE_S, EndReason, HealthIncident, RunState
+from lasgd.core.run_state import (
+    INITIAL_ROUND_INTERVAL_S,
+    MAX_FIRST_STEP_S,
+    MAX_ROUND_INTERVAL_S,
+    EndReason,
+    HealthIncident,
+    RunState,
+)
 from lasgd.errors import ConfigurationError
 
 
@@ -46,7 +53,7 @@ def test_the_next_round_is_due_after_the_median_ranks_step_not_after_the_straggl
 def test_a_first_step_that_has_compiled_the_model_does_not_put_off_the_next_round_for_as_long():
     ranks = run_states(2)
     agree(ranks, [counters(1, step_s=60.0)] * 2)
-    assert ranks[0].due_s == MAX_OF_FIRST_S
+    assert ranks[0].due_s == MAX_FIRST_STEP_S
     agree(ranks, [counters(2, step_s=0.1)] * 2)
     assert ranks[0].due_s == 0.1
 
@@ -59,7 +66,7 @@ def test_rounds_far_apart_come_sooner_where_a_mark_or_the_end_is_near():
     assert ranks[0].due_s == pytest.approx(0.1), "but never oftener than every local step"
 
 
-@pytest.mark.parametrize("step_s, due_s", [(0.1, MAX_PAUSE_S), (100.0, 100.0)])
+@pytest.mark.parametrize("step_s, due_s", [(0.1, MAX_ROUND_INTERVAL_S), (100.0, 100.0)])
 def test_ranks_hear_of_each_other_after_a_while_whatever_the_pace(step_s, due_s):
     ranks = run_states(2, samples=10**9, steps_per_round=1e6)
     agree(ranks, [counters(10, step_s=step_s)] * 2)
@@ -75,7 +82,7 @@ def test_of_two_ranks_the_faster_one_is_the_median():
 def test_ranks_that_do_not_know_their_step_time_yet_do_not_count():
     ranks = run_states(3)
     agree(ranks, [counters(), counters(), counters()])
-    assert ranks[0].due_s == IDLE_S
+    assert ranks[0].due_s == INITIAL_ROUND_INTERVAL_S
     agree(ranks, [counters(step_s=3.0), counters(), counters()])
     assert ranks[0].due_s == 3.0
 
@@ -219,14 +226,14 @@ class Codec:
     def __init__(self, latency=0.0, bandwidth=0.0, noise=0.0, most_parts=1000, seed=0, least=1):
         self.latency, self.bandwidth, self.noise, self.most_parts = latency, bandwidth, noise, most_parts
         self.run_state = RunState(1, 10**9, fragments="auto", min_fragments=least)
-        self.parts, self.turn, self.latest = 1, -1, (0.0, 0)
+        self.parts, self.cycle_position, self.latest = 1, -1, (0.0, 0)
         self.random = random.Random(seed)
         self.asked: list[int] = []
 
     def run(self, rounds: int) -> int:
         for _ in range(rounds):
-            self.turn = (self.turn + 1) % self.parts
-            if self.turn == 0:
+            self.cycle_position = (self.cycle_position + 1) % self.parts
+            if self.cycle_position == 0:
                 self.parts = min(self.run_state.fragments, self.most_parts)
             agree([self.run_state], [counters(step_s=0.5)], round_s=self.latest[0], parts=self.latest[1])
             steps = (self.latency + self.bandwidth / self.parts) * self.random.lognormvariate(0, self.noise)
@@ -339,7 +346,7 @@ def test_it_begins_with_the_least_number_and_does_not_go_below(latency, bandwidt
 
 @given(st.lists(st.tuples(st.integers(1, 30), st.floats(1e-6, 1e6)), max_size=60))
 def test_whatever_is_measured_the_number_stays_within_its_bounds(samples):
-    delay, asked = Delay(), 1
+    delay, asked = FragmentCountTuner(), 1
     for parts, steps in samples:
         asked = delay.fragments(asked, parts, steps)
         assert 1 <= asked <= MAX_FRAGMENTS
@@ -405,17 +412,17 @@ def test_a_round_comes_sooner_where_the_time_is_nearly_up():
     assert outcome.header is not None
     outcome.header[:, Column.STEP_S] = 0.1
     run_state.agree(outcome)
-    assert run_state.pause_s == pytest.approx(2.0)  # not 100 steps of 0.1 s
+    assert run_state.round_interval_s == pytest.approx(2.0)  # not 100 steps of 0.1 s
 
 
 def test_ranks_that_agree_on_nothing_end_by_their_own_clock():
     run_state, counters = RunState(2, samples=None, seconds=1.0), RankCounters(batch_size=1)
     counters.start_clock(50.0)
     counters.count_step(50.6)
-    run_state.count_alone(counters)
+    run_state.update_locally(counters)
     assert run_state.end is None
     counters.count_step(51.0)
-    run_state.count_alone(counters)
+    run_state.update_locally(counters)
     assert run_state.end is EndReason.SAMPLES
 
 

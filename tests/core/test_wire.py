@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from lasgd.core.codec import BLOCK, QuantizedAllReduce, piece_bytes, wire
+from lasgd.core.codec import BLOCK, QuantizedAllReduce, chunk_bytes, wire
 from lasgd.errors import ConfigurationError
 
 FORMATS = ("bf16", "int8")
@@ -45,7 +45,7 @@ def test_what_is_decoded_is_what_encoding_has_left_behind(name, size, dtype):
     found = wire(name)
     assert found is not None
     values = randn(size, dtype=dtype)
-    codes = torch.zeros(piece_bytes(found, size, 1), dtype=torch.uint8)
+    codes = torch.zeros(chunk_bytes(found, size, 1), dtype=torch.uint8)
     rounded = values.clone()
     found.encode(rounded, codes)
     out = torch.full_like(values, 7.0)
@@ -86,7 +86,7 @@ def test_zeros_and_the_smallest_numbers_stay_finite(name):
 def test_int8_is_a_quarter_of_the_bytes():
     found = wire("int8")
     assert found is not None
-    assert piece_bytes(found, 400_000, 4) * 4 / (4 * 400_000) < 0.26
+    assert chunk_bytes(found, 400_000, 4) * 4 / (4 * 400_000) < 0.26
 
 
 def test_an_unknown_format_is_refused_with_the_nearest_name():

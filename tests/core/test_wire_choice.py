@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from lasgd.core.autotune import LATE, WireChoice
+from lasgd.core.autotune import LATE, WireFormatTuner
 
 
 def formats(*delays):
-    choice, found = WireChoice(), []
+    choice, found = WireFormatTuner(), []
     for delay in delays:
         choice.take(delay)
         found.append(choice.wire)

@@ -50,14 +50,14 @@ def test_versions_and_clocks_that_differ_are_named(monkeypatch):
     finding = between_hosts._versions(others)
     assert finding.is_wrong and finding.found == "lasgd 0.1.0 here and 0.0.1 on there"
 
-    class Answers:
+    class RequestHandlers:
         """A host whose clock is ten seconds late."""
 
         def request(self, verb, *arguments, timeout_s):
             late = json.dumps({"found": [], "time_s": time.time() - 10}).encode()
             return [late if verb == "get" else b"1"]
 
-    found = list(between_hosts._way_back(Answers(), "127.0.0.1:1", others, Secret.generate()))  # type: ignore[arg-type]
+    found = list(between_hosts._way_back(RequestHandlers(), "127.0.0.1:1", others, Secret.generate()))  # type: ignore[arg-type]
     assert [(finding.about, finding.found) for finding in found] == [("clocks", "10 s apart")]
 
 

@@ -12,7 +12,7 @@ import pytest
 from documents import DOCUMENTS, ROOT, anchors, blocks, text_of, without_blocks
 
 from lasgd.core import fragment_state
-from lasgd.core.fragment_state import Holds
+from lasgd.core.fragment_state import ResidualState
 from lasgd.core.header import Column
 from lasgd.lab.compare.advisor import advise
 from lasgd.lab.compare.cluster_profile import ClusterProfile
@@ -38,7 +38,7 @@ def diagram(moves: Mapping[tuple[Enum, str], Enum], first: Enum) -> str:
 
 def test_phases_and_what_a_residual_holds_are_drawn_as_the_tables_of_moves_have_them():
     drawn = [block.text for block in blocks("docs/explanation/concurrency.md", "mermaid")]
-    expected = [diagram(fragment_state.MOVES, Holds.EMPTY), diagram(phase.MOVES, Phase.READY)]
+    expected = [diagram(fragment_state.MOVES, ResidualState.EMPTY), diagram(phase.MOVES, Phase.READY)]
     assert drawn == expected, "put these into docs/explanation/concurrency.md:\n" + "\n".join(expected)
 
 

@@ -161,17 +161,17 @@ import os
 import torch
 from torch import nn
 
-from lasgd.core.health import DriftWatch
+from lasgd.core.health import DivergenceDetector
 
 examined = []  # one entry for each drift of this rank that was examined
 
 
-def noted(self, *drift, examine=DriftWatch.grew_too_much):
+def noted(self, *drift, examine=DivergenceDetector.has_diverged):
     examined.append(drift)
     return examine(self, *drift)
 
 
-DriftWatch.grew_too_much = noted
+DivergenceDetector.has_diverged = noted
 
 
 class Net(nn.Sequential):

@@ -174,7 +174,7 @@ def test_every_planned_fault_fires_on_every_rank_and_its_error_names_rank_and_ro
         wait_until(averaging._parts.communicator.ended.is_set)
         with pytest.raises(PeerError, match=rf"rank {rank} of 2: round {round_}: planned: silent: 1"):
             ranks.step(rank)
-        assert averaging._lifecycle.now is Phase.FAILED
+        assert averaging._lifecycle.phase is Phase.FAILED
 
 
 def test_a_loop_that_passes_over_errors_of_its_steps_meets_the_failure_at_its_next_batch(two):
@@ -255,7 +255,7 @@ def test_all_replicas_are_equal_bit_for_bit_at_the_agreed_end():
     assert len({m.x.item() for m in models}) == 1
     assert {a.run_state.end for a in ended} == {EndReason.SAMPLES}
     assert len({a.run_state.round for a in ended}) == 1
-    assert {a._lifecycle.now for a in ended} == {Phase.CLOSED}
+    assert {a._lifecycle.phase for a in ended} == {Phase.CLOSED}
 
 
 def test_a_rank_whose_loader_ends_early_goes_on_answering():
@@ -576,7 +576,7 @@ def test_the_first_step_starts_and_finish_ends():
     assert averaging.mean_weights()["0.weight"].equal(model[0].weight)  # after the last exact average
     averaging.finish()
     averaging.finish()
-    assert averaging._lifecycle.now is Phase.CLOSED
+    assert averaging._lifecycle.phase is Phase.CLOSED
 
 
 def test_finish_leaves_at_once_while_an_error_is_on_its_way_and_the_others_have_its_words():

@@ -288,7 +288,7 @@ def test_loader_workers_forked_after_the_thread_has_started_neither_hang_nor_ste
 def _step_in_child(averaging, model, optimizer, answers):
     train_step(model, optimizer, 1)
     averaging.close()
-    answers.put((averaging.counters.local_steps, averaging._lifecycle.now.value))
+    answers.put((averaging.counters.local_steps, averaging._lifecycle.phase.value))
 
 
 def test_a_forked_child_that_steps_counts_nothing_and_closes_nothing():

@@ -12,7 +12,7 @@ from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.lifecycle.phase import Lifecycle
-from lasgd.runtime.monitoring.model_changes import LateParameters
+from lasgd.runtime.monitoring.model_changes import AddedParameterCheck
 
 
 @pytest.fixture
@@ -23,7 +23,7 @@ def attached():
     return (
         model,
         optimizer,
-        LateParameters(model, [optimizer], Replica(model, RankCounters(1, 0)), Lifecycle(0, RunState(1, 1))),
+        AddedParameterCheck(model, [optimizer], Replica(model, RankCounters(1, 0)), Lifecycle(0, RunState(1, 1))),
     )
 
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from lasgd.algorithms.common import last_exact_average
+from lasgd.algorithms.common import final_average
 from lasgd.core.counters import RankCounters
 from lasgd.core.header import Column
 from lasgd.core.health import Health
@@ -66,9 +66,9 @@ class Hub:
 class Transport:
     """One member's side, as far as Membership uses it."""
 
-    def __init__(self, hub: Hub, rank: int, is_newcomer: bool):
-        self.hub, self.rank, self.is_newcomer = hub, rank, is_newcomer
-        self.epoch = "" if is_newcomer else "the first"
+    def __init__(self, hub: Hub, rank: int, is_joining: bool):
+        self.hub, self.rank, self.is_joining = hub, rank, is_joining
+        self.epoch = "" if is_joining else "the first"
         self.needs_epoch = self.is_change_due = self.is_done = False
         self.rounds = 0  # of this epoch: like Gloo, the hub matches them by their order
 
@@ -100,7 +100,7 @@ class Member:
         fragments: int,
         values: torch.Tensor | None = None,
         not_averaged: tuple[torch.Tensor, ...] = (),
-        is_newcomer: bool = False,
+        is_joining: bool = False,
     ):
         self.hub, self.rank = hub, rank
         model = nn.Linear(1, fragments, bias=False)
@@ -112,7 +112,7 @@ class Member:
             RunState(len(hub.members), samples=10),
         )
         self.run_state.end = EndReason.SAMPLES
-        self.group = Transport(hub, rank, is_newcomer)
+        self.group = Transport(hub, rank, is_joining)
         self.membership = Reconfigurer(self.group, self.replica, self.run_state, not_averaged, [], 120.0)  # pyright: ignore
         self.rounds = 0
 
@@ -139,7 +139,7 @@ class Member:
 
     def run(self) -> list[float]:
         """Takes the last average; returns the replica's values after it."""
-        text, answer = last_exact_average(self.replica, self.run_state), None
+        text, answer = final_average(self.replica, self.run_state), None
         try:
             while True:
                 answer = self.membership.wait_mean(text.send(answer), self.carry_out)
@@ -236,7 +236,7 @@ def test_a_newcomer_is_sent_only_frozen_weights_that_it_does_not_have_and_as_slo
     hub = Hub((0, 1, 2))
     alike, others, own = torch.arange(1000), torch.tensor([1, 2, 3]), torch.tensor([3, 2, 1])
     trained = [Member(hub, rank, fragments=1, not_averaged=(alike, others.clone())) for rank in (0, 1)]
-    newcomer = Member(hub, 2, fragments=1, not_averaged=(alike.clone(), own), is_newcomer=True)
+    newcomer = Member(hub, 2, fragments=1, not_averaged=(alike.clone(), own), is_joining=True)
     with ThreadPoolExecutor(3) as threads:
         list(threads.map(lambda member: member.membership.wait_changed(), [*trained, newcomer]))
     assert own.tolist() == [1, 2, 3]

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from lasgd.core.header import HEADER_COLUMNS
-from lasgd.core.health import Neighbours
+from lasgd.core.health import NodeHealth
 from lasgd.core.layout import Layout
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.membership.intra_node_sync import Pauses
@@ -148,8 +148,8 @@ def test_ranks_talk_the_more_seldom_the_longer_it_takes_beside_a_step_of_50_ms(m
 
 
 def test_a_rank_that_is_sick_shows_nothing_before_its_whole_node_can():
-    assert [who.let_show(is_healthy=False) for who in Neighbours] == [True, False, False, True]
-    assert [who.let_show(is_healthy=True) for who in Neighbours] == [True, True, False, True]
+    assert [who.allows_merge(is_healthy=False) for who in NodeHealth] == [True, False, False, True]
+    assert [who.allows_merge(is_healthy=True) for who in NodeHealth] == [True, True, False, True]
 
 
 @pytest.mark.parametrize("n", [1, 2, 3, 8])

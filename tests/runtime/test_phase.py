@@ -25,7 +25,7 @@ def test_every_sequence_of_up_to_six_events_follows_the_table_and_an_illegal_mov
                 else:
                     with pytest.raises(ProtocolError):
                         lifecycle.move(event)
-                assert lifecycle.now is expected
+                assert lifecycle.phase is expected
 
 
 def test_an_illegal_move_names_rank_round_event_and_phase():
@@ -53,10 +53,10 @@ def test_every_phase_is_reachable_and_drawn():
 
 def test_the_first_failure_counts_and_keeps_its_cause():
     lifecycle, woken = running(), []
-    lifecycle.on_failure = lambda: woken.append(lifecycle.now)
+    lifecycle.on_failure = lambda: woken.append(lifecycle.phase)
     lifecycle.fail(ZeroDivisionError("first"), "the exchanger")
     lifecycle.fail_by_peer(PeerError("second"))
-    assert (woken, lifecycle.now) == ([Phase.FAILED], Phase.FAILED)
+    assert (woken, lifecycle.phase) == ([Phase.FAILED], Phase.FAILED)
     with pytest.raises(ProtocolError, match="round 1: the exchanger stopped: ZeroDivisionError: first") as met:
         lifecycle.raise_failure()
     assert isinstance(met.value.__cause__, ZeroDivisionError)

@@ -7,10 +7,10 @@ import copy
 import pytest
 import torch
 
-from lasgd.core.momentum import LENGTHENING
+from lasgd.core.momentum import ADAM_LR_EXPONENT
 from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
 
-RANKS = 2 ** (1 / LENGTHENING)
+RANKS = 2 ** (1 / ADAM_LR_EXPONENT)
 """So many that Adam's steps are twice as long."""
 
 

@@ -45,8 +45,8 @@ def test_the_rank_that_differs_is_named(told, said):
     notes, received = [], ChecksumVerifier()
     received.tell(1, notes.append)
     table = np.zeros((3, HEADER_COLUMNS))
-    table[:, StatsColumn.RECEIVED] = told
-    received.take((1, 3, 7), table)
+    table[:, StatsColumn.CHECKSUM] = told
+    received.update((1, 3, 7), table)
     assert [note.partition(":")[0] for note in notes] == ([said] if said else [])
 
 

@@ -111,8 +111,8 @@ def test_members_that_are_left_save_a_whole_checkpoint_with_the_samples_of_those
     counts = {0: 30, 1: 50, 2: 70}
     for rank, averaging in enumerate(averagings):
         averaging.counters.samples = counts[rank]
-        averaging.run_state.set_clock(averaging.run_state.clock() | {"counted": list(counts.items())})
-        averaging.run_state.enter([1, 2], has_newcomers=False)
+        averaging.run_state.load_state_dict(averaging.run_state.state_dict() | {"counted": list(counts.items())})
+        averaging.run_state.set_members([1, 2], has_joining_ranks=False)
     states = [averaging.state_dict() for averaging in averagings[1:]]
     assert [(state["rank"], state["world_size"], state["samples"]) for state in states] == [(0, 2, 80), (1, 2, 70)]
     for averaging in averagings:

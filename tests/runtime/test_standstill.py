@@ -31,7 +31,7 @@ class GatheredReports:
             self.now_s += 1.0
             self.table = self.table.copy()
             self.table[list(moving), Column.LOCAL_STEPS] += 10
-            self.found.take(RANKS, self.table, self.now_s)
+            self.found.update(RANKS, self.table, self.now_s)
 
 
 def test_a_rank_without_steps_is_named_with_the_time_and_again_when_it_goes_on():
@@ -104,4 +104,4 @@ def test_a_rank_that_is_stuck_is_named_while_the_others_go_on(monkeypatch):
     raise_any(run_attached(2, "lasgd", loop, samples=10**9))
     assert told(0)
     assert f"It stands in {__file__}, line " in told(1)[0]
-    assert seen[0].state == "standing still" and seen[0].still_s > 0.2
+    assert seen[0].state == "standing still" and seen[0].stalled_s > 0.2

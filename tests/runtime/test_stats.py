@@ -75,7 +75,7 @@ def test_speeds_are_those_of_the_latest_seconds(monkeypatch):
     for now_s in range(1, 101):  # rank 1 takes ten steps a second, and after a minute a single one
         steps = 10 * now_s if now_s <= 60 else 600 + now_s - 60
         ranks = [{Column.LOCAL_STEPS: count, Column.ELAPSED_S: now_s} for count in (5 * now_s, steps)]
-        peer_stats.take(header(*ranks))
+        peer_stats.update(header(*ranks))
     assert 10 <= peer_stats.latest[0, Column.ELAPSED_S] - peer_stats.earlier[0, Column.ELAPSED_S] <= 20
     speeds = [
         module._speed(earlier, latest, Column.LOCAL_STEPS)
@@ -86,11 +86,11 @@ def test_speeds_are_those_of_the_latest_seconds(monkeypatch):
 
 def test_when_members_change_speeds_are_those_since_then():
     peer_stats = PeerStats((0, 1))
-    peer_stats.take(header(*2 * [{Column.LOCAL_STEPS: 500, Column.ELAPSED_S: 100.0}]))
-    peer_stats.enter((1,))
-    peer_stats.enter((0, 1, 2))
+    peer_stats.update(header(*2 * [{Column.LOCAL_STEPS: 500, Column.ELAPSED_S: 100.0}]))
+    peer_stats.set_members((1,))
+    peer_stats.set_members((0, 1, 2))
     steps = [{Column.LOCAL_STEPS: count, Column.ELAPSED_S: 102.0} for count in (520, 520, 20)]
-    peer_stats.take(header(*steps))
+    peer_stats.update(header(*steps))
     _, earlier, latest = peer_stats.told
     assert [module._speed(*rows, Column.LOCAL_STEPS) for rows in zip(earlier, latest, strict=True)] == [10.0] * 3
 

@@ -26,9 +26,9 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 from lasgd.algorithms import topology
-from lasgd.algorithms.common import WeightedMean, last_exact_average
+from lasgd.algorithms.common import WeightedMean, final_average
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Channel, ExchangeEnded, Gradient, NextExchange, Receive, Requests, Send, Stop, Update
+from lasgd.core.requests import Channel, Gradient, NextExchange, Receive, Requests, Send, Stop, Update, WaitExchangeEnd
 from lasgd.core.run_state import RunState
 
 
@@ -56,8 +56,8 @@ def compute(replica: Replica, run_state: RunState, settings: Settings) -> Reques
         yield Gradient()
         yield Update()
         replica.merge()
-    yield ExchangeEnded()
-    yield from last_exact_average(replica, run_state)
+    yield WaitExchangeEnd()
+    yield from final_average(replica, run_state)
 
 
 def exchange(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
@@ -72,7 +72,7 @@ def exchange(replica: Replica, run_state: RunState, settings: Settings) -> Reque
 
 def _be_active(replica: Replica, run_state: RunState, partners: tuple[int, ...]) -> Requests:
     draw = random.Random(replica.counters.rank)
-    while not isinstance((yield NextExchange(run_state.pause_s)), Stop):
+    while not isinstance((yield NextExchange(run_state.round_interval_s)), Stop):
         peer = draw.choice(partners)
         yield Send(peer, Channel.EXCHANGE, note=Word.ASK)
         if isinstance((yield Receive(peer)), Stop):

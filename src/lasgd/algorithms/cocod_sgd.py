@@ -14,9 +14,9 @@ Difference with the paper: the run ends with an exact average.
 
 from __future__ import annotations
 
-from lasgd.algorithms.common import last_exact_average
+from lasgd.algorithms.common import final_average
 from lasgd.core.replica import Replica
-from lasgd.core.requests import AllReduceMean, Begin, Gradient, Join, Requests, Update
+from lasgd.core.requests import AllReduceMean, Gradient, Requests, StartAllReduce, Update, WaitAllReduce
 from lasgd.core.run_state import RunState
 
 
@@ -26,15 +26,15 @@ def compute(replica: Replica, run_state: RunState) -> Requests:
     yield from _local_steps(run_state)
     while True:
         sent = replica.snapshot(whole)
-        yield Begin(AllReduceMean(sent))
+        yield StartAllReduce(AllReduceMean(sent))
         yield from _local_steps(run_state)
-        outcome = yield Join()
+        outcome = yield WaitAllReduce()
         run_state.agree(outcome)
         if run_state.end is not None:
             break
         replica.correct(whole, sent, outcome)
         replica.merge()
-    yield from last_exact_average(replica, run_state)
+    yield from final_average(replica, run_state)
 
 
 def _local_steps(run_state: RunState) -> Requests:

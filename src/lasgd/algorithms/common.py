@@ -13,7 +13,7 @@ from lasgd.core.requests import AllReduceMean, Contribution, Failure, Mean, Mess
 from lasgd.core.run_state import EndReason, RunState
 
 
-def last_exact_average(replica: Replica, run_state: RunState) -> Requests:
+def final_average(replica: Replica, run_state: RunState) -> Requests:
     """Leaves the average in the replica, for `replica.apply_final_average()`. A Failure leaves the replica as it is.
 
     A rank that turns out to hold NaN or Inf takes the others' mean. If all of them do, the run has diverged after all.
@@ -37,7 +37,7 @@ def header_rounds(replica: Replica, run_state: RunState) -> Requests:
     while run_state.end is None:
         if isinstance((yield NextRound(run_state.due_s)), Stop):
             return
-        run_state.agree((yield AllReduceMean(replica.presence())))
+        run_state.agree((yield AllReduceMean(replica.empty_contribution())))
 
 
 class WeightedMean:

@@ -18,7 +18,7 @@ from collections.abc import Generator, Sequence
 from dataclasses import dataclass
 
 from lasgd.algorithms import topology
-from lasgd.algorithms.common import WeightedMean, last_exact_average
+from lasgd.algorithms.common import WeightedMean, final_average
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Answer, Channel, Contribution, Gradient, Receive, Request, Requests, Send, Stop, Update
 from lasgd.core.run_state import RunState
@@ -37,7 +37,7 @@ class Settings:
 def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
     """The training thread's part."""
     yield from _mixing_steps(replica, run_state, settings)
-    yield from last_exact_average(replica, run_state)
+    yield from final_average(replica, run_state)
 
 
 def _mixing_steps(replica: Replica, run_state: RunState, settings: Settings) -> Requests:

@@ -17,10 +17,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lasgd.algorithms.common import last_exact_average
+from lasgd.algorithms.common import final_average
 from lasgd.algorithms.parameter_server import SERVER
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Channel, ExchangeEnded, Gradient, Mean, Receive, Requests, Send, Stop, Update
+from lasgd.core.requests import Channel, Gradient, Mean, Receive, Requests, Send, Stop, Update, WaitExchangeEnd
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
 
@@ -63,8 +63,8 @@ def compute(replica: Replica, run_state: RunState, settings: Settings) -> Reques
         replica.merge()
         replica.counters.exchanges += 1
         steps = run_state.local_steps_between_rounds
-    yield ExchangeEnded()
-    yield from last_exact_average(replica, run_state)
+    yield WaitExchangeEnd()
+    yield from final_average(replica, run_state)
 
 
 def exchange(replica: Replica, run_state: RunState, settings: Settings) -> Requests:

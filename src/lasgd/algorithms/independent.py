@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Gradient, NextRound, Requests, Stop, Update
-from lasgd.core.run_state import IDLE_S, RunState
+from lasgd.core.run_state import INITIAL_ROUND_INTERVAL_S, RunState
 
 
 def compute(replica: Replica, run_state: RunState) -> Requests:
@@ -18,11 +18,11 @@ def compute(replica: Replica, run_state: RunState) -> Requests:
     while True:
         yield Gradient()
         yield Update()
-        run_state.count_alone(replica.counters)
+        run_state.update_locally(replica.counters)
 
 
 def communicate(replica: Replica, run_state: RunState) -> Requests:
     """The communicator's part: sends nothing, and ends with the rank."""
     while run_state.end is None:
-        if isinstance((yield NextRound(IDLE_S)), Stop):
+        if isinstance((yield NextRound(INITIAL_ROUND_INTERVAL_S)), Stop):
             return

@@ -32,8 +32,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lasgd.algorithms.common import last_exact_average
-from lasgd.core.momentum import Strength, boost_of
+from lasgd.algorithms.common import final_average
+from lasgd.core.momentum import BoostStrength, boost_strength
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Gradient, NextRound, Requests, Stop, Update
 from lasgd.core.run_state import RunState
@@ -45,7 +45,7 @@ class Settings:
     """The settings of LASGD."""
 
     outer_momentum: float = 0.0  # beta, 0 to below 1
-    boost: Strength = 0.0  # kappa, 0 to 10, or "auto"
+    boost: BoostStrength = 0.0  # kappa, 0 to 10, or "auto"
 
     def __post_init__(self) -> None:
         if not 0 <= self.outer_momentum < 1:
@@ -55,7 +55,11 @@ class Settings:
 
     def strength(self, run_state: RunState) -> float:
         """Returns kappa for the latest round. It is 0 while a newcomer sits out, who could not work the boost out."""
-        return 0.0 if run_state.has_newcomers else boost_of(self.boost, run_state.world_size, self.outer_momentum)
+        return (
+            0.0
+            if run_state.has_joining_ranks
+            else boost_strength(self.boost, run_state.world_size, self.outer_momentum)
+        )
 
     @property
     def keeps_mean(self) -> bool:
@@ -81,4 +85,4 @@ def communicate(replica: Replica, run_state: RunState, settings: Settings) -> Re
         outcome = yield AllReduceMean(sent)
         run_state.agree(outcome)
         replica.correct(fragment, sent, outcome, momentum=settings.outer_momentum, boost=settings.strength(run_state))
-    yield from last_exact_average(replica, run_state)
+    yield from final_average(replica, run_state)

@@ -19,10 +19,10 @@ from __future__ import annotations
 
 from itertools import count
 
-from lasgd.algorithms.common import last_exact_average
+from lasgd.algorithms.common import final_average
 from lasgd.algorithms.sgp import Settings, push_sum
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Channel, ExchangeEnded, Gradient, NextExchange, Requests, Stop, Update
+from lasgd.core.requests import Channel, Gradient, NextExchange, Requests, Stop, Update, WaitExchangeEnd
 from lasgd.core.run_state import RunState
 
 
@@ -32,8 +32,8 @@ def compute(replica: Replica, run_state: RunState, settings: Settings) -> Reques
         yield Gradient()
         yield Update()
         replica.merge()
-    yield ExchangeEnded()
-    yield from last_exact_average(replica, run_state)
+    yield WaitExchangeEnd()
+    yield from final_average(replica, run_state)
 
 
 def exchange(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
@@ -41,7 +41,7 @@ def exchange(replica: Replica, run_state: RunState, settings: Settings) -> Reque
     (whole,) = replica.fragments
     w = 1.0
     for round in count():
-        if isinstance((yield NextExchange(run_state.pause_s)), Stop):
+        if isinstance((yield NextExchange(run_state.round_interval_s)), Stop):
             return
         sent = replica.snapshot(whole)
         pushed = yield from push_sum(

@@ -17,9 +17,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lasgd.algorithms.common import last_exact_average
+from lasgd.algorithms.common import final_average
 from lasgd.core.replica import Replica
-from lasgd.core.requests import AllReduceMean, Begin, Gradient, Join, Mean, Requests, Update
+from lasgd.core.requests import AllReduceMean, Gradient, Mean, Requests, StartAllReduce, Update, WaitAllReduce
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
 
@@ -46,11 +46,11 @@ def compute(replica: Replica, run_state: RunState, settings: Settings) -> Reques
         yield Gradient()
         yield Update()
     while True:
-        yield Begin(AllReduceMean(replica.snapshot(whole)))
+        yield StartAllReduce(AllReduceMean(replica.snapshot(whole)))
         for _ in range(run_state.local_steps_between_rounds):
             yield Gradient()
             yield Update()
-        outcome = yield Join()
+        outcome = yield WaitAllReduce()
         run_state.agree(outcome)
         if run_state.end is not None:
             break
@@ -64,4 +64,4 @@ def compute(replica: Replica, run_state: RunState, settings: Settings) -> Reques
         own = replica.snapshot(whole)
         replica.correct(whole, own, Mean(own.values.clone().lerp_(anchor, settings.pull if own.weight else 1.0)))
         replica.merge()
-    yield from last_exact_average(replica, run_state)
+    yield from final_average(replica, run_state)

@@ -25,11 +25,11 @@ from lasgd.algorithms import (
     sgp,
     sync_sgd,
 )
-from lasgd.core.momentum import MAX_OF_RANKS, MIN_FRAGMENTS, Strength
+from lasgd.core.momentum import MAX_LOCAL_MOMENTUM, MIN_FRAGMENTS, BoostStrength
 from lasgd.core.requests import Requests
 from lasgd.errors import ConfigurationError, unknown
 
-Text = Callable[..., Requests]
+CoroutineFactory = Callable[..., Requests]
 """Called with (replica, pace); settings of the algorithm's own are bound already."""
 
 MAX_TIMES = 40.0
@@ -42,23 +42,23 @@ class Algorithm:
     """The generators that a rank runs side by side, and what a driver may rely on."""
 
     name: str
-    compute: Text
-    communicate: Text | None = None
-    exchange: Text | None = None
+    compute: CoroutineFactory
+    communicate: CoroutineFactory | None = None
+    exchange: CoroutineFactory | None = None
     """Handles other ranks' messages while local steps go on."""
     settings: Any = None
     """The algorithm's own settings, a frozen dataclass; None if it has none."""
-    agrees: bool = True
+    shares_run_state: bool = True
     """The ranks agree on progress and the end, through the header. Otherwise each rank stops by itself."""
-    takes_fragments: bool = False
+    supports_fragments: bool = False
     """The vector may be cut into fragments. Otherwise it is averaged whole."""
-    takes_wire: bool = False
+    supports_quantization: bool = False
     """Averages may travel in a coarse wire format, because the residual keeps what is rounded off."""
-    shares_momentum: bool = False
+    supports_outer_momentum: bool = False
     """The mean can take over momentum from the ranks' optimizers (core/momentum.py)."""
-    lets_ranks_leave: bool = True
+    supports_uneven_steps: bool = True
     """A rank may take fewer local steps than the others, and still end with them."""
-    goes_on_without_steps: bool = True
+    must_run_after_leaving: bool = True
     """Others wait for `compute` of a rank that takes no more local steps, so it must go on."""
     supports_elastic: bool = False
     """Ranks may come and go between two rounds."""
@@ -69,9 +69,9 @@ class Algorithm:
 
     def fragments(self, asked: int | Literal["auto"]) -> int | Literal["auto"]:
         """Returns `asked`, the number of fragments that the user wants, or 1 if the vector cannot be cut."""
-        return asked if self.takes_fragments else 1
+        return asked if self.supports_fragments else 1
 
-    def first_fragments(self, asked: int | Literal["auto"]) -> int:
+    def initial_fragments(self, asked: int | Literal["auto"]) -> int:
         """Returns the number of fragments that a run begins with."""
         taken = self.fragments(asked)
         return self.min_fragments if taken == "auto" else taken
@@ -81,10 +81,10 @@ class Algorithm:
 
         Raises ConfigurationError if averages cannot travel in this wire format.
         """
-        if self.takes_wire:
+        if self.supports_quantization:
             return asked
         if asked not in ("fp32", "auto"):
-            takers = ", ".join(algorithm.name for algorithm in _ALGORITHMS.values() if algorithm.takes_wire)
+            takers = ", ".join(algorithm.name for algorithm in _ALGORITHMS.values() if algorithm.supports_quantization)
             raise ConfigurationError(
                 f"wire format {asked}: {self.name} would lose for good what this format rounds off. It is for "
                 f"{takers}; leave it out, or in a comparison give it to that entry alone, as in {takers}:wire={asked}"
@@ -96,8 +96,8 @@ class Algorithm:
 
         The little that optimizers keep when one momentum is divided (core/momentum.py) is always allowed.
         """
-        outer = self.momentum_of_mean
-        if not MAX_OF_RANKS < momentum < 1 or outer == 0:
+        outer = self.outer_momentum
+        if not MAX_LOCAL_MOMENTUM < momentum < 1 or outer == 0:
             return
         times = 1 / ((1 - momentum) * (1 - outer))
         if times > MAX_TIMES:
@@ -113,12 +113,12 @@ class Algorithm:
         return getattr(self.settings, "keeps_mean", False)
 
     @property
-    def momentum_of_mean(self) -> float:
+    def outer_momentum(self) -> float:
         """The momentum that corrections have; 0 where replicas keep no mean."""
         return self.settings.outer_momentum if self.keeps_mean else 0.0
 
     @property
-    def boost(self) -> Strength:
+    def boost(self) -> BoostStrength:
         """How strong the boost of the mean shall be; 0 where replicas keep no mean."""
         return getattr(self.settings, "boost", 0.0)
 
@@ -142,7 +142,7 @@ def _gossip(module: Any) -> Algorithm:
         common.header_rounds,
         exchange,
         module.Settings(),
-        goes_on_without_steps=exchange is None,
+        must_run_after_leaving=exchange is None,
         uses_p2p=True,
     )
 
@@ -155,15 +155,17 @@ _ALGORITHMS = {
             lasgd.compute,
             lasgd.communicate,
             settings=lasgd.Settings(),
-            takes_fragments=True,
-            takes_wire=True,
-            shares_momentum=True,
+            supports_fragments=True,
+            supports_quantization=True,
+            supports_outer_momentum=True,
             supports_elastic=True,
-            goes_on_without_steps=False,
+            must_run_after_leaving=False,
         ),
         Algorithm("local_sgd", local_sgd.compute),
-        Algorithm("sync_sgd", sync_sgd.compute, lets_ranks_leave=False, averages_gradients=True),
-        Algorithm("post_local_sgd", post_local_sgd.compute, settings=post_local_sgd.Settings(), lets_ranks_leave=False),
+        Algorithm("sync_sgd", sync_sgd.compute, supports_uneven_steps=False, averages_gradients=True),
+        Algorithm(
+            "post_local_sgd", post_local_sgd.compute, settings=post_local_sgd.Settings(), supports_uneven_steps=False
+        ),
         Algorithm("diloco", diloco.compute, settings=diloco.Settings()),
         Algorithm("overlap_local_sgd", overlap_local_sgd.compute, settings=overlap_local_sgd.Settings()),
         Algorithm("cocod_sgd", cocod_sgd.compute),
@@ -174,7 +176,11 @@ _ALGORITHMS = {
         _gossip(parameter_server),
         _gossip(easgd),
         Algorithm(
-            "independent", independent.compute, independent.communicate, agrees=False, goes_on_without_steps=False
+            "independent",
+            independent.compute,
+            independent.communicate,
+            shares_run_state=False,
+            must_run_after_leaving=False,
         ),
     )
 }
@@ -203,10 +209,10 @@ def find(name: str, settings: Mapping[str, Any] | None = None) -> Algorithm:
     if not isinstance(name, str) or name not in _ALGORITHMS:
         raise unknown("algorithm", name, _ALGORITHMS)
     algorithm, given = _ALGORITHMS[name], dict(settings or {})
-    known = settings_of(name)
+    known = default_settings(name)
     for setting in given:
         if setting not in known:
-            takers = [other for other in _ALGORITHMS if setting in settings_of(other)]
+            takers = [other for other in _ALGORITHMS if setting in default_settings(other)]
             if not takers:
                 raise unknown(f"setting of {name}", setting, all_settings())
             raise ConfigurationError(f"{setting} is no setting of {name}, but of {', '.join(takers)}; leave it out")
@@ -222,7 +228,7 @@ def find(name: str, settings: Mapping[str, Any] | None = None) -> Algorithm:
     return replace(algorithm, **bound, settings=own)
 
 
-def settings_of(name: str) -> dict[str, Any]:
+def default_settings(name: str) -> dict[str, Any]:
     """Returns the algorithm's own settings with their defaults."""
     settings: Any = _ALGORITHMS[name].settings
     return {} if settings is None else asdict(settings)

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from itertools import count
 
 from lasgd.algorithms import topology
-from lasgd.algorithms.common import WeightedMean, last_exact_average
+from lasgd.algorithms.common import WeightedMean, final_average
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Answer, Channel, Gradient, Receive, Request, Requests, Send, Stop, Update
 from lasgd.core.run_state import RunState
@@ -57,7 +57,7 @@ def compute(replica: Replica, run_state: RunState, settings: Settings) -> Reques
         replica.correct(whole, sent, pushed.mean())
         replica.merge()
         replica.counters.exchanges += 1
-    yield from last_exact_average(replica, run_state)
+    yield from final_average(replica, run_state)
 
 
 def push_sum(

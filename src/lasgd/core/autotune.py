@@ -10,7 +10,7 @@ MAX_FRAGMENTS = 20
 """The most fragments that `fragments="auto"` chooses."""
 
 
-class Delay:
+class FragmentCountTuner:
     """Chooses the number of fragments F from the measured duration of rounds.
 
     A round that carries one of F fragments takes t(F) = a + b/F local steps. a does not shrink with the fragment
@@ -29,7 +29,7 @@ class Delay:
     """
 
     MIN_ROUNDS = 3
-    CLEAR_CHANGE = 1.5
+    MIN_COUNT_RATIO = 1.5
     """The factor by which F must have changed to tell latency from noise."""
     OTHER_NETWORK = 2.5
     """If D has changed by this factor since q was learnt, the network is considered another one."""
@@ -67,7 +67,7 @@ class Delay:
 
     def _wanted(self, parts: int, delay: float) -> float:
         before, self._before = self._before, None
-        if before is not None and _factor(before[0], parts) >= self.CLEAR_CHANGE:
+        if before is not None and _factor(before[0], parts) >= self.MIN_COUNT_RATIO:
             self._latency_share = _latency_share(*before, parts, delay)
             self._learnt_at = self._whole(parts, delay)
         elif self._learnt_at and _factor(self._whole(parts, delay), self._learnt_at) >= self.OTHER_NETWORK:
@@ -110,7 +110,7 @@ EARLY = 0.5
 LOW_PRECISION = "int8"
 
 
-class WireChoice:
+class WireFormatTuner:
     """Changes its mind rarely: a format is tried once for a network, and kept if it helps."""
 
     def __init__(self) -> None:

@@ -10,7 +10,7 @@ evened out. For a tile of ROWS rows, with the mean m, the mean before it m', and
     boost        b = kappa rho U                           rho, 0 to 1: how steady U has been in the latest cycles
                  m <- m + b ;  m' <- m' + b                so the mean's momentum does not take b for something learnt
 
-Where most directions are steep, a boost makes the mean swing to and fro. The ranks see that, and rho falls (`Flips`).
+Where most directions are steep, a boost makes the mean swing to and fro. The ranks see that, and rho falls (`SignFlipCounter`).
 
 Every rank works the boost out for itself, and all must get the same bits, because coded averages are differences from
 the latest mean. Processors add up a matrix product in different orders. So all sums here are sums of whole numbers
@@ -67,7 +67,7 @@ class Stack(NamedTuple):
         return values[self.begin :].as_strided(self.shape, strides)
 
 
-def stacks_of(fragment: Fragment, most_elements: int, most_tiles: int) -> Iterator[Stack]:
+def tile_stacks(fragment: Fragment, most_elements: int, most_tiles: int) -> Iterator[Stack]:
     """Yields stacks that cover the fragment's weight matrices. A convolution has a row for each output channel."""
     for rows in fragment.rows:
         row_size = (rows.end - rows.begin) // rows.n_rows
@@ -84,7 +84,7 @@ def stacks_of(fragment: Fragment, most_elements: int, most_tiles: int) -> Iterat
             row += tiles * height
 
 
-class Flips:
+class SignFlipCounter:
     """Counts, for each tile of a stack, how often elements of U change their sign from one cycle to the next.
 
     If only noise moves a mean of momentum beta, successive movements have the correlation beta, and so differ in sign
@@ -118,11 +118,11 @@ class Boost:
     def __init__(self, fragments: Sequence[Fragment], device: torch.device):
         # A CPU is fastest within its cache, a GPU with few large operations. The result is the same.
         most = (1 << 18, 16) if device.type == "cpu" else (1 << 20, 96)
-        self._stacks = [list(stacks_of(fragment, *most)) for fragment in fragments]
+        self._stacks = [list(tile_stacks(fragment, *most)) for fragment in fragments]
         shapes = [stack.shape for stacks in self._stacks for stack in stacks]
         self._wide = torch.empty(2, max(map(math.prod, shapes), default=0), dtype=torch.float64, device=device)
         self._square = self._wide.new_empty(4, max((tiles * rows**2 for tiles, rows, _ in shapes), default=0))
-        self._flips = [[Flips(stack.shape[0], device) for stack in stacks] for stacks in self._stacks]
+        self._flips = [[SignFlipCounter(stack.shape[0], device) for stack in stacks] for stacks in self._stacks]
 
     def add(self, fragment: Fragment, mean: Tensor, before: Tensor, *, strength: float, momentum: float) -> None:
         """m <- m + b ; m' <- m' + b, in place, for one fragment's `mean` (d,) and the mean `before` it.

@@ -104,7 +104,7 @@ def _blocks(values: Tensor) -> list[Tensor]:
     return [part for part in parts if part.numel()]
 
 
-def piece_bytes(wire: Codec, elements: int, members: int) -> int:
+def chunk_bytes(wire: Codec, elements: int, members: int) -> int:
     """Returns the bytes of one piece's code when `members` ranks average `elements` elements."""
     return wire.n_bytes(_piece(elements, members))
 
@@ -163,7 +163,7 @@ class QuantizedAllReduce:
         self._received = latest.new_empty(0, dtype=torch.uint8)
         self._rest = latest.new_empty(0)
 
-    def enter(self, position: int, members: int) -> None:
+    def set_members(self, position: int, members: int) -> None:
         """From the next round on, so many ranks take part, and this one is at `position` among them."""
         self.position, self.members = position, members
         self._codes, self._received = self._codes.new_empty(0), self._received.new_empty(0)
@@ -236,7 +236,7 @@ class QuantizedAllReduce:
     def room(self, elements: int) -> tuple[Tensor, Tensor]:
         """Returns buffers for the codes to send, of two pieces at least, and for the codes received."""
         rows, piece = max(2, self.members), _piece(elements, self.members)
-        n_bytes = piece_bytes(self.wire, elements, self.members)
+        n_bytes = chunk_bytes(self.wire, elements, self.members)
         if self._codes.numel() < rows * n_bytes:
             self._codes = self.latest.new_zeros(rows * n_bytes, dtype=torch.uint8)
             self._received = self.latest.new_zeros(self.members * n_bytes, dtype=torch.uint8)

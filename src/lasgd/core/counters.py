@@ -69,7 +69,7 @@ class RankCounters:
 
     first_batch: int = 0
     """A number that stands for the batch that this rank has begun with; 0: not known."""
-    received: int = 0
+    checksum: int = 0
     """A number that stands for the bytes of the latest average, as this rank has received them; 0: none."""
 
     started_s: float | None = None
@@ -113,23 +113,23 @@ class RankCounters:
         self.earlier_s = elapsed_s
 
 
-Record = Callable[[str, float, float], None]
+IntervalCallback = Callable[[str, float, float], None]
 """Called with (kind, begin_s, end_s) of an interval, on the driver's clock."""
 
 
-class Stopwatch:
+class StepTimer:
     """Divides the time of one training thread into intervals. For that thread alone."""
 
     __slots__ = ("_record", "_since_s", "counters", "has_gradient")
 
-    def __init__(self, counters: RankCounters, record: Record | None):
+    def __init__(self, counters: RankCounters, record: IntervalCallback | None):
         self.counters = counters
         self.has_gradient = False
         """The gradient of the present local step is complete, but not its update."""
         self._record = record
         self._since_s: float | None = None  # the end of the latest wait within the present step
 
-    def waited(self, begin_s: float, end_s: float, before: str | None = None, *, drops_step: bool = False) -> None:
+    def record_wait(self, begin_s: float, end_s: float, before: str | None = None, *, drops_step: bool = False) -> None:
         """Counts the time from `begin_s` to `end_s` as waiting.
 
         `before` names the interval before it, if not as in the picture above. `drops_step` says that the present local

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 
-class HostFences:
+class StreamFences:
     """The fences of a model in CPU memory, where there is nothing to order."""
 
     is_on_host = True
@@ -24,17 +24,17 @@ class HostFences:
     is_apart = False
     """The model lies in another memory than these."""
 
-    def communicating(self) -> contextlib.AbstractContextManager[None]:
+    def side_stream(self) -> contextlib.AbstractContextManager[None]:
         """Returns the context in which the communicator's tensor operations run."""
         return contextlib.nullcontext()
 
-    def used_residual(self) -> None:
+    def after_residual_access(self) -> None:
         """The communicator, under the lock, marks that it has read or changed the residual."""
 
     def before_merge(self) -> None:
         """The training thread, under the lock, orders the merge after the latest of those marks."""
 
-    def trained(self) -> None:
+    def after_training(self) -> None:
         """The training thread marks what it has asked for until now: a gradient, a local step, a merge."""
 
     def merged(self) -> None:
@@ -54,7 +54,7 @@ class HostFences:
         """The communicator waits until all copies that it has asked for are done. They do not depend on other ranks."""
 
 
-class _CudaFences(HostFences):
+class _CudaFences(StreamFences):
     """The fences of a model on one CUDA device."""
 
     is_on_host = False
@@ -68,17 +68,17 @@ class _CudaFences(HostFences):
         self._stream.wait_stream(torch.cuda.current_stream(device))
 
     @contextlib.contextmanager
-    def communicating(self) -> Iterator[None]:
+    def side_stream(self) -> Iterator[None]:
         with torch.cuda.device(self.device), torch.cuda.stream(self._stream):
             yield
 
-    def used_residual(self) -> None:
+    def after_residual_access(self) -> None:
         self._used_residual.record(self._stream)
 
     def before_merge(self) -> None:
         torch.cuda.current_stream(self.device).wait_event(self._used_residual)
 
-    def trained(self) -> None:
+    def after_training(self) -> None:
         self._trained.record(torch.cuda.current_stream(self.device))
 
     def merged(self) -> None:
@@ -98,7 +98,7 @@ class _CudaFences(HostFences):
         self._copied.synchronize()
 
 
-class _HostedFences(_CudaFences):
+class _OffloadFences(_CudaFences):
     """The fences of a model on a CUDA device whose residual and latest mean lie in the host's memory."""
 
     is_on_host = is_apart = True
@@ -108,12 +108,12 @@ class _HostedFences(_CudaFences):
         self._merged = torch.cuda.Event(blocking=True)
 
     @contextlib.contextmanager
-    def communicating(self) -> Iterator[None]:
-        with super().communicating():
+    def side_stream(self) -> Iterator[None]:
+        with super().side_stream():
             self._merged.synchronize()  # before the lock is taken, so that it is held for a short time only
             yield
 
-    def used_residual(self) -> None:
+    def after_residual_access(self) -> None:
         """Does nothing, because the communicator's work is complete."""
 
     def before_merge(self) -> None:
@@ -131,8 +131,8 @@ class _HostedFences(_CudaFences):
         self._merged.synchronize()
 
 
-def fences_for(device: torch.device, averages_on_host: bool = False) -> HostFences:
+def create_fences(device: torch.device, averages_on_host: bool = False) -> StreamFences:
     """Returns new fences for models on `device`; see `Replica` for `averages_on_host`."""
     if device.type != "cuda":
-        return HostFences()
-    return _HostedFences(device) if averages_on_host else _CudaFences(device)
+        return StreamFences()
+    return _OffloadFences(device) if averages_on_host else _CudaFences(device)

@@ -15,11 +15,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-from lasgd.core.fragment_views import Window
+from lasgd.core.fragment_views import FragmentViews
 from lasgd.errors import ProtocolError
 
 
-class Holds(Enum):
+class ResidualState(Enum):
     """What r holds in a fragment."""
 
     EMPTY = "r counts as 0, whatever its memory contains"
@@ -28,29 +28,29 @@ class Holds(Enum):
     REPLACEMENT = "z = r, and x will become r"
 
 
-MOVES: dict[tuple[Holds, str], Holds] = {
-    (Holds.EMPTY, "correct"): Holds.CORRECTION,
-    (Holds.CORRECTION, "correct"): Holds.CORRECTION,
-    (Holds.REST, "correct"): Holds.CORRECTION,
-    (Holds.REPLACEMENT, "correct"): Holds.REPLACEMENT,
-    **{(holds, "replace"): Holds.REPLACEMENT for holds in Holds},
-    (Holds.CORRECTION, "show"): Holds.EMPTY,
-    (Holds.CORRECTION, "show in part"): Holds.REST,
-    (Holds.REPLACEMENT, "show"): Holds.EMPTY,
-    (Holds.EMPTY, "load"): Holds.REST,
-    (Holds.REST, "load"): Holds.REST,
+MOVES: dict[tuple[ResidualState, str], ResidualState] = {
+    (ResidualState.EMPTY, "correct"): ResidualState.CORRECTION,
+    (ResidualState.CORRECTION, "correct"): ResidualState.CORRECTION,
+    (ResidualState.REST, "correct"): ResidualState.CORRECTION,
+    (ResidualState.REPLACEMENT, "correct"): ResidualState.REPLACEMENT,
+    **{(holds, "replace"): ResidualState.REPLACEMENT for holds in ResidualState},
+    (ResidualState.CORRECTION, "show"): ResidualState.EMPTY,
+    (ResidualState.CORRECTION, "show in part"): ResidualState.REST,
+    (ResidualState.REPLACEMENT, "show"): ResidualState.EMPTY,
+    (ResidualState.EMPTY, "load"): ResidualState.REST,
+    (ResidualState.REST, "load"): ResidualState.REST,
 }
 """Every legal move. Any other raises ProtocolError."""
 
-_UNSEEN = (Holds.CORRECTION, Holds.REPLACEMENT)
+_UNSEEN = (ResidualState.CORRECTION, ResidualState.REPLACEMENT)
 
 
 @dataclass(slots=True)
-class FragmentRecord:
+class FragmentState:
     """One fragment of one replica."""
 
-    window: Window
-    holds: Holds = Holds.EMPTY
+    window: FragmentViews
+    holds: ResidualState = ResidualState.EMPTY
     sent_step: int = 0
     """Local steps when the latest snapshot was taken."""
     unseen_since_step: int = 0
@@ -73,11 +73,11 @@ class FragmentRecord:
             self.unseen_since_step = self.sent_step
         self.holds = after
 
-    def continue_from(self, before: Sequence[FragmentRecord]) -> None:
+    def continue_from(self, before: Sequence[FragmentState]) -> None:
         """Takes over the state of the fragments that covered these elements before the vector was cut anew."""
         found = {record.holds for record in before}
         # If only some fragments hold a replacement, the rank is sitting out, and takes the others' mean of every new
         # fragment anyway. An empty one may be joined with others, because its r has been set to 0.
-        order = (Holds.REPLACEMENT, Holds.CORRECTION, Holds.REST, Holds.EMPTY)
+        order = (ResidualState.REPLACEMENT, ResidualState.CORRECTION, ResidualState.REST, ResidualState.EMPTY)
         self.holds = next(holds for holds in order if holds in found)
         self.unseen_since_step = min((record.unseen_since_step for record in before if record.is_unseen), default=0)

@@ -12,7 +12,7 @@ from lasgd.core.layout import Fragment, Section, TensorSlot
 from lasgd.errors import ConfigurationError, counted
 
 
-class Window:
+class FragmentViews:
     """One fragment's views, sorted by section of the vector. Owns no memory."""
 
     def __init__(self, fragment: Fragment, residual: Tensor, buffer: Tensor, shown: Tensor | None = None):

@@ -15,11 +15,11 @@ class Column(IntEnum):
     LOCAL_STEPS = 1  # local steps taken since the start of the run
     STEP_S = 2  # seconds per local step; 0: not known yet
     ROUND_S = 3  # seconds of the latest round, from when it was due (else from joining) to its end; 0: not known yet
-    PARTS = 4  # number of fragments in that latest round
+    FRAGMENTS = 4  # number of fragments in that latest round
     WEIGHT = 5  # weight of this rank's contribution to this round
     UNHEALTHY = 6  # a Health: why this rank sits out a cycle of fragments; 0: it does not
     LEFT = 7  # 1: this rank takes no more local steps
-    ASKS = 8  # an Ask: what this rank wants from all
+    REQUESTS = 8  # an Ask: what this rank wants from all
     SAVED = 9  # number of the newest checkpoint that this rank has on disk, free of NaN and Inf
     ELAPSED_S = 10  # seconds from the start of the run to this rank's latest step boundary
 
@@ -42,7 +42,7 @@ class StatsColumn(IntEnum):
     WAITED_S = len(Column) + 1  # seconds for which its training thread has waited since the start of the run
     LOSS = len(Column) + 2  # mean of the losses that it has logged lately; NaN: none
     FIRST_BATCH = len(Column) + 3  # a number that stands for the batch that it has begun with; 0: not known
-    RECEIVED = len(Column) + 4  # a number that stands for the average that it got in the round before; 0: none
+    CHECKSUM = len(Column) + 4  # a number that stands for the average that it got in the round before; 0: none
 
 
 HEADER_COLUMNS = len(Column) + len(StatsColumn)
@@ -70,5 +70,5 @@ def header_row(counters: RankCounters, weight: float, health: Health, round_s: f
 
 def full_row(counters: RankCounters, weight: float, health: Health, round_s: float, parts: int) -> tuple[float, ...]:
     """Returns one rank's row with its `StatsColumn`, as real ranks send it."""
-    news = (counters.staleness.recent_steps, counters.waited_s, counters.loss, counters.first_batch, counters.received)
+    news = (counters.staleness.recent_steps, counters.waited_s, counters.loss, counters.first_batch, counters.checksum)
     return header_row(counters, weight, health, round_s, parts) + news

@@ -27,12 +27,12 @@ class Health(IntEnum):
     RETURNING = 4  # it has missed rounds, and keeps what it has learnt meanwhile
 
     @property
-    def is_newcomer(self) -> bool:
+    def is_joining(self) -> bool:
         """The rank sits out because it has missed rounds, not because anything is wrong with it."""
         return self >= Health.JOINING
 
     @property
-    def said(self) -> str:
+    def description(self) -> str:
         """The end of a sentence that begins with the rank."""
         return {
             Health.HEALTHY: "was well",
@@ -43,7 +43,7 @@ class Health(IntEnum):
         }[self]
 
 
-class Neighbours(Enum):
+class NodeHealth(Enum):
     """What a rank's health depends on, where the ranks of a node train the same model in the same step."""
 
     NONE = "there are none"
@@ -51,9 +51,9 @@ class Neighbours(Enum):
     UNHEALTHY = "one of them takes the others' mean, so all have to, and show it when the last one has it"
     READY = "all of them have the others' mean, and show it at the next step boundary"
 
-    def let_show(self, is_healthy: bool) -> bool:
+    def allows_merge(self, is_healthy: bool) -> bool:
         """Whether a rank may show what it has received. One that has become sick since they told waits for them."""
-        return self in (Neighbours.NONE, Neighbours.READY) or (self is Neighbours.HEALTHY and is_healthy)
+        return self in (NodeHealth.NONE, NodeHealth.READY) or (self is NodeHealth.HEALTHY and is_healthy)
 
 
 GROWTH = 4.0
@@ -61,10 +61,10 @@ GROWTH = 4.0
 or of the network make less of a difference: benchmarks/runaway.py measures how much."""
 
 KEPT = 0.9
-"""The share of a fragment's largest drift, and of its divisor (see DriftWatch), that is kept from cycle to cycle."""
+"""The share of a fragment's largest drift, and of its divisor (see DivergenceDetector), that is kept from cycle to cycle."""
 
 
-class DriftWatch:
+class DivergenceDetector:
     """Detects that a rank has run away, from the drift of its fragments. For one thread.
 
     A drift is divided by the local steps since the fragment's previous round. Part of it is the mean's own momentum,
@@ -83,7 +83,7 @@ class DriftWatch:
         self.largest_growth = 0.0
         """The largest ratio of a drift per local step to the largest before it, among those that were not too much."""
 
-    def grew_too_much(self, fragment: int, drift: float, local_steps: int) -> bool:
+    def has_diverged(self, fragment: int, drift: float, local_steps: int) -> bool:
         """Takes in one fragment's drift after `local_steps`: a distance, or NaN where it is not known yet.
 
         A drift is always too much if its square overflows.
@@ -106,7 +106,7 @@ class DriftWatch:
     def _usual(self) -> float:
         return math.sqrt(math.fsum(largest**2 for _, _, largest in self._before.values()) / len(self._before))
 
-    def cut_anew(self, before: Sequence[Fragment], after: Sequence[Fragment]) -> None:
+    def remap_fragments(self, before: Sequence[Fragment], after: Sequence[Fragment]) -> None:
         """Derives what is known of the new fragments `after` from the old ones `before` of the same vector."""
         known, self._before = self._before, {}
         for fragment in after:

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from lasgd.core.boost import Boost
-from lasgd.core.fragment_views import Window
+from lasgd.core.fragment_views import FragmentViews
 from lasgd.core.layout import Fragment
 
 SCRATCH = 1 << 16
@@ -52,13 +52,13 @@ class LatestMean:
         self._values = values
         self._before = self._values.new_empty(largest)
 
-    def note(self, window: Window) -> None:
+    def note(self, window: FragmentViews) -> None:
         """Called when a round begins: copies m' of its fragment if the averager will overwrite it."""
         if self._before is not None:
             self._before[: window.parameter_end].copy_(self._of(window))
 
     def boosted(
-        self, window: Window, mean: Tensor, shared: dict[str, Any] | None, *, strength: float, momentum: float
+        self, window: FragmentViews, mean: Tensor, shared: dict[str, Any] | None, *, strength: float, momentum: float
     ) -> Tensor:
         """m' <- m' + b, and returns m + b, in `mean` itself unless that is `shared` (see Mean). Needs no lock.
 
@@ -79,7 +79,7 @@ class LatestMean:
             shared["boost"] = self._boost, mean, before.clone()
         return mean
 
-    def add_momentum(self, window: Window, mean: Tensor, momentum: float) -> None:
+    def add_momentum(self, window: FragmentViews, mean: Tensor, momentum: float) -> None:
         """r <- r + momentum (m - m') ; m' <- m, for the parameters of one fragment."""
         latest = self._of(window)
         before = latest if self._before is None else self._before[: window.parameter_end]
@@ -89,13 +89,13 @@ class LatestMean:
             latest.copy_(mean)
         self._known.add(window.fragment.index)
 
-    def before(self, window: Window) -> Tensor | None:
+    def before(self, window: FragmentViews) -> Tensor | None:
         """Returns m' of the parameters of one fragment, between `note` and `add_momentum`; None if it is not known."""
         if window.fragment.index not in self._known:
             return None
         return self._of(window) if self._before is None else self._before[: window.parameter_end]
 
-    def drift(self, window: Window) -> float:
+    def drift(self, window: FragmentViews) -> float:
         """Returns |s - m'| for the snapshot s in the window; NaN where m' is not known."""
         if window.fragment.index not in self._known:
             return math.nan
@@ -120,6 +120,6 @@ class LatestMean:
     def _is_whole(self) -> bool:
         return 0 < len(self._known) == len(self._fragments)
 
-    def _of(self, window: Window) -> Tensor:
+    def _of(self, window: FragmentViews) -> Tensor:
         begin = window.fragment.begin
         return self._values[begin : begin + window.parameter_end]

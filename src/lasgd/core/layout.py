@@ -60,7 +60,7 @@ class TensorSlot:
 
 
 @dataclass(frozen=True, eq=False)
-class Rows:
+class RowRange:
     """The rows of one tensor that lie in a fragment."""
 
     place: TensorSlot
@@ -86,7 +86,7 @@ class Fragment:
     index: int
     begin: int
     end: int
-    rows: tuple[Rows, ...]
+    rows: tuple[RowRange, ...]
 
     @property
     def size(self) -> int:
@@ -143,14 +143,14 @@ class Layout:
         row = _row_size(place.tensor())
         return place.begin + round((at - place.begin) / row) * row
 
-    def rows_within(self, begin: int, end: int) -> Iterator[Rows]:
+    def rows_within(self, begin: int, end: int) -> Iterator[RowRange]:
         """Yields the rows of all tensors between two offsets, which lie between rows."""
         for place in self.slots:
             first, last = max(begin, place.begin), min(end, place.end)
             if first >= last:
                 continue
             row = _row_size(place.tensor())
-            yield Rows(
+            yield RowRange(
                 place,
                 first_row=(first - place.begin) // row,
                 n_rows=(last - first) // row,
@@ -176,7 +176,7 @@ class Layout:
             if key not in copies:
                 copy, place = tensor.detach() if key in lent else tensor.detach().clone(), averaged.get(key)
                 if vector is not None and place is not None:
-                    own_values(copy).copy_(vector[place.begin : place.end].view(own_values(tensor).shape))
+                    local_tensor(copy).copy_(vector[place.begin : place.end].view(local_tensor(tensor).shape))
                 copies[key] = copy
             state[name] = copies[key]
         return state
@@ -247,20 +247,20 @@ def described(name: str, tensor: Tensor) -> tuple[str, list[int], str]:
     return name, list(tensor.shape), str(tensor.dtype).removeprefix("torch.")
 
 
-def own_values(tensor: Tensor) -> Tensor:
+def local_tensor(tensor: Tensor) -> Tensor:
     """Returns this rank's shard of a tensor that ranks share out (a DTensor), and any other as it is."""
     return getattr(tensor, "_local_tensor", tensor)
 
 
 def memory_key(tensor: Tensor) -> Hashable:
     """Returns a key that is equal for tied tensors: different objects with the same elements in memory."""
-    tensor = own_values(tensor)
+    tensor = local_tensor(tensor)
     if type(tensor.data) is not Tensor or tensor.data_ptr() == 0:
         return id(tensor)
     return tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype
 
 
-def check_no_element_twice(name: str, tensor: Tensor) -> None:
+def check_not_expanded(name: str, tensor: Tensor) -> None:
     """Raises ConfigurationError for an expanded tensor, several elements of which are the same memory."""
     if any(size > 1 and stride == 0 for size, stride in zip(tensor.shape, tensor.stride(), strict=True)):
         raise ConfigurationError(
@@ -273,7 +273,7 @@ def _check_separate(tensors) -> None:
     """Raises ConfigurationError for tensors that overlap in memory, because the overlap would be corrected twice."""
     end, before = 0, ""
     for name, _, _, tensor in sorted(tensors, key=lambda averaged: averaged[3].data_ptr()):
-        check_no_element_twice(name, tensor)
+        check_not_expanded(name, tensor)
         begin = tensor.data_ptr()
         if begin < end:
             raise ConfigurationError(

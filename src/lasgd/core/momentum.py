@@ -34,13 +34,13 @@ from typing import Any, Literal
 
 from lasgd.errors import ConfigurationError
 
-MAX_OF_RANKS = 0.5
+MAX_LOCAL_MOMENTUM = 0.5
 """The most momentum that the optimizers keep. With more the ranks drift apart; with less the mean remembers longer."""
 
-MAX_OF_MEAN_WITH_ADAM = 0.65
+MAX_OUTER_MOMENTUM_WITH_ADAM = 0.65
 """The most momentum of the mean beside an optimizer like Adam."""
 
-LENGTHENING = 3 / 8
+ADAM_LR_EXPONENT = 3 / 8
 """Steps of n ranks with an optimizer like Adam are n to this power times as long as the user asks."""
 
 MIN_FRAGMENTS = 4
@@ -48,27 +48,27 @@ MIN_FRAGMENTS = 4
 momentum comes back before any gradient has answered it, and runs diverge even at small learning rates (docs/explanation/theory.md).
 """
 
-BOOSTED_FROM = 5
+MIN_RANKS_FOR_BOOST = 5
 """From so many ranks on, `boost="auto"` boosts the mean. Fewer ranks lose nothing to synchronous SGD without it."""
 
 BOOST = 3.0
 """The strength of that boost beside a momentum of the mean of up to 0.8 (docs/experiments.md)."""
 
-Strength = float | Literal["auto"]
+BoostStrength = float | Literal["auto"]
 """How strong the boost shall be: kappa of boost.py, or "auto" for what suits the number of ranks."""
 
 Hyperparameters = Mapping[str, Any]
 """One of an optimizer's `param_groups`, or what matters of it."""
 
 
-def momentum_of_mean(groups: Iterable[Hyperparameters], ranks: int, fragments: int | Literal["auto"]) -> float:
+def default_outer_momentum(groups: Iterable[Hyperparameters], ranks: int, fragments: int | Literal["auto"]) -> float:
     """Returns the momentum beta of the mean that suits these optimizers and so many ranks and fragments.
 
     It is 0 if an optimizer has no momentum to give away, if there are fewer than MIN_FRAGMENTS, or a single rank.
 
-    >>> momentum_of_mean([{"momentum": 0.9, "dampening": 0}], ranks=4, fragments="auto")
+    >>> default_outer_momentum([{"momentum": 0.9, "dampening": 0}], ranks=4, fragments="auto")
     0.8
-    >>> momentum_of_mean([{"betas": (0.9, 0.999)}], ranks=4, fragments="auto")
+    >>> default_outer_momentum([{"betas": (0.9, 0.999)}], ranks=4, fragments="auto")
     0.65
     """
     if ranks == 1 or (fragments != "auto" and fragments < MIN_FRAGMENTS):
@@ -76,7 +76,7 @@ def momentum_of_mean(groups: Iterable[Hyperparameters], ranks: int, fragments: i
     return min(map(_to_give_away, groups), default=0.0)
 
 
-def settings_of_mean(
+def default_outer_settings(
     groups: Sequence[Hyperparameters],
     ranks: int,
     fragments: int | Literal["auto"],
@@ -87,30 +87,30 @@ def settings_of_mean(
     Adam and its kin even out their steps themselves, and get no boost. Neither does a mean with little momentum, or
     with one that the user has chosen.
 
-    >>> settings_of_mean([{"momentum": 0.9, "dampening": 0}], ranks=16, fragments="auto")
+    >>> default_outer_settings([{"momentum": 0.9, "dampening": 0}], ranks=16, fragments="auto")
     {'outer_momentum': 0.8, 'boost': 'auto'}
     """
-    given, of_mean = given or {}, momentum_of_mean(groups, ranks, fragments)
-    suits = of_mean >= MAX_OF_RANKS and all(map(_of_sgd, groups)) and "outer_momentum" not in given
+    given, of_mean = given or {}, default_outer_momentum(groups, ranks, fragments)
+    suits = of_mean >= MAX_LOCAL_MOMENTUM and all(map(_of_sgd, groups)) and "outer_momentum" not in given
     return {"outer_momentum": of_mean, "boost": "auto" if suits else 0.0, **given}
 
 
-def boost_of(asked: Strength, ranks: int, of_mean: float) -> float:
+def boost_strength(asked: BoostStrength, ranks: int, of_mean: float) -> float:
     """Returns the strength of the boost for so many ranks. More momentum makes movements longer, so it needs less.
 
-    >>> boost_of("auto", 4, 0.8), boost_of("auto", 16, 0.8), boost_of("auto", 16, 0.9)
+    >>> boost_strength("auto", 4, 0.8), boost_strength("auto", 16, 0.8), boost_strength("auto", 16, 0.9)
     (0.0, 3.0, 1.5)
     """
     if asked != "auto":
         return asked
-    return round(BOOST * min(1.0, (1 - of_mean) / (1 - 0.8)), 9) if ranks >= BOOSTED_FROM and of_mean else 0.0
+    return round(BOOST * min(1.0, (1 - of_mean) / (1 - 0.8)), 9) if ranks >= MIN_RANKS_FOR_BOOST and of_mean else 0.0
 
 
 def _to_give_away(group: Hyperparameters) -> float:
     if "betas" in group:
-        return min(group["betas"][0], MAX_OF_MEAN_WITH_ADAM)
+        return min(group["betas"][0], MAX_OUTER_MOMENTUM_WITH_ADAM)
     momentum = _of_sgd(group)
-    return round(1 - (1 - momentum) / (1 - min(momentum, MAX_OF_RANKS)), 9)
+    return round(1 - (1 - momentum) / (1 - min(momentum, MAX_LOCAL_MOMENTUM)), 9)
 
 
 def _of_sgd(group: Hyperparameters) -> float:
@@ -128,8 +128,8 @@ def check_momentum(groups: Iterable[Hyperparameters], of_mean: float) -> None:
         )
 
 
-def hyperparameters_of_rank(
-    group: Hyperparameters, ranks: int, of_mean: float, is_decoupled: bool, boost: Strength = 0.0
+def local_hyperparameters(
+    group: Hyperparameters, ranks: int, of_mean: float, is_decoupled: bool, boost: BoostStrength = 0.0
 ) -> dict[str, Any]:
     """What differs in `group` while one of `ranks` optimizers steps, beside a momentum `of_mean` of their mean.
 
@@ -137,14 +137,17 @@ def hyperparameters_of_rank(
     """
     if "betas" in group:
         beta1, *others = group["betas"]
-        longer = ranks**LENGTHENING
-        changed = {"betas": (min(beta1, MAX_OF_RANKS), *others), "lr": group["lr"] * (longer * (1 - of_mean))}
+        longer = ranks**ADAM_LR_EXPONENT
+        changed = {"betas": (min(beta1, MAX_LOCAL_MOMENTUM), *others), "lr": group["lr"] * (longer * (1 - of_mean))}
         if is_decoupled and "weight_decay" in group:
             changed["weight_decay"] = group["weight_decay"] / longer
         return changed
     if of_mean and (momentum := _of_sgd(group)):
-        if boost_of(boost, ranks, of_mean):
-            return {"momentum": 0.0, "lr": group["lr"] * round((1 - MAX_OF_RANKS) * (1 - of_mean) / (1 - momentum), 9)}
+        if boost_strength(boost, ranks, of_mean):
+            return {
+                "momentum": 0.0,
+                "lr": group["lr"] * round((1 - MAX_LOCAL_MOMENTUM) * (1 - of_mean) / (1 - momentum), 9),
+            }
         if momentum < of_mean:  # a schedule has lowered it since the mean's was chosen
             return {"momentum": 0.0, "lr": group["lr"] * (1 - of_mean) / (1 - momentum)}
         return {"momentum": round(1 - (1 - momentum) / (1 - of_mean), 9)}

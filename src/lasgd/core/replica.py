@@ -37,10 +37,10 @@ from torch import Tensor, nn
 
 from lasgd.core import merge
 from lasgd.core.counters import RankCounters
-from lasgd.core.fences import fences_for
-from lasgd.core.fragment_state import FragmentRecord, Holds
-from lasgd.core.fragment_views import Window
-from lasgd.core.health import DriftWatch, Health, Neighbours
+from lasgd.core.fences import create_fences
+from lasgd.core.fragment_state import FragmentState, ResidualState
+from lasgd.core.fragment_views import FragmentViews
+from lasgd.core.health import DivergenceDetector, Health, NodeHealth
 from lasgd.core.latest_mean import LatestMean
 from lasgd.core.layout import Fragment, Layout, Section, TensorSlot
 from lasgd.core.requests import Contribution, Failure, Mean
@@ -70,14 +70,14 @@ class Replica:
         """
         self.layout = Layout(model)
         self.counters = counters
-        self.fences = fences_for(self.layout.device, averages_on_host)
+        self.fences = create_fences(self.layout.device, averages_on_host)
         self.on_recovery: Callable[[], None] = lambda: None
         """The training thread calls this when the model holds the others' mean after NaN, Inf or running away."""
         self.on_apply: Callable[[Fragment], None] = lambda fragment: None
         """The same for each fragment that a merge has changed in x."""
-        self.neighbours = Neighbours.NONE
+        self.node_health = NodeHealth.NONE
         """The other ranks of this node."""
-        self.may_change = True
+        self.may_merge = True
         """Whether those hear of it if the next merge changes x. Else what has arrived waits for a later one."""
         self.sends_from_device = False
         """Contributions, and means, stay where the residual is, because the averager encodes them there."""
@@ -92,9 +92,9 @@ class Replica:
         self._latest = LatestMean(self.vector().zero_()) if keeps_mean else None
         self._extremes = tuple(self._residual.new_zeros(()) for _ in range(2))
         self._sickness = Health.HEALTHY  # why the rank sits out, until x shows the others' mean
-        self._watch = DriftWatch()
+        self._watch = DivergenceDetector()
         self._cut(fragments)
-        self.fences.trained()  # orders the communicator's first reading after this set-up
+        self.fences.after_training()  # orders the communicator's first reading after this set-up
 
     def vector(self) -> Tensor:
         """Returns a new, uninitialised vector (D,) in the memory in which the residual lies."""
@@ -109,7 +109,7 @@ class Replica:
         return self._latest is not None
 
     @property
-    def holds_other_values(self) -> bool:
+    def has_swapped_weights(self) -> bool:
         """The training thread is within `other_values`."""
         return bool(self._own)
 
@@ -145,13 +145,13 @@ class Replica:
         """
         record = self._records[fragment.index]
         window = record.window
-        with self._snapshotting, self.fences.communicating():
+        with self._snapshotting, self.fences.side_stream():
             with self._lock:
                 self.fences.before_reading()
-                if record.holds is not Holds.EMPTY:
+                if record.holds is not ResidualState.EMPTY:
                     self._copy_sum(record)
-                    self.fences.used_residual()
-                is_empty = record.holds is Holds.EMPTY
+                    self.fences.after_residual_access()
+                is_empty = record.holds is ResidualState.EMPTY
                 record.sent_step = self.counters.local_steps
             if is_empty:
                 window.copy_parts(window.sent_views, own=self._own)
@@ -183,7 +183,7 @@ class Replica:
             return
         record = self._records[fragment.index]
         window = record.window
-        with self.fences.communicating():
+        with self.fences.side_stream():
             mean = outcome.values if self.sends_from_device else self._staging.from_host(outcome.values)
             if self._latest is not None:
                 mean = self._latest.boosted(window, mean, outcome.shared, strength=boost, momentum=momentum)
@@ -195,15 +195,15 @@ class Replica:
                     self._replace(record, mean)
                 else:
                     self._add_difference(record, mean)
-                if sent.weight == 0 and self._sickness.is_newcomer:
+                if sent.weight == 0 and self._sickness.is_joining:
                     momentum = 0.0  # the mean that it knows is of long ago
                 assert not momentum or self._latest is not None, "created without keeps_mean"
                 if self._latest is not None:
                     self._latest.add_momentum(window, mean[: window.parameter_end], momentum)
-                self.fences.used_residual()
+                self.fences.after_residual_access()
             self.fences.wait_copied()
 
-    def presence(self) -> Contribution:
+    def empty_contribution(self) -> Contribution:
         """Returns a contribution without values, of weight 0 if this rank sits out. For rounds of the header alone."""
         return Contribution(self._staging.sent[:0], weight=float(not self.is_recovering))
 
@@ -220,27 +220,27 @@ class Replica:
         """
         if isinstance(outcome, Failure) or outcome.values is None:
             return
-        with self.fences.communicating(), self._lock:
+        with self.fences.side_stream(), self._lock:
             self._replace(self._records[fragment.index], outcome.values)  # the host waits for this copy
 
-    def _copy_sum(self, record: FragmentRecord) -> None:
+    def _copy_sum(self, record: FragmentState) -> None:
         """s <- x + r, or s <- r if r will replace x. For buffers, s is the newer of the two."""
         window = record.window
-        if record.holds is Holds.REPLACEMENT:
+        if record.holds is ResidualState.REPLACEMENT:
             window.sent.copy_(window.residual)
             return
         window.copy_parts(window.sent_views, (Section.EXACT, Section.LOW_PRECISION), own=self._own)
         window.sent_parameters.add_(window.residual_parameters)
-        if record.holds is Holds.CORRECTION:
+        if record.holds is ResidualState.CORRECTION:
             window.sent_buffers.copy_(window.residual_buffers)
         else:
             window.copy_parts(window.sent_views, (Section.BUFFER,), own=self._own)
 
-    def _add_difference(self, record: FragmentRecord, mean: Tensor) -> None:
+    def _add_difference(self, record: FragmentState, mean: Tensor) -> None:
         """r <- r + (m - s) for parameters, r <- m for buffers."""
         window = record.window
         of_parameters = mean[: window.parameter_end] if window.has_buffers else mean
-        if record.holds is Holds.EMPTY:
+        if record.holds is ResidualState.EMPTY:
             torch.sub(of_parameters, window.sent_parameters, out=window.residual_parameters)
         else:
             window.residual_parameters.add_(of_parameters).sub_(window.sent_parameters)
@@ -248,13 +248,13 @@ class Replica:
             window.residual_buffers.copy_(mean[window.parameter_end :])
         record.move("correct")
 
-    def _replace(self, record: FragmentRecord, mean: Tensor) -> None:
+    def _replace(self, record: FragmentState, mean: Tensor) -> None:
         """r <- m, which will replace x."""
         record.window.residual.copy_(mean)
         record.move("replace")
         record.awaits_mean = False
 
-    def _catch_up(self, record: FragmentRecord, mean: Tensor, kept: float) -> None:
+    def _catch_up(self, record: FragmentState, mean: Tensor, kept: float) -> None:
         """z <- m + kept (z - m'), where m' is the latest mean that this rank knows: what it has learnt since then.
 
         The mean's momentum beta makes 1 / (1 - beta) of whatever the mean takes in. What was learnt far from it shall
@@ -266,7 +266,7 @@ class Replica:
             self._replace(record, mean)
             return
         window = record.window
-        if record.holds is Holds.EMPTY:
+        if record.holds is ResidualState.EMPTY:
             window.residual_parameters.zero_()
         window.copy_parts(window.sent_views, (Section.EXACT, Section.LOW_PRECISION), own=self._own)
         window.sent_parameters.add_(window.residual_parameters)  # s = z; may be torn, as in a snapshot
@@ -277,15 +277,15 @@ class Replica:
         record.move("correct")
         record.awaits_mean = False
 
-    def _examine(self, record: FragmentRecord) -> None:
+    def _examine(self, record: FragmentState) -> None:
         """Makes the rank sit out if the snapshot is not finite, or has drifted too far."""
         if not self._is_finite(record.window.sent):
             self._set_health(Health.NOT_FINITE)
-        elif self.neighbours is Neighbours.UNHEALTHY and self.is_healthy:
+        elif self.node_health is NodeHealth.UNHEALTHY and self.is_healthy:
             self._set_health(Health.DIVERGED)
         elif self._latest is not None and not self.is_frozen:  # the last average must not fail because all ran away
             drift = self._latest.drift(record.window)
-            if self._watch.grew_too_much(record.window.fragment.index, drift, record.sent_step):
+            if self._watch.has_diverged(record.window.fragment.index, drift, record.sent_step):
                 self._set_health(Health.DIVERGED)
 
     def _set_health(self, health: Health) -> None:
@@ -304,7 +304,7 @@ class Replica:
     # Where members come and go
 
     @property
-    def turn(self) -> tuple[int, int]:
+    def cycle_position(self) -> tuple[int, int]:
         """The number of fragments that was asked for, and the fragment of the latest round: equal on all ranks."""
         return self._asked_fragments, self._turn
 
@@ -324,10 +324,10 @@ class Replica:
         self._turn = latest
 
     @torch.no_grad()
-    def adopted(self, fragment: Fragment) -> Contribution:
+    def adopted_mean(self, fragment: Fragment) -> Contribution:
         """Returns a copy of the mean that `adopt` has taken, for members that have missed it."""
         window = self._records[fragment.index].window
-        with self.fences.communicating(), self._lock:
+        with self.fences.side_stream(), self._lock:
             window.sent.copy_(window.residual)
             return Contribution(self._staging.to_host(fragment.size), weight=1.0, begin=fragment.begin)
 
@@ -337,15 +337,15 @@ class Replica:
         """Shows in x, at a step boundary, what has arrived since the last one. Never waits, and allocates nothing."""
         if not any(record.is_unseen for record in self._records):
             return
-        if not self.may_change or not self.neighbours.let_show(self.is_healthy):
+        if not self.may_merge or not self.node_health.allows_merge(self.is_healthy):
             return
-        if not self._lock.acquire(blocking=self.neighbours is Neighbours.READY):
+        if not self._lock.acquire(blocking=self.node_health is NodeHealth.READY):
             self.deferred_merges += 1
             return
         try:
             if self.is_frozen or self.is_recovering:
                 return
-            has_recovered = all(record.holds is Holds.REPLACEMENT for record in self._records)
+            has_recovered = all(record.holds is ResidualState.REPLACEMENT for record in self._records)
             self.fences.before_merge()
             for record in self._records:
                 if record.is_unseen:
@@ -358,20 +358,20 @@ class Replica:
             self.on_recovery()
 
     @contextlib.contextmanager
-    def other_values(self) -> Iterator[None]:
+    def swapped_weights(self) -> Iterator[None]:
         """Within the block x may hold anything, because the communicator reads a copy of what it held before.
 
         For the time between two local steps. Waits for a snapshot that is under way.
         """
         with torch.no_grad():
             own = {place: place.tensor().detach().clone() for place in self.layout.slots}
-        self.fences.trained()
+        self.fences.after_training()
         with self._snapshotting, self._lock:
             self._own = own
         try:
             yield
         finally:
-            self.fences.trained()
+            self.fences.after_training()
             with self._snapshotting, self._lock:
                 self._own = {}
 
@@ -380,7 +380,7 @@ class Replica:
         """x <- r ; r <- 0 for all that `adopt` has taken. x is then the exact average, bit for bit."""
         with self._lock:
             for record in self._records:
-                if record.holds is Holds.REPLACEMENT:
+                if record.holds is ResidualState.REPLACEMENT:
                     record.window.bring()
                     record.window.show_parts(record.window.shown_views)
                     record.move("show")
@@ -390,12 +390,12 @@ class Replica:
             self.on_recovery()
 
     @torch.no_grad()
-    def _show(self, record: FragmentRecord) -> None:
+    def _show(self, record: FragmentState) -> None:
         window = record.window
         self.on_apply(window.fragment)
         self.counters.staleness.add(self.counters.local_steps - record.unseen_since_step)
         window.bring()
-        if record.holds is Holds.REPLACEMENT:
+        if record.holds is ResidualState.REPLACEMENT:
             window.show_parts(window.shown_views)
             record.move("show")
             return
@@ -423,9 +423,9 @@ class Replica:
 
         If anything is NaN or Inf, returns zeros of weight 0. For the training thread, and an uncut vector.
         """
-        window = self._only_window()
-        self.fences.trained()  # orders the reading after the backward pass
-        with self.fences.communicating():
+        window = self._whole_views()
+        self.fences.after_training()  # orders the reading after the backward pass
+        with self.fences.side_stream():
             self.fences.before_reading()
             for section in (Section.EXACT, Section.LOW_PRECISION):
                 for view, parameter in zip(window.sent_views[section], window.live(section), strict=True):
@@ -442,8 +442,8 @@ class Replica:
         """Puts the mean into the model's gradients, missing ones too, and buffers. A Failure changes nothing."""
         if isinstance(outcome, Failure) or outcome.values is None:
             return
-        window = self._only_window()
-        with self.fences.communicating():
+        window = self._whole_views()
+        with self.fences.side_stream():
             window.residual.copy_(outcome.values)  # the host waits for this copy
         for section in (Section.EXACT, Section.LOW_PRECISION):
             for mean, parameter in zip(window.residual_views[section], window.live(section), strict=True):
@@ -452,7 +452,7 @@ class Replica:
                 parameter.grad.copy_(mean)
         window.show_parts(window.residual_views, (Section.BUFFER,))
 
-    def _only_window(self) -> Window:
+    def _whole_views(self) -> FragmentViews:
         (record,) = self._records
         return record.window
 
@@ -480,7 +480,7 @@ class Replica:
             residual = self._residual.to("cpu", copy=True)
             for record in self._records:
                 fragment = record.window.fragment
-                if record.holds in (Holds.EMPTY, Holds.REPLACEMENT):
+                if record.holds in (ResidualState.EMPTY, ResidualState.REPLACEMENT):
                     residual[fragment.begin : fragment.end].zero_()
                 else:
                     residual[fragment.begin + record.window.parameter_end : fragment.end].zero_()
@@ -503,7 +503,7 @@ class Replica:
                 record.move("load")
             if self._latest is not None and "latest_mean" in state:
                 self._latest.load(state["latest_mean"])
-            self.fences.trained()
+            self.fences.after_training()
         if state.get("is_recovering"):
             self._set_health(Health.DIVERGED)
 
@@ -523,7 +523,7 @@ class Replica:
         largest = max(fragment.size for fragment in self.fragments)
         self._staging = Staging(largest, self.layout.dtype, self.layout.device, self.fences)
         buffers = self._residual, self._staging.sent, self._staging.shown
-        self._records = [FragmentRecord(Window(fragment, *buffers)) for fragment in self.fragments]
+        self._records = [FragmentState(FragmentViews(fragment, *buffers)) for fragment in self.fragments]
         if self._latest is not None:
             self._latest.cut(self.fragments, largest)
         self._turn = len(self.fragments) - 1
@@ -531,19 +531,19 @@ class Replica:
     @torch.no_grad()
     def _recut(self, fragments: int) -> None:
         """Cuts the vector anew between two cycles, and keeps what the residual holds."""
-        with self.fences.communicating(), self._lock:
+        with self.fences.side_stream(), self._lock:
             self.fences.before_reading()
             before, sits_out = self._records, self.is_recovering
             for record in before:
                 window = record.window
-                if record.holds is Holds.EMPTY:
+                if record.holds is ResidualState.EMPTY:
                     window.residual[: window.parameter_end].zero_()
                 if not record.is_unseen:  # a new fragment takes all its buffers from r
                     window.copy_parts(window.residual_views, (Section.BUFFER,), own=self._own)
             self._cut(fragments)
-            self._watch.cut_anew([record.window.fragment for record in before], self.fragments)
+            self._watch.remap_fragments([record.window.fragment for record in before], self.fragments)
             self._turn = 0
             for record in self._records:
                 record.continue_from([old for old in before if old.window.fragment.overlaps(record.window.fragment)])
                 record.awaits_mean = sits_out  # the rank sits out a whole cycle
-            self.fences.used_residual()
+            self.fences.after_residual_access()

@@ -59,14 +59,14 @@ class AllReduceMean:
 
 
 @dataclass(slots=True)
-class Begin:
+class StartAllReduce:
     """Starts an AllReduceMean, one at a time, without waiting for the mean. Answer: None."""
 
     request: AllReduceMean
 
 
 @dataclass(frozen=True)
-class Join:
+class WaitAllReduce:
     """Waits for the mean that Begin has asked for. Answer: Mean or Failure."""
 
 
@@ -133,7 +133,7 @@ class NextExchange:
 
 
 @dataclass(frozen=True)
-class ExchangeEnded:
+class WaitExchangeEnd:
     """Waits until this rank's `exchange` has ended. Answer: None."""
 
 
@@ -149,7 +149,18 @@ class Stop:
     """The answer if the generator should end: the rank is being closed by force, or the end is agreed."""
 
 
-Request = Gradient | Update | NextRound | AllReduceMean | Begin | Join | Send | Receive | NextExchange | ExchangeEnded
+Request = (
+    Gradient
+    | Update
+    | NextRound
+    | AllReduceMean
+    | StartAllReduce
+    | WaitAllReduce
+    | Send
+    | Receive
+    | NextExchange
+    | WaitExchangeEnd
+)
 Answer = Any  # None, Mean, Failure, Message or Stop, as each request says
 Requests = Generator[Request, Answer, None]
 """What each of an algorithm's generators returns."""

@@ -5,7 +5,7 @@ so the sum over all ranks tells every rank every row. (Float32 would lose intege
 functions of the summed tables, and therefore equal on all ranks: when the next round is due, how far the run is, how
 many fragments there are, when a checkpoint is saved or the mean evaluated, and the end.
 
-Where members come and go (`RunState.enter`), the header has a row for each of those who are in. A newcomer takes over a
+Where members come and go (`RunState.set_members`), the header has a row for each of those who are in. A newcomer takes over a
 member's `clock`. What those who are gone had counted stays counted.
 """
 
@@ -22,7 +22,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lasgd.core.autotune import Delay, WireChoice
+from lasgd.core.autotune import FragmentCountTuner, WireFormatTuner
 from lasgd.core.counters import RankCounters
 from lasgd.core.header import HEADER_COLUMNS, Column, RankRequest, full_row
 from lasgd.core.health import Health
@@ -37,7 +37,7 @@ class EndReason(Enum):
     LEFT = "every rank has left"
     STOP = "a rank asked for an early end"
     DIVERGED = "every rank holds NaN or Inf"
-    GONE = "this rank has left, and the others go on"
+    DEPARTED = "this rank has left, and the others go on"
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class HealthIncident:
 
     rank: int
     round: int
-    found: Health = Health.NOT_FINITE
+    health: Health = Health.NOT_FINITE
 
 
 @dataclass(frozen=True)
@@ -58,13 +58,13 @@ class MembershipChange:
     lost: tuple[int, ...]
 
 
-IDLE_S = 0.05
+INITIAL_ROUND_INTERVAL_S = 0.05
 """Seconds between rounds while no rank knows yet how long a local step takes."""
 
-MAX_OF_FIRST_S = 2.0
+MAX_FIRST_STEP_S = 2.0
 """A first local step that takes longer says little of the next ones: it may have compiled the model."""
 
-MAX_PAUSE_S = 30.0
+MAX_ROUND_INTERVAL_S = 30.0
 """The longest pause between rounds in seconds, unless a single local step takes longer. Only rounds tell the ranks that
 one of them is lost or wants to stop, or that the end is reached."""
 
@@ -76,7 +76,7 @@ _CLOCK = (
     "round",
     "elapsed_s",
     "due_s",
-    "pause_s",
+    "round_interval_s",
     "checkpoint",
     "durable_checkpoint",
     "evaluation",
@@ -131,7 +131,7 @@ class RunState:
         """Seconds from the start of the run to the latest step boundary of any rank."""
         self.due_s = 0.0
         """The next round begins no earlier than this many seconds after the latest one has ended."""
-        self.pause_s = IDLE_S
+        self.round_interval_s = INITIAL_ROUND_INTERVAL_S
         """Seconds from the beginning of one round to that of the next, if the first is over by then."""
         self.end: EndReason | None = None
         self.checkpoint = 0
@@ -149,16 +149,16 @@ class RunState:
         self._checkpoint_due_s = self._next_checkpoint_s()
         self._wire = "fp32" if wire == "auto" else wire
         self._chooses_fragments = fragments == "auto"
-        self._wire_choice = WireChoice() if wire == "auto" else None
-        self._delay = Delay(min_fragments) if self._chooses_fragments or self._wire_choice else None
+        self._wire_choice = WireFormatTuner() if wire == "auto" else None
+        self._delay = FragmentCountTuner(min_fragments) if self._chooses_fragments or self._wire_choice else None
         self._header: Tensor | None = None  # made when first needed: ranks that agree on nothing never need it
         self._was_sick: frozenset[int] = frozenset()
         self._agreed_on: Mean | None = None
         self._counted: Any = ()  # samples of each member, as of the latest round
         self._gone: dict[int, int] = {}  # samples of those who are no longer members, by rank
-        self.samples_of_gone = 0
+        self.departed_samples = 0
         """Samples of those who are no longer members."""
-        self.has_newcomers = False
+        self.has_joining_ranks = False
         """Some members sit out because they have missed rounds, and do not know the latest mean."""
 
     @property
@@ -167,7 +167,7 @@ class RunState:
         return len(self.members)
 
     @property
-    def counted(self) -> dict[int, int]:
+    def samples_by_rank(self) -> dict[int, int]:
         """The samples of every rank that has ever been in, as of its latest round. They add up to `samples`."""
         return self._gone | dict(zip(self.members, map(int, self._counted), strict=False))
 
@@ -177,7 +177,7 @@ class RunState:
 
         It is fp32 while a newcomer sits out, who cannot decode differences from a mean that it does not know.
         """
-        return "fp32" if self.has_newcomers else self._wire
+        return "fp32" if self.has_joining_ranks else self._wire
 
     @property
     def local_steps_between_rounds(self) -> int:
@@ -231,7 +231,7 @@ class RunState:
         table = outcome.header.numpy()
         self.round += 1
         self._counted = table[:, Column.SAMPLES].copy()
-        self.samples = self.samples_of_gone + int(self._counted.sum())
+        self.samples = self.departed_samples + int(self._counted.sum())
         self.elapsed_s = max(self.elapsed_s, float(table[:, Column.ELAPSED_S].max()))
         self.durable_checkpoint = int(table[:, Column.SAVED].min())
         self._agree_on_time(table)
@@ -241,18 +241,18 @@ class RunState:
             self.end = self._reason_to_end(table)
         self.change_due = self.end is None and _is_asked(table, RankRequest.CHANGE)
 
-    def clock(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Returns what a newcomer has to know, for JSON: all that follows from rounds in which it took no part."""
         return {name: getattr(self, name) for name in _CLOCK} | {
             "members": list(self.members),
-            "counted": list(self.counted.items()),
+            "counted": list(self.samples_by_rank.items()),
             "changes": [astuple(change) for change in self.changes],
             "wire_choice": None if self._wire_choice is None else vars(self._wire_choice),
             "sick": sorted(self._was_sick),
             "end": None if self.end is None else self.end.name,
         }
 
-    def set_clock(self, clock: Mapping[str, Any]) -> None:
+    def load_state_dict(self, clock: Mapping[str, Any]) -> None:
         """Takes over a member's `clock`, before `enter`."""
         for name in _CLOCK:
             setattr(self, name, clock[name])
@@ -267,27 +267,27 @@ class RunState:
         if self._wire_choice is not None:
             vars(self._wire_choice).update(clock["wire_choice"])
 
-    def enter(self, members: Sequence[int], has_newcomers: bool) -> None:
+    def set_members(self, members: Sequence[int], has_joining_ranks: bool) -> None:
         """From the next round on, the ranks `members` take part. All of them call it after the same round.
 
-        `has_newcomers`: some of them sit out a cycle first, because they have missed rounds.
+        `has_joining_ranks`: some of them sit out a cycle first, because they have missed rounds.
         """
-        counted = self.counted
+        counted = self.samples_by_rank
         self._gone = {rank: samples for rank, samples in counted.items() if rank not in members}
-        self.samples_of_gone = sum(self._gone.values())
+        self.departed_samples = sum(self._gone.values())
         joined, lost = (tuple(sorted(set(a) - set(b))) for a, b in ((members, self.members), (self.members, members)))
         if joined or lost:
             self.changes.append(MembershipChange(self.round, joined, lost))
         self.members, self._counted, self._header = tuple(members), [counted.get(rank, 0) for rank in members], None
-        self.has_newcomers, self.change_due = has_newcomers, False
+        self.has_joining_ranks, self.change_due = has_joining_ranks, False
         if self._delay is not None:
-            self._delay = Delay(self._delay.least)  # between other ranks the network is another one
+            self._delay = FragmentCountTuner(self._delay.least)  # between other ranks the network is another one
 
     def diverge(self) -> None:
         """Ends the run as diverged, because no rank could contribute to the last exact average. All ranks see this."""
         self.end = EndReason.DIVERGED
 
-    def count_alone(self, counters: RankCounters) -> None:
+    def update_locally(self, counters: RankCounters) -> None:
         """Concludes the same from this rank's own counts, for ranks that agree on nothing."""
         if self.end is not None:
             return
@@ -315,24 +315,26 @@ class RunState:
     def _agree_on_pause(self, table: np.ndarray) -> None:
         durations_s, rounds_s = table[:, Column.STEP_S], _known(table[:, Column.ROUND_S])
         at_first = table[:, Column.LOCAL_STEPS] == 1
-        steps_s = _known(np.where(at_first, np.minimum(durations_s, MAX_OF_FIRST_S), durations_s))
+        steps_s = _known(np.where(at_first, np.minimum(durations_s, MAX_FIRST_STEP_S), durations_s))
         if not steps_s:
-            self.pause_s = self.due_s = IDLE_S
+            self.round_interval_s = self.due_s = INITIAL_ROUND_INTERVAL_S
             return
         # The median, because a straggler would raise the mean; the lower one, because one of two may be a straggler.
         step_s = statistics.median_low(steps_s)
         # The least, because the rank that joined last waited for nobody: its time is the round's own.
         round_s = min(rounds_s, default=0.0)
-        longest_s = max(step_s, min(MAX_PAUSE_S, self._until_next_mark_s(table)))
-        self.pause_s = min(self.steps_per_round * step_s, longest_s)
-        self.due_s = max(0.0, self.pause_s - round_s)
+        longest_s = max(step_s, min(MAX_ROUND_INTERVAL_S, self._until_next_mark_s(table)))
+        self.round_interval_s = min(self.steps_per_round * step_s, longest_s)
+        self.due_s = max(0.0, self.round_interval_s - round_s)
         if self._delay and round_s:
-            parts = int(table[:, Column.PARTS].max())  # equal on all ranks that know it
+            parts = int(table[:, Column.FRAGMENTS].max())  # equal on all ranks that know it
             wanted = self._delay.fragments(self.fragments, parts, round_s / step_s)
             self.fragments = wanted if self._chooses_fragments else self.fragments
             if self._wire_choice and self._delay.steps and self._wire_choice.take(self._delay.steps):
                 self._wire = self._wire_choice.wire
-                self._delay = Delay(self._delay.least)  # to averages of another size the network is another one
+                self._delay = FragmentCountTuner(
+                    self._delay.least
+                )  # to averages of another size the network is another one
 
     def _until_next_mark_s(self, table: np.ndarray) -> float:
         """Seconds until the next checkpoint, evaluation or the end is due, at the ranks' present speeds."""
@@ -373,7 +375,7 @@ class RunState:
             HealthIncident(rank, self.round, health) for rank, health in told.items() if rank not in self._was_sick
         ]
         self._was_sick = frozenset(told)
-        self.has_newcomers = any(health.is_newcomer for health in told.values())
+        self.has_joining_ranks = any(health.is_joining for health in told.values())
 
     def _reason_to_end(self, table: np.ndarray) -> EndReason | None:
         if not table[:, Column.WEIGHT].any() and not (table[:, Column.UNHEALTHY] == Health.DIVERGED).any():
@@ -389,7 +391,7 @@ class RunState:
 
 
 def _is_asked(table: np.ndarray, what: RankRequest) -> bool:
-    asked = table[:, Column.ASKS]
+    asked = table[:, Column.REQUESTS]
     return bool(asked.any()) and any(int(word) & what for word in asked.tolist())
 
 

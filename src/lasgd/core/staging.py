@@ -5,13 +5,13 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from lasgd.core.fences import HostFences
+from lasgd.core.fences import StreamFences
 
 
 class Staging:
     """Buffers for one fragment of at most `size` elements. They belong to the communicator, but for `shown`."""
 
-    def __init__(self, size: int, dtype: torch.dtype, device: torch.device, fences: HostFences):
+    def __init__(self, size: int, dtype: torch.dtype, device: torch.device, fences: StreamFences):
         is_on_host = fences.is_on_host
         self.sent = fences.host_buffer(size, dtype) if is_on_host else torch.empty(size, dtype=dtype, device=device)
         """(size,), where the residual is."""

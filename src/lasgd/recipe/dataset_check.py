@@ -40,7 +40,7 @@ def wait_same_data(group: Transport, name: str, data: ImageData, timeout_s: floa
 
 def _wait_explained(group: Transport, names: Sequence[str], lines: Sequence[str], other: int, timeout_s: float) -> None:
     """Raises the error for the members 0 and `other`, whose `lines` differ: finds the first that does."""
-    if isinstance(group, ElasticGroup) and group.is_newcomer:  # the others go on already
+    if isinstance(group, ElasticGroup) and group.is_joining:  # the others go on already
         raise ConfigurationError(
             f"the images of --data {names[1]} differ from those that the run has: {lines[0]} and what follows. Copy "
             "the same images to every host, with the same names"

@@ -271,7 +271,7 @@ class _Run:
     def finish(self) -> int:
         """Collects the reports of all ranks, which one of them turns into the results. Returns the exit code."""
         was_interrupted = self.averaging.run_state.end is EndReason.STOP
-        if self.averaging.run_state.end is EndReason.GONE:  # the others have what this rank has learnt, and go on
+        if self.averaging.run_state.end is EndReason.DEPARTED:  # the others have what this rank has learnt, and go on
             self.close()
             return 0
         told = self._wait_told()
@@ -306,7 +306,7 @@ class _Run:
             told = GatheredReports([own], [self.rank_recorder.timeline], None)
         if self.shared is None:
             return told
-        return replace(told, reports=self.shared.with_lost(told.reports, self.averaging.run_state.counted))
+        return replace(told, reports=self.shared.with_lost(told.reports, self.averaging.run_state.samples_by_rank))
 
     def _write_results(self, told: GatheredReports, was_interrupted: bool) -> RunRecord:
         if not was_interrupted:

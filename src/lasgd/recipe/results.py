@@ -128,7 +128,7 @@ class Results:
             wire=self.run_state.wire,
             ranks=[report.record for report in reports],
             health=health_events(self.run_state),
-            counted=self.run_state.counted,
+            counted=self.run_state.samples_by_rank,
             faults=list(self.faults),
             members=member_events(self.run_state),
             skipped_images=list(skipped),

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, PlainValidator, field_validator, model_validator
 
-from lasgd.core.momentum import hyperparameters_of_rank, settings_of_mean
+from lasgd.core.momentum import default_outer_settings, local_hyperparameters
 from lasgd.lab.emulation import faults
 from lasgd.lab.emulation.conditions import Condition, parse
 from lasgd.lab.emulation.faults import Faults
@@ -173,22 +173,22 @@ class Settings(BaseModel):
 
     def algorithm_settings(self) -> dict[str, Any]:
         """The same with the mean's momentum and boost, which `lasgd.attach` works out for itself."""
-        if not self.shares_momentum:
+        if not self.supports_outer_momentum:
             return self.given_to_algorithm()
-        return settings_of_mean([self._sgd], self._most_ranks, self.fragments, given=self.given_to_algorithm())
+        return default_outer_settings([self._sgd], self._most_ranks, self.fragments, given=self.given_to_algorithm())
 
     @property
-    def shares_momentum(self) -> bool:
+    def supports_outer_momentum(self) -> bool:
         """Whether `momentum` is that of the ranks' optimizers and their mean together."""
         return self.algorithm == "lasgd" and self.outer_momentum is None
 
     @property
     def momentum_of_ranks(self) -> float:
         """Momentum with which each rank's own SGD steps."""
-        if not self.shares_momentum:
+        if not self.supports_outer_momentum:
             return self.momentum
         of_mean = self.algorithm_settings()
-        changed = hyperparameters_of_rank(
+        changed = local_hyperparameters(
             self._sgd, self.replicas, of_mean["outer_momentum"], is_decoupled=False, boost=of_mean["boost"]
         )
         return changed.get("momentum", self.momentum)

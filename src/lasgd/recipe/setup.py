@@ -163,7 +163,7 @@ def wait_attached(
         batch_size=settings.batch_size,
         algorithm=settings.algorithm,
         algorithm_settings=settings.given_to_algorithm(),
-        adapt_steps=settings.shares_momentum,
+        adapt_steps=settings.supports_outer_momentum,
         merge=settings.merge,
         wire=settings.wire,
         fragments=settings.fragments,

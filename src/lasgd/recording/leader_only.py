@@ -12,7 +12,7 @@ from lasgd.runtime.monitoring.metrics_logger import LogEntry, MetricsSink
 def who_is_in(averaging: Averaging) -> Collection[int]:
     """The members. While this rank is still joining them, it lets whoever came before it write."""
     group = averaging.group
-    if isinstance(group, ElasticGroup) and group.is_newcomer and not averaging.counters.local_steps:
+    if isinstance(group, ElasticGroup) and group.is_joining and not averaging.counters.local_steps:
         return range(group.rank)
     return averaging.run_state.members
 

@@ -69,9 +69,9 @@ class GatheredReports:
 def health_events(run_state: RunState) -> list[HealthEvent]:
     """The ranks that have sat out because something was wrong with them, for run.json."""
     return [
-        HealthEvent.model_validate({"rank": event.rank, "round": event.round, "found": event.found.name.lower()})
+        HealthEvent.model_validate({"rank": event.rank, "round": event.round, "found": event.health.name.lower()})
         for event in run_state.health_incidents
-        if not event.found.is_newcomer
+        if not event.health.is_joining
     ]
 
 

@@ -181,7 +181,7 @@ class Recording(Component):
                 ranks=[report.record for report in reports],
                 error=error,
                 health=health_events(averaging.run_state),
-                counted=averaging.run_state.counted,
+                counted=averaging.run_state.samples_by_rank,
                 members=member_events(averaging.run_state),
                 notes=self._notes + [note for report in reports if report.record.rank != rank for note in report.notes],
             )

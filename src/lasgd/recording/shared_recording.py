@@ -53,7 +53,7 @@ class SharedRecording(Recording):
     def _keep_metrics(self, out: Path, samples: int) -> None:
         if self._folder.begins():
             group = self._averaging.group
-            has_joined = isinstance(group, ElasticGroup) and group.is_newcomer
+            has_joined = isinstance(group, ElasticGroup) and group.is_joining
             super()._keep_metrics(out, self._averaging.run_state.samples if has_joined else samples)
 
     def _write_results(self, out: Path, told: GatheredReports | None) -> None:
@@ -63,10 +63,10 @@ class SharedRecording(Recording):
             self._record = read_run(out)  # for an evaluation of the final model
 
     def _with_lost(self, reports: list[RankReport]) -> list[RankReport]:
-        return self._folder.with_lost(reports, self._averaging.run_state.counted)
+        return self._folder.with_lost(reports, self._averaging.run_state.samples_by_rank)
 
     def _why_unfinished(self) -> str | None:
-        return LEFT if self._averaging.run_state.end is EndReason.GONE else super()._why_unfinished()
+        return LEFT if self._averaging.run_state.end is EndReason.DEPARTED else super()._why_unfinished()
 
     def _write_unfinished(self, reason: str) -> None:
         """The others go on without this rank. Only if it is the last one here, its end is that of the record."""

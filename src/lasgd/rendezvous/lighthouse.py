@@ -77,7 +77,7 @@ class ElasticGroup:
         anew that has lost all others. Raises PeerError.
         """
         self.rank, self.members = rank, (rank,)
-        self.is_newcomer = False
+        self.is_joining = False
         """This rank has to join a run that goes on."""
         self.epoch = ""
         self.is_change_due = False
@@ -147,7 +147,7 @@ class ElasticGroup:
             told = self._wait_told(deadline_s, founds=True, failed=failed)
             self.rank = told["rank"]
             if told.get("is_running"):
-                self.is_newcomer, self.members = True, (told["members"][0], self.rank)
+                self.is_joining, self.members = True, (told["members"][0], self.rank)
                 return
             try:
                 self._connect(told)
@@ -222,12 +222,12 @@ class ElasticGroup:
                 store, place, len(members), CONNECT_S, patience_s=0.0, tries_ways=True, towards=towards
             )
         except PeerError as error:
-            if error.unreached:
-                self._tell_apart([members[place] for place in error.unreached])
+            if error.unreachable_ranks:
+                self._tell_apart([members[place] for place in error.unreachable_ranks])
             raise
         self.members, self.epoch, self.needs_epoch, self.is_change_due = members, epoch, False, False
         self._failures = 0
-        if not self.has_begun and not self.is_newcomer:
+        if not self.has_begun and not self.is_joining:
             for topic, value in self._kept.items():  # others may have got less far before the latest epoch failed
                 self._now.tell(topic, value, ANSWER_S)
 
@@ -364,7 +364,7 @@ class ElasticGroup:
 
     @property
     def _is_getting_ready(self) -> bool:
-        return self.is_newcomer and not self.epoch
+        return self.is_joining and not self.epoch
 
     def _asked(self, collective: str, *arguments: Any) -> Any:
         now = self._now

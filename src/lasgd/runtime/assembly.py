@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 
 from lasgd.algorithms.registry import Algorithm
 from lasgd.core.codec import Codec
-from lasgd.core.counters import Record, Stopwatch
+from lasgd.core.counters import IntervalCallback, StepTimer
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
@@ -29,7 +29,7 @@ from lasgd.runtime.membership.initial_sync import not_averaged
 from lasgd.runtime.membership.intra_node_sync import IntraNodeSync, NodeRunState
 from lasgd.runtime.membership.reconfiguration import Reconfigurer
 from lasgd.runtime.monitoring.metrics_logger import MetricsLogger
-from lasgd.runtime.monitoring.model_changes import LateParameters, LoadedWeights
+from lasgd.runtime.monitoring.model_changes import AddedParameterCheck, WeightLoadingMonitor
 from lasgd.runtime.monitoring.parent_watchdog import ParentWatchdog
 from lasgd.runtime.monitoring.stats import PeerStats, Stats, stats
 from lasgd.transport.base import GradientGroup, P2PTransport, SupportsGradientGroup, SupportsP2P, Transport
@@ -86,7 +86,7 @@ class Components:
     averager: Averager
     passes: ModelWrapper
     means: MeanCollector
-    recorders: list[Record]
+    recorders: list[IntervalCallback]
     """Who wants to hear what the rank does when."""
     peer_stats: PeerStats
     agreed: RunState | NodeRunState
@@ -117,7 +117,7 @@ def assemble(
     """
     group, gradient_group, p2p = connections.group, connections.gradient_group, connections.p2p
     timeouts_s = (connections.start_timeout_s, connections.timeout_s)
-    recorders: list[Record] = []
+    recorders: list[IntervalCallback] = []
 
     def record(kind: str, begin_s: float, end_s: float) -> None:
         for each in recorders:
@@ -125,9 +125,9 @@ def assemble(
 
     lifecycle, means = Lifecycle(group.rank, run_state), MeanCollector(replica.layout.size, replica.layout.dtype)
     averager = Averager(group, replica) if wire is None else QuantizedAverager(wire, group, replica, run_state)
-    stopwatch = Stopwatch(replica.counters, record)
+    stopwatch = StepTimer(replica.counters, record)
     peer_stats = PeerStats(run_state.members)
-    membership_callbacks: list[MembershipCallback] = [averager.enter, peer_stats.enter]
+    membership_callbacks: list[MembershipCallback] = [averager.set_members, peer_stats.set_members]
     members = None
     if isinstance(group, ElasticGroup):
         others = not_averaged(model, replica.layout)
@@ -143,7 +143,7 @@ def assemble(
             means=means,
             peer_stats=peer_stats,
             record=record,
-            late_parameters=LateParameters(model, optimizers, replica, lifecycle),
+            late_parameters=AddedParameterCheck(model, optimizers, replica, lifecycle),
             timeout_s=timeouts_s,
             members=members,
         ),
@@ -167,7 +167,7 @@ def assemble(
         )
     parts: list[Component] = [passes, communicator, ParentWatchdog(replica.counters, group.rank)]
     if algorithm.communicate is not None:
-        parts.append(LoadedWeights(model, replica))
+        parts.append(WeightLoadingMonitor(model, replica))
     if intra_node_sync is not None:
         parts.append(intra_node_sync)
     if p2p is not None:
@@ -175,9 +175,9 @@ def assemble(
         size = replica.layout.size
         parts.append(P2PWorker(exchange, p2p, size, run_state, lifecycle, stopwatch, record, connections.timeout_s))
     steps = StepDriver(algorithm.compute(replica, run_state), parts, replica, run_state, lifecycle, stopwatch, means)
-    tell = functools.partial(stats, group.rank, replica, run_state, peer_stats, of_nodes=intra_node_sync is not None)
+    tell = functools.partial(stats, group.rank, replica, run_state, peer_stats, per_node=intra_node_sync is not None)
     metrics_logger = MetricsLogger(replica.counters, tell, samples=lambda: run_state.samples)
-    for watch in (peer_stats.stall_detector, peer_stats.received):
+    for watch in (peer_stats.stall_detector, peer_stats.checksum_verifier):
         watch.tell(group.rank, lambda text: metrics_logger.note(text))
     return Components(
         lifecycle,

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lasgd.algorithms.registry import Algorithm
-from lasgd.core.counters import Record
+from lasgd.core.counters import IntervalCallback
 from lasgd.core.health import Health
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
@@ -142,12 +142,12 @@ class Averaging:
     @property
     def _joins(self) -> bool:
         """The run goes on already. Whoever is in it, this rank hears when it has entered."""
-        return isinstance(self.group, ElasticGroup) and self.group.is_newcomer
+        return isinstance(self.group, ElasticGroup) and self.group.is_joining
 
     @property
     def is_running(self) -> bool:
         """Training has begun, and this rank has not come to the end yet."""
-        return self._lifecycle.now in (Phase.RUNNING, Phase.ENDING, Phase.AVERAGED) and not self._end.is_over
+        return self._lifecycle.phase in (Phase.RUNNING, Phase.ENDING, Phase.AVERAGED) and not self._end.is_over
 
     @property
     def progress(self) -> float:
@@ -225,7 +225,7 @@ class Averaging:
 
     # Who wants to hear of it
 
-    def on_record(self, record: Record) -> None:
+    def on_record(self, record: IntervalCallback) -> None:
         """Calls record(kind, begin_s, end_s) for each `round` (communicator's thread) and `compute` step (this one)."""
         self._parts.recorders.append(record)
 
@@ -292,14 +292,14 @@ class Averaging:
         for part in self._parts.all:
             part.start()
         if self.min_ranks_guard is not None and not self._joins:
-            self.min_ranks_guard.enter(self.group.members)
+            self.min_ranks_guard.set_members(self.group.members)
 
     def wait_joined(self, timeout_s: float) -> None:
         """Joins a run that goes on: returns when the model is the others' mean. `lasgd.attach` calls it on newcomers.
 
         Raises PeerError if no round ends for `timeout_s`.
         """
-        self.replica.rejoin(self.replica.turn, Health.JOINING)
+        self.replica.rejoin(self.replica.cycle_position, Health.JOINING)
         self.start()
         self._parts.communicator.begin()
         silence = IdleTimer(timeout_s, self.run_state.round)
@@ -320,7 +320,7 @@ class Averaging:
 
         Like the hooks, does nothing once closed.
         """
-        if self._lifecycle.now is not Phase.CLOSED:
+        if self._lifecycle.phase is not Phase.CLOSED:
             self._hooks.boundary()
 
     def stop(self) -> None:
@@ -341,14 +341,14 @@ class Averaging:
         self._parts.communicator.begin()
 
     def _begin(self) -> None:
-        if self._lifecycle.now is Phase.READY:
+        if self._lifecycle.phase is Phase.READY:
             self.start()
 
     def _batch_is_there(self, batch: Any) -> None:
-        if self._lifecycle.now is Phase.CLOSED:
+        if self._lifecycle.phase is Phase.CLOSED:
             raise ConfigurationError(CLOSED)
         self._lifecycle.raise_failure()  # loops that pass over errors of single steps would go on alone for ever
-        self._first_batch.see(batch)
+        self._first_batch.observe(batch)
         self._begin()
 
     def _gradient_is_there(self) -> None:
@@ -392,7 +392,7 @@ class Averaging:
 
     def __enter__(self) -> Averaging:
         """Starts, unless `start` has been called. Raises ConfigurationError once closed."""
-        if self._lifecycle.now is Phase.CLOSED:
+        if self._lifecycle.phase is Phase.CLOSED:
             raise ConfigurationError(CLOSED)
         self._begin()
         return self
@@ -400,7 +400,7 @@ class Averaging:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
         """Waits for the agreed end and shows the last exact average; after an error, or `close`, leaves at once."""
         try:
-            if error is None and self._lifecycle.now is not Phase.CLOSED:
+            if error is None and self._lifecycle.phase is not Phase.CLOSED:
                 self.wait_end()
         except BaseException as failure:
             self.close(f"{type(failure).__name__}: {failure}")
@@ -412,12 +412,12 @@ class Averaging:
 
         May be called twice. After an error, or while one is on its way (in a `finally`), it leaves at once.
         """
-        if self._lifecycle.now is Phase.CLOSED:
+        if self._lifecycle.phase is Phase.CLOSED:
             return
         self._begin()
         error = sys.exception()
         if error is self._error_at_start:  # the whole run is within an `except`
-            error = self._lifecycle.met_failure
+            error = self._lifecycle.raised_failure
         self.__exit__(type(error) if error else None, error, None)
 
     def wait_end(self) -> None:
@@ -438,9 +438,9 @@ class Averaging:
 
     def close(self, reason: str | None = None) -> None:
         """Leaves at once and gives everything back; may be called twice. The others are told the `reason`."""
-        if self._lifecycle.now is Phase.CLOSED or os.getpid() != self._pid:
+        if self._lifecycle.phase is Phase.CLOSED or os.getpid() != self._pid:
             return
-        if reason is None and self._lifecycle.now is not Phase.READY and not self._parts.communicator.ended.is_set():
+        if reason is None and self._lifecycle.phase is not Phase.READY and not self._parts.communicator.ended.is_set():
             reason = "its averaging was closed before the agreed end"
         self.close_reason = reason
         atexit.unregister(self._at_exit)
@@ -483,7 +483,7 @@ class Averaging:
         Put its own weights back before the block ends, and take no local step in it. The others get a copy of the own
         weights meanwhile. Without the block they would take the other weights for something that this rank has learnt.
         """
-        return self.replica.other_values()
+        return self.replica.swapped_weights()
 
     def state_dict(self) -> dict[str, Any]:
         """This rank's averaging, to be stored beside its model's and optimizers' state, at a step boundary.
@@ -513,7 +513,7 @@ class Averaging:
                 f"rank {self.rank} has joined a run that goes on, and has the others' model already. Load the "
                 "checkpoint, the model's part too, only `if not averaging.has_joined`"
             )
-        if self.counters.local_steps or self._lifecycle.now not in (Phase.READY, Phase.RUNNING):
+        if self.counters.local_steps or self._lifecycle.phase not in (Phase.READY, Phase.RUNNING):
             raise ConfigurationError("load_state_dict comes before the first local step")
         self._saved.wait_loaded(state)
         if isinstance(self._parts.agreed, NodeRunState):

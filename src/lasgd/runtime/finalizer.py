@@ -41,13 +41,13 @@ class Finalizer:
         """See `Averaging.wait_end`."""
         if self.is_over:
             return
-        if self._lifecycle.now in (Phase.READY, Phase.CLOSED):
-            now = self._lifecycle.now.value
+        if self._lifecycle.phase in (Phase.READY, Phase.CLOSED):
+            now = self._lifecycle.phase.value
             raise ConfigurationError(f"wait_end comes between start and close; this averaging is {now}")
         begin_s, counters = time.monotonic(), self._replica.counters
         counters.has_left = True
-        if not self._algorithm.agrees and self._run_state.end is None:
-            self._run_state.count_alone(counters)
+        if not self._algorithm.shares_run_state and self._run_state.end is None:
+            self._run_state.update_locally(counters)
         for part in self._parts.all:
             part.begin()
         if self._algorithm.communicate is None or self._algorithm.uses_p2p:
@@ -61,7 +61,7 @@ class Finalizer:
         self.is_over = True
         # Before the agreed end this was waiting; after it there is nothing left to do.
         counters.waited_s += max(0.0, (self._communicator.end_agreed_s or begin_s) - begin_s)
-        if self._run_state.end is not EndReason.GONE:
+        if self._run_state.end is not EndReason.DEPARTED:
             for part in self._parts.all:
                 part.wait_recorded()
         if (self._parts.agreed.end or self._run_state.end) is EndReason.LEFT:
@@ -79,12 +79,12 @@ class Finalizer:
     def _answer_without_steps(self) -> None:
         """For a rank that takes no more steps: does what others wait for until the agreed end, and takes part in it."""
         steps = self._parts.steps
-        if not steps.have_ended and not self._algorithm.lets_ranks_leave:
+        if not steps.have_ended and not self._algorithm.supports_uneven_steps:
             raise ConfigurationError(
                 f"{self._lifecycle.where}: its loop has ended after {self._replica.counters.samples:,} samples, but "
                 f"{self._algorithm.name} needs every rank in every step until the agreed end. {REMEDY}"
             )
-        if not self._algorithm.goes_on_without_steps:
+        if not self._algorithm.must_run_after_leaving:
             while self._run_state.end is None and not self._communicator.ended.wait(POLL_INTERVAL_S):
                 self._lifecycle.raise_failure()
         while not steps.have_ended:

@@ -73,17 +73,17 @@ class MeanModelProvider:
 
     def _wait_in_replica(self) -> bool:
         """Whether the replica is the last exact average. Waits for it where the end is agreed."""
-        if self._agreed.end is not None and not self._end.is_over and self._lifecycle.now is not Phase.CLOSED:
+        if self._agreed.end is not None and not self._end.is_over and self._lifecycle.phase is not Phase.CLOSED:
             self._end.wait()
-            if self._run_state.end not in (EndReason.STOP, EndReason.GONE):
+            if self._run_state.end not in (EndReason.STOP, EndReason.DEPARTED):
                 self._average = self._state_of(self._model, None)
-        return self._end.is_over and self._run_state.end not in (EndReason.STOP, EndReason.GONE)
+        return self._end.is_over and self._run_state.end not in (EndReason.STOP, EndReason.DEPARTED)
 
     def _wait_vector(self) -> Tensor | None:
         """Returns the latest mean, (D,), or None where this rank's replica is the mean, as before the first step."""
         if self._wait_in_replica() or not self._communicator.has_begun:
             return None
-        if self._algorithm.uses_p2p or not self._algorithm.agrees:
+        if self._algorithm.uses_p2p or not self._algorithm.shares_run_state:
             raise ConfigurationError(
                 f"{self._algorithm.name} has no mean of all replicas before the agreed end; evaluate this rank's model"
             )

@@ -36,7 +36,7 @@ class SavedState:
             "rank": place,
             "world_size": len(members),
             "local_steps": counters.local_steps,
-            "samples": counters.samples + (0 if place else run_state.samples_of_gone),
+            "samples": counters.samples + (0 if place else run_state.departed_samples),
             "agreed_samples": run_state.samples,
             "elapsed_s": run_state.elapsed_s,
             "round": run_state.round,

@@ -134,7 +134,7 @@ class GlooTransport:
         if apart:
             pairs = ", ".join(f"{one} and {other}" for one, other in apart)
             error = PeerError(f"rank {self.rank} of {self.world_size}: ranks cannot connect to each other: {pairs}")
-            error.unreached = tuple(
+            error.unreachable_ranks = tuple(
                 other for pair in apart if self.rank in pair for other in pair if other != self.rank
             )
             raise error

@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from lasgd.algorithms import registry
-from lasgd.core.codec import piece_bytes, wire
+from lasgd.core.codec import chunk_bytes, wire
 from lasgd.core.header import Column
 from lasgd.core.momentum import MIN_FRAGMENTS
 from lasgd.errors import ConfigurationError
@@ -131,7 +131,7 @@ def test_stalls_hold_up_those_who_wait_the_less_the_more_steps_are_in_a_round():
 def test_late_means_are_as_late_as_a_round_takes():
     lasgd = of(advices(), "lasgd")
     assert lasgd.fragments == 8 and "the whole vector as int8 takes 8 steps, one of 8 fragments" in lasgd.reason
-    coded_bytes = 8 * piece_bytes(wire("int8"), MODEL.elements // 8, 8)  # the wire format that averages so late choose
+    coded_bytes = 8 * chunk_bytes(wire("int8"), MODEL.elements // 8, 8)  # the wire format that averages so late choose
     part_steps = 2 * 7 / 8 * (coded_bytes + HEADER_BYTES) / SLOW_LINK / 0.2
     assert part_steps < lasgd.staleness_steps < part_steps + 1  # shown at the next step boundary
     assert lasgd.steps_between_averages == pytest.approx(8 * part_steps, rel=0.05)
@@ -184,7 +184,7 @@ def test_a_narrow_terminal_wraps_lines_and_cuts_no_figure():
 def test_every_algorithm_that_agrees_is_advised_on_and_progress_says_so():
     lines: list[str] = []
     found = advices(bytes_per_s=FAST_LAN, algorithms=None, progress=lines.append)
-    tried = {name for name in registry.names() if registry.find(name).agrees} - set(SAME_TIME)
+    tried = {name for name in registry.names() if registry.find(name).shares_run_state} - set(SAME_TIME)
     assert {advice.algorithm for advice in found} == tried
     assert [line for line in lines if "," not in line] == [f"simulating {n}" for n in registry.names() if n in tried]
     assert (

@@ -60,7 +60,7 @@ class Run:
     ):
         text = registry.find(algorithm, settings)
         n = len(replicas)
-        self.run_states = [RunState(n, samples, **pace_options) for _ in range(1 if text.agrees else n)]
+        self.run_states = [RunState(n, samples, **pace_options) for _ in range(1 if text.shares_run_state else n)]
         self.trace: list[tuple] = []
         self.ranks = [
             Rank(replica, repeat(step_s[i] if isinstance(step_s, list) else step_s), works[i] if works else None)
@@ -202,7 +202,7 @@ def test_ranks_that_wait_for_each_other_for_ever_are_reported_not_waited_for():
 @pytest.mark.parametrize("algorithm", registry.names())
 def test_a_cluster_that_has_run_is_gone_when_nobody_needs_it_any_more(algorithm):
     text, ranks = registry.find(algorithm), [Rank(replica, repeat(1.0)) for replica in timed(3)]
-    run_states = [RunState(3, 30) for _ in range(1 if text.agrees else 3)]
+    run_states = [RunState(3, 30) for _ in range(1 if text.shares_run_state else 3)]
     cluster = Cluster(text, ranks, run_states, Links(lambda n_bytes, share: 0.5, 40, Network(3, 100.0)))
     cluster.run()
     still_there = weakref.ref(cluster)

@@ -22,7 +22,7 @@ from lasgd.lab.simulator.simulation import Simulated, Simulation, simulated
 from lasgd.lab.simulator.timing_replica import Vector
 
 VECTOR = Vector(10_000)
-COMMUNICATING = [name for name in registry.names() if registry.find(name).agrees]
+COMMUNICATING = [name for name in registry.names() if registry.find(name).shares_run_state]
 
 
 def plan(algorithm="lasgd", ranks=4, compute=None, network=None, steps=60, **changes) -> Simulation:
@@ -125,7 +125,7 @@ def test_a_straggler_slows_those_who_wait_for_it_and_nobody_else():
 @pytest.mark.parametrize("algorithm", registry.names())
 def test_whole_vectors_are_averaged_by_algorithms_that_take_no_fragments(algorithm):
     outcome = simulated(plan(algorithm, fragments=5))
-    assert outcome.fragments == (5 if registry.find(algorithm).takes_fragments else 1)
+    assert outcome.fragments == (5 if registry.find(algorithm).supports_fragments else 1)
 
 
 def test_the_method_of_the_all_reduce_is_the_plans():

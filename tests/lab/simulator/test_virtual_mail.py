@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from lasgd.algorithms import common
 from lasgd.algorithms.registry import Algorithm
 from lasgd.core.counters import RankCounters
-from lasgd.core.requests import Channel, ExchangeEnded, Gradient, Message, NextExchange, Receive, Send, Stop, Update
+from lasgd.core.requests import Channel, Gradient, Message, NextExchange, Receive, Send, Stop, Update, WaitExchangeEnd
 from lasgd.core.run_state import RunState
 from lasgd.errors import ProtocolError
 from lasgd.lab.simulator.clock import Clock
@@ -187,7 +187,7 @@ def test_exchanges_are_due_from_one_due_time_to_the_next_and_end_with_the_run():
         while run_state.end is None:
             yield Gradient()
             yield Update()
-        ends.append((yield ExchangeEnded()))
+        ends.append((yield WaitExchangeEnd()))
 
     def exchange(replica, run_state):
         while not isinstance((yield NextExchange(2.5)), Stop):

@@ -323,7 +323,7 @@ def test_advice_names_what_to_try_first(tmp_path, capsys):
 def test_what_is_simulated_is_what_the_settings_say():
     chosen = settings(algorithm="local_sgd", steps_per_round=5.0, model_bytes="1.5MB", no_gradients=True)
     found = virtual_setup.simulation_of(chosen, virtual_setup.opened(chosen), 0.1)
-    assert (found.ranks, found.samples, found.vector.nbytes, found.first_fragments) == (3, 240, 1_500_000, 1)
+    assert (found.ranks, found.samples, found.vector.nbytes, found.initial_fragments) == (3, 240, 1_500_000, 1)
     assert simulated(found).rounds == 2
 
 
@@ -362,7 +362,7 @@ def test_only_what_does_not_depend_on_when_is_computed_ahead():
 def test_every_algorithm_leaves_a_folder_that_says_how_far_apart_the_replicas_were(tmp_path, algorithm):
     changes = {"condition": "link=50mbit+step=100ms", "evaluations": 4, "samples": 360, "lr": 0.01}
     record = run(tmp_path / "run", algorithm=algorithm, **changes)
-    agrees = registry.find(algorithm).agrees
+    agrees = registry.find(algorithm).shares_run_state
     assert record.replicas_identical is agrees
     lines = read_metrics(tmp_path / "run" / "metrics.jsonl")
     assert len(lines) >= (3 if agrees else 1)

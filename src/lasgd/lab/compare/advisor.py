@@ -105,7 +105,7 @@ def advise(
     for name in registry.names() if algorithms is None else algorithms:
         algorithm = registry.find(name)
         is_slow_to_simulate = algorithm.uses_p2p and cluster.ranks > MAX_WRITING_RANKS
-        if not algorithm.agrees or name in SAME_TIME or is_slow_to_simulate:
+        if not algorithm.shares_run_state or name in SAME_TIME or is_slow_to_simulate:
             continue
         progress(f"simulating {name}")
         if algorithm.uses_p2p:
@@ -278,7 +278,9 @@ def _advice(estimator: Estimator, found: Estimate, steps_per_round: int | None, 
 def _worth(estimator: Estimator, algorithm: Algorithm) -> float | None:
     if algorithm.averages_gradients:
         return 1.0
-    return worth_of_a_sample(estimator.cluster.ranks, estimator.round_steps(1)) if algorithm.takes_fragments else None
+    return (
+        worth_of_a_sample(estimator.cluster.ranks, estimator.round_steps(1)) if algorithm.supports_fragments else None
+    )
 
 
 def _reason(estimator: Estimator, found: Estimate, apart: float) -> str:

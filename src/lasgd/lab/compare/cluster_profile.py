@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import Any
 
 from lasgd.algorithms import registry
-from lasgd.core.autotune import Delay
-from lasgd.core.codec import Codec, piece_bytes
+from lasgd.core.autotune import FragmentCountTuner
+from lasgd.core.codec import Codec, chunk_bytes
 from lasgd.core.codec import wire as wire_named
 from lasgd.core.header import HEADER_COLUMNS
 from lasgd.core.momentum import MIN_FRAGMENTS
@@ -222,7 +222,7 @@ def _wire(run: RunRecord) -> Codec | None:
 def _travelling_bytes(run: RunRecord, vector: Vector, fragments: int) -> float:
     """The bytes of one of `fragments` fragments in the run's wire format."""
     wire, n = _wire(run), run.world_size
-    return vector.nbytes / fragments if wire is None else n * piece_bytes(wire, vector.elements // fragments, n)
+    return vector.nbytes / fragments if wire is None else n * chunk_bytes(wire, vector.elements // fragments, n)
 
 
 def _why_unknown(run: RunRecord, rounds: Sequence[float]) -> str | None:
@@ -271,8 +271,8 @@ def _estimated(
     if fragments > 1 and run.settings.get("fragments") == "auto":
         first_fragments, first_bytes = _first_bytes(run, vector)
         first_bytes += _header_bytes(n)
-        least_rounds = max(Delay.MIN_ROUNDS, first_fragments)  # before anything changes
-        if first_bytes >= Delay.CLEAR_CHANGE * n_bytes and len(rounds) > least_rounds + fragments:
+        least_rounds = max(FragmentCountTuner.MIN_ROUNDS, first_fragments)  # before anything changes
+        if first_bytes >= FragmentCountTuner.MIN_COUNT_RATIO * n_bytes and len(rounds) > least_rounds + fragments:
             s_per_byte = (min(rounds[1:least_rounds]) - late_s) / (first_bytes - n_bytes)
             fixed_s = late_s - s_per_byte * n_bytes
             if s_per_byte > 0 and fixed_s >= 0:

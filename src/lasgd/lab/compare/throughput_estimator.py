@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from itertools import count, islice
 
 from lasgd.algorithms.registry import Algorithm
-from lasgd.core.autotune import Delay, WireChoice
-from lasgd.core.codec import piece_bytes
+from lasgd.core.autotune import FragmentCountTuner, WireFormatTuner
+from lasgd.core.codec import chunk_bytes
 from lasgd.core.codec import wire as wire_named
 from lasgd.core.counters import RECENT_STEPS
 from lasgd.core.header import Column
@@ -200,7 +200,7 @@ class Estimator:
         """Simulates `algorithm` for as many steps as its rounds need."""
         if algorithm.uses_p2p:
             return self._estimate_writing(algorithm, steps_per_round)
-        fragments, wire = self._settled() if algorithm.takes_fragments else (1, "fp32")
+        fragments, wire = self._settled() if algorithm.supports_fragments else (1, "fp32")
         never_waits = algorithm.communicate is not None
         round_steps = max(1.0, self.round_steps(fragments, wire)) if never_waits else steps_per_round
         rounds = (_LASGD_ROUNDS if never_waits else _STEADY_ROUNDS) if self.is_steady else _MAX_ROUNDS
@@ -254,7 +254,7 @@ class Estimator:
         )
         waits, replicas = Waits(self.cluster.ranks), replicas_of(simulation)
         for replica in replicas:
-            # Else a header passes every IDLE_S until the first local step is over, which may wait for hours.
+            # Else a header passes every INITIAL_ROUND_INTERVAL_S until the first local step is over, which may wait for hours.
             replica.counters.recent_s[0] = joined * self.step_s
         cluster, run_states = cluster_of(simulation, replicas, record=waits)
         cluster.run()
@@ -291,7 +291,7 @@ class Estimator:
         coded = wire_named(wire)
         n_bytes = vector.nbytes / fragments
         if coded is not None:
-            n_bytes = n * piece_bytes(coded, vector.elements // fragments, n)
+            n_bytes = n * chunk_bytes(coded, vector.elements // fragments, n)
         share = n_bytes / vector.nbytes
         return self.cluster.network.all_reduce_s(n_bytes + self._header_bytes, range(n), self.all_reduce, share=share)
 
@@ -304,9 +304,9 @@ class Estimator:
         most = self.cluster.vector.elements
         if not self._all_reduce_s(1):
             return min(MIN_FRAGMENTS, most), "fp32"
-        delay, choice, fragments = Delay(MIN_FRAGMENTS), WireChoice(), MIN_FRAGMENTS
+        delay, choice, fragments = FragmentCountTuner(MIN_FRAGMENTS), WireFormatTuner(), MIN_FRAGMENTS
         for _ in range(20 * RECENT_STEPS):
             fragments = delay.fragments(fragments, fragments, self.round_steps(fragments, choice.wire))
             if delay.steps and choice.take(delay.steps):
-                delay = Delay(MIN_FRAGMENTS)
+                delay = FragmentCountTuner(MIN_FRAGMENTS)
         return min(fragments, most), choice.wire

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lasgd.core.codec import Codec, QuantizedAllReduce, piece_bytes
+from lasgd.core.codec import Codec, QuantizedAllReduce, chunk_bytes
 from lasgd.core.requests import AllReduceMean, Contribution, Mean
 from lasgd.core.run_state import RunState
 from lasgd.lab.simulator.process import Rank
@@ -29,19 +29,19 @@ class Averages:
             ]
         self._of_all = self._coded
 
-    def enter(self, members: Sequence[int]) -> None:
+    def set_members(self, members: Sequence[int]) -> None:
         """From the next round on, the ranks `members` take part."""
         self._n = len(members)
         self._coded = [self._of_all[rank] for rank in members] if self._of_all else []
         for position, coded in enumerate(self._coded):
-            coded.enter(position, self._n)
+            coded.set_members(position, self._n)
 
     def travelling_bytes(self, request: AllReduceMean) -> int:
         """Bytes that an all-reduce of it moves; with a wire format, the codes of all pieces together."""
         values = request.sent.values
         if self._wire is None or request.exact or self._run_state.wire == "fp32":
             return values.nbytes
-        return self._n * piece_bytes(self._wire, values.numel(), self._n)
+        return self._n * chunk_bytes(self._wire, values.numel(), self._n)
 
     def mean(self, requests: Sequence[AllReduceMean], header: Tensor) -> Mean:
         """The weighted mean of what all ranks contribute, in their order; no values where all weights are 0."""

@@ -15,7 +15,7 @@ same moment happen in the order in which they were foreseen, so the same input g
                      what their buckets overlap with the backward pass
     Begin            at once; what it has begun goes on as AllReduceMean does
     Join             when that is over, at once if it is
-    ExchangeEnded    when the rank's `exchange` is over
+    WaitExchangeEnd    when the rank's `exchange` is over
     messages         see mailboxes.py
 
 All ranks share one agreement (`RunState`): its conclusions are equal on all ranks by construction, and it takes in each
@@ -35,19 +35,19 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from lasgd.algorithms.registry import Algorithm, Text
+from lasgd.algorithms.registry import Algorithm, CoroutineFactory
 from lasgd.core.codec import Codec
 from lasgd.core.header import Column, header_row
 from lasgd.core.requests import (
     AllReduceMean,
     Answer,
-    Begin,
-    ExchangeEnded,
     Gradient,
-    Join,
     Mean,
     NextRound,
+    StartAllReduce,
     Update,
+    WaitAllReduce,
+    WaitExchangeEnd,
 )
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError, ProtocolError
@@ -210,10 +210,10 @@ class Cluster:
     def _start(self, process: Process) -> None:
         self.advance(process)
 
-    def _processes_of(self, text: Text | None, act: Callable[[Process], None]) -> list[Process]:
+    def _processes_of(self, text: CoroutineFactory | None, act: Callable[[Process], None]) -> list[Process]:
         return [] if text is None else [self._process(index, text, act) for index in range(len(self.ranks))]
 
-    def _process(self, index: int, text: Text, act: Callable[[Process], None]) -> Process:
+    def _process(self, index: int, text: CoroutineFactory, act: Callable[[Process], None]) -> Process:
         rank, run_state = self.ranks[index], self._run_states[index % len(self._run_states)]
         if self._algorithm.communicate is None:
             run_state = OwnPace(run_state)
@@ -276,13 +276,13 @@ class Cluster:
             return self._wait_due(process, request)
         if isinstance(request, AllReduceMean):
             return self._join(process, request)
-        if isinstance(request, Begin):
+        if isinstance(request, StartAllReduce):
             process.is_travelling = True
             self._join(process, request.request)
             return None
-        if isinstance(request, Join):
+        if isinstance(request, WaitAllReduce):
             return self._wait_arrival(process)
-        if isinstance(request, ExchangeEnded):
+        if isinstance(request, WaitExchangeEnd):
             return self._wait_exchange_ended(process)
         if self._mailboxes is not None:
             with suppress(LookupError):
@@ -414,7 +414,7 @@ class Cluster:
                 self._has_travelled(process, mean)
                 continue
             if waits:
-                process.stopwatch.waited(process.joined_s, now_s)
+                process.stopwatch.record_wait(process.joined_s, now_s)
             self.advance(process, mean)
         if is_travelling:
             return  # who reads it later knows the end later
@@ -436,14 +436,14 @@ class Cluster:
         if since_s is None:
             process.outcome = mean
         else:
-            process.stopwatch.waited(since_s, self.clock.now_s)
+            process.stopwatch.record_wait(since_s, self.clock.now_s)
             self.advance(process, mean)
 
     def end_to_wait(self, process: Process, is_stopped: bool = False) -> None:
         """The message is there; or it never will be, and what is done of the local step is dropped."""
         since_s, process.waits_since_s = process.waits_since_s, None
         if since_s is not None and process.rank.left_s is None:
-            process.stopwatch.waited(since_s, self.clock.now_s, drops_step=is_stopped)
+            process.stopwatch.record_wait(since_s, self.clock.now_s, drops_step=is_stopped)
 
     # Means, for evaluation
 

@@ -60,7 +60,7 @@ class ElasticCluster(Cluster):
         self.happened: list[FaultRecord] = []
         """The faults that have happened, or could not."""
         self._seat(len(self._members))
-        self._averages.enter(self._members)
+        self._averages.set_members(self._members)
         for fault in faults.planned:
             if fault.at.seconds is not None:
                 self._after(fault.at.seconds, lambda fault=fault: self._befall(fault))
@@ -203,7 +203,7 @@ class ElasticCluster(Cluster):
         self._members = sorted([*going_on, *entering])
         if self._members:
             self._seat(len(self._members))
-            self._averages.enter(self._members)
+            self._averages.set_members(self._members)
         for seat, rank in enumerate(self._members):
             self._communicating[rank].seat = seat
         again = []
@@ -225,14 +225,14 @@ class ElasticCluster(Cluster):
     def _align(self, going_on: Sequence[int], entering: dict[int, Health]) -> None:
         """All go on from the same fragment and with the same agreement."""
         if self._run_state.end is None:
-            turn = self.ranks[(going_on or self._members)[0]].replica.turn
+            turn = self.ranks[(going_on or self._members)[0]].replica.cycle_position
             for rank in self._members:
                 replica = self.ranks[rank].replica
                 if going_on and rank in entering:
                     replica.rejoin(turn, entering[rank])
                 else:
                     replica.resume_from(turn)
-        self._run_state.enter(tuple(self._members), has_newcomers=bool(entering))
+        self._run_state.set_members(tuple(self._members), has_joining_ranks=bool(entering))
         for rank in self._held.intersection(self._members):
             self._held.remove(rank)
             self._communicating[rank].arrived_s = self.clock.now_s

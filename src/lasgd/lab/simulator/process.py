@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol
 
-from lasgd.core.counters import RankCounters, Stopwatch
+from lasgd.core.counters import RankCounters, StepTimer
 from lasgd.core.requests import AllReduceMean, Answer, Mean, Message, Receive, Request
 from lasgd.core.run_state import RunState
 from lasgd.lab.simulator.clock import Actor
@@ -101,7 +101,7 @@ class Process:
     ):
         self.act = act  # when its moment has come
         self.record = None if record is None else partial(record, index)
-        self.stopwatch = Stopwatch(rank.counters, self.record)
+        self.stopwatch = StepTimer(rank.counters, self.record)
         self.index, self.rank, self.run_state, self.is_compute = index, rank, run_state, is_compute
         self.seat = index  # its row in the header
         self.send, self.next_duration, self.counters = text.send, rank.durations.__next__, rank.counters

@@ -68,7 +68,7 @@ class RecipeWork:
         """`pool` computes gradients ahead of their virtual time. Without it, the calling thread does so on time."""
         self.model = model
         self.optimizer = make_optimizer(settings, model)
-        if settings.shares_momentum:
+        if settings.supports_outer_momentum:
             of_mean = settings.algorithm_settings()
             HyperparameterOverride(
                 [self.optimizer], settings.world_size, of_mean["outer_momentum"], boost=of_mean["boost"]
@@ -191,7 +191,7 @@ class SimulatedRun:
             Replica(
                 model,
                 RankCounters(settings.batch_size, rank),
-                self.simulation.first_fragments,
+                self.simulation.initial_fragments,
                 keeps_mean=self.simulation.keeps_mean,
             )
             for rank, model in enumerate(models)

@@ -64,9 +64,9 @@ class Simulation:
         return self.algorithm.keeps_mean or bool(self.faults)
 
     @property
-    def first_fragments(self) -> int:
+    def initial_fragments(self) -> int:
         """How many fragments the run begins with."""
-        return self.algorithm.first_fragments(self.fragments)
+        return self.algorithm.initial_fragments(self.fragments)
 
 
 @dataclass(frozen=True)
@@ -111,7 +111,7 @@ def simulated(simulation: Simulation, record: Trace | None = None) -> Simulated:
 
 def replicas_of(simulation: Simulation) -> list[TimingReplica]:
     """A replica without values for every rank."""
-    vector, batch_size, fragments = simulation.vector, simulation.batch_size, simulation.first_fragments
+    vector, batch_size, fragments = simulation.vector, simulation.batch_size, simulation.initial_fragments
     return [TimingReplica(vector, RankCounters(batch_size, rank), fragments) for rank in range(simulation.slots)]
 
 
@@ -138,7 +138,7 @@ def cluster_of(
             min_fragments=algorithm.min_fragments,
             wire=wire,
         )
-        for _ in range(1 if algorithm.agrees else simulation.ranks)
+        for _ in range(1 if algorithm.shares_run_state else simulation.ranks)
     ]
     ranks = [
         Rank(

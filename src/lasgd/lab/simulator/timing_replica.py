@@ -75,7 +75,7 @@ class TimingReplica:
         return self._sickness if self._awaited else Health.HEALTHY
 
     @property
-    def turn(self) -> tuple[int, int]:
+    def cycle_position(self) -> tuple[int, int]:
         """The number of fragments that was asked for, and the fragment of the latest round."""
         return self._asked_fragments, self._turn
 
@@ -120,7 +120,7 @@ class TimingReplica:
             self._snapshot_step[fragment.index] = self._sent_step
             self._arrived.append(fragment.index)
 
-    def presence(self) -> Contribution:
+    def empty_contribution(self) -> Contribution:
         """A contribution without values, which tells the others only that this rank takes part."""
         return _PRESENCE
 

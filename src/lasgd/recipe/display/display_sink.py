@@ -25,8 +25,8 @@ class Shown:
         """Shows one entry."""
         for sickness in self._run_state.health_incidents[self._sicknesses :]:
             self._sicknesses += 1
-            remedy = "" if sickness.found.is_newcomer else " and takes the mean instead"
-            self._notes.append(f"rank {sickness.rank} {sickness.found.said} at round {sickness.round}{remedy}")
+            remedy = "" if sickness.health.is_joining else " and takes the mean instead"
+            self._notes.append(f"rank {sickness.rank} {sickness.health.description} at round {sickness.round}{remedy}")
         if entry.stats.loss is not None:
             self._losses.append((entry.stats.samples, entry.stats.loss))
             if len(self._losses) > MAX_LOSSES:

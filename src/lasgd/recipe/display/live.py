@@ -199,7 +199,7 @@ def warnings(run: Mapping[str, Any]) -> list[str]:
         found.append("the replicas differ at the end. This is a bug in lasgd, please report it.")
     health = []
     for event in run.get("health", ()):
-        what = Health[event.get("found", Health.NOT_FINITE.name).upper()].said
+        what = Health[event.get("found", Health.NOT_FINITE.name).upper()].description
         health.append(f"rank {event['rank']} {what} at round {event['round']} and took the mean instead")
     found += _first(health, "health")
     skipped = run.get("skipped_images") or ()

@@ -39,7 +39,7 @@ class Snapshot:
     """For each figure of `lasgd.runtime.monitoring.stats.RankStats`, its values by rank."""
     losses: Sequence[tuple[float, float]] = ()
     """(samples, loss) from the start of the run on."""
-    of_nodes: bool = False
+    per_node: bool = False
     """Whether `world_size` counts nodes, whose ranks train together."""
 
 
@@ -61,7 +61,7 @@ def snapshot_of(line: Mapping[str, Any], losses: Sequence[tuple[float, float]], 
         notes=tuple(notes),
         ranks=line["ranks"],
         losses=tuple(losses),
-        of_nodes=line.get("of_nodes", False),
+        per_node=line.get("per_node", False),
     )
 
 
@@ -158,7 +158,7 @@ def _ranks(ranks: Mapping[str, Sequence[Any]], wall_s: float, most: int) -> list
         row = {name: values[at] for name, values in ranks.items()}
         state = row["state"]
         if state == "standing still":
-            state = f"no step for {duration(row['still_s'])}"
+            state = f"no step for {duration(row['stalled_s'])}"
         table.add_row(
             str(row["rank"]),
             number(row["steps_per_s"], ".1f"),
@@ -202,7 +202,7 @@ def _figures(now: Snapshot) -> list[list[tuple[str, str]]]:
             ("fragments", str(now.fragments)),
         ],
         [
-            ("nodes" if now.of_nodes else "ranks", f"{now.world_size:,}"),
+            ("nodes" if now.per_node else "ranks", f"{now.world_size:,}"),
             ("staleness", number(now.staleness_steps, ".1f", " steps")),
             ("waited", f"{now.waited_s:.2f} s ({share:.1%})"),
             *elapsed,

@@ -37,7 +37,7 @@ class Averager:
         if sent.weight != 1.0:
             vector.mul_(sent.weight)
         _, arrived_s = self._group.wait_all_reduce(header, vector, timeout_s)
-        self._replica.counters.received = checksum_if_cheap(vector, header)
+        self._replica.counters.checksum = checksum_if_cheap(vector, header)
         weight = _weight(header)
         return Mean(vector.div_(weight) if weight else None, header), arrived_s
 
@@ -48,9 +48,9 @@ class Averager:
     def load_state(self, state: dict[str, Any]) -> None:
         """Takes over a `state`, which must be equal on all ranks. To be called before the first round."""
 
-    def enter(self, members: Sequence[int]) -> None:
+    def set_members(self, members: Sequence[int]) -> None:
         """From the next round on, these ranks take part."""
-        self._replica.counters.received = 0  # some of them may have missed the latest round
+        self._replica.counters.checksum = 0  # some of them may have missed the latest round
         self._buffer = self._buffer.new_empty(0)  # Gloo may still write into that of a round that has failed
 
     def _vector(self, size: int) -> Tensor:
@@ -78,8 +78,8 @@ class QuantizedAverager(Averager):
         super().__init__(group, replica)
         self._pieces: SupportsAllToAll = group
         self._run_state, self._twins = run_state, PinnedStagingBuffers(replica.fences)
-        replica.fences.trained()  # the others' values may just have been copied into the model
-        with replica.fences.communicating():
+        replica.fences.after_training()  # the others' values may just have been copied into the model
+        with replica.fences.side_stream():
             replica.fences.before_reading()
             latest = replica.parameters(replica.vector())
         self._coded = QuantizedAllReduce(wire, group.members.index(group.rank), len(group.members), latest)
@@ -108,25 +108,25 @@ class QuantizedAverager(Averager):
         self._twins.arrived(arriving, received)
         piece = self._twins.leaving(self._coded.reduce(values, received, weight))
         arrived_s = self._pieces.wait_all_gather(piece, arriving, max(0.001, end_s - time.monotonic()))
-        self._replica.counters.received = checksum_if_cheap(arriving, header)
+        self._replica.counters.checksum = checksum_if_cheap(arriving, header)
         self._twins.arrived(arriving, received)
         return Mean(self._coded.finish(values, sent.weight, sent.begin, received), header), arrived_s
 
-    def enter(self, members: Sequence[int]) -> None:
+    def set_members(self, members: Sequence[int]) -> None:
         """From the next round on, these ranks take part."""
-        super().enter(members)
+        super().set_members(members)
         self._twins = PinnedStagingBuffers(self._replica.fences)  # for the same reason as the buffer
-        self._coded.enter(members.index(self._group.rank), len(members))
+        self._coded.set_members(members.index(self._group.rank), len(members))
 
     def state(self) -> dict[str, Any]:
         """Returns a copy (D,), on the CPU, of the latest mean, from which differences are coded."""
-        with self._replica.fences.communicating():
+        with self._replica.fences.side_stream():
             return {"latest_mean": self._coded.latest.to("cpu", copy=True)}
 
     def load_state(self, state: dict[str, Any]) -> None:
         """Takes over the latest mean."""
         if "latest_mean" in state:
-            with self._replica.fences.communicating():
+            with self._replica.fences.side_stream():
                 self._coded.latest.copy_(state["latest_mean"])
 
 

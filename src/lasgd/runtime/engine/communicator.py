@@ -10,12 +10,22 @@ import time
 from collections.abc import Callable, Generator
 from typing import Any
 
-from lasgd.core.counters import Stopwatch
-from lasgd.core.requests import AllReduceMean, Answer, Begin, Failure, Join, Mean, NextRound, Request, Stop
+from lasgd.core.counters import StepTimer
+from lasgd.core.requests import (
+    AllReduceMean,
+    Answer,
+    Failure,
+    Mean,
+    NextRound,
+    Request,
+    StartAllReduce,
+    Stop,
+    WaitAllReduce,
+)
 from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import DivergenceError, PeerError, ProtocolError
 from lasgd.runtime.engine.rounds import Rounds
-from lasgd.runtime.lifecycle.component import Answers, BackgroundComponent
+from lasgd.runtime.lifecycle.component import BackgroundComponent, RequestHandlers
 from lasgd.runtime.lifecycle.phase import Lifecycle
 
 POLL_INTERVAL_S = 1.0
@@ -31,7 +41,7 @@ class Communicator(BackgroundComponent):
         rounds: Rounds,
         run_state: RunState,
         lifecycle: Lifecycle,
-        stopwatch: Stopwatch,
+        stopwatch: StepTimer,
         *,
         serves_after: bool,
         check_peers: Callable[[], None] | None = None,
@@ -57,12 +67,12 @@ class Communicator(BackgroundComponent):
         """time.monotonic() when the latest mean arrived."""
         return self._rounds.arrived_s
 
-    def answers(self) -> Answers:
+    def answers(self) -> RequestHandlers:
         """Rounds, waited for or begun."""
         return {
             AllReduceMean: self.wait_mean,
-            Begin: lambda request: self.ask(request.request, keeps_mean=True),
-            Join: lambda request: self.wait_answer(),
+            StartAllReduce: lambda request: self.ask(request.request, keeps_mean=True),
+            WaitAllReduce: lambda request: self.wait_answer(),
         }
 
     def finish(self) -> None:
@@ -101,7 +111,7 @@ class Communicator(BackgroundComponent):
                         self._lifecycle.failure or ProtocolError(f"{self._lifecycle.where}: the communicator has ended")
                     )
         if counts and self._lifecycle.failure is None:
-            self._stopwatch.waited(begin_s, time.monotonic())
+            self._stopwatch.record_wait(begin_s, time.monotonic())
         return answer
 
     # The thread
@@ -112,7 +122,7 @@ class Communicator(BackgroundComponent):
         if self._text is None or self._serves_after:
             self._note_end()
             self._serve()
-        if self._is_at_work():
+        if self._is_active():
             self._note_end()
             self._raise_if_diverged()
             self._rounds.wait_all_done()
@@ -132,15 +142,15 @@ class Communicator(BackgroundComponent):
             self._is_awake = True
         if self._lifecycle.failure is None:
             self._closing.wait(max(0.0, self._rounds.due_s(not_before_s) - time.monotonic()))
-        if self._is_at_work():
+        if self._is_active():
             self._rounds.wait_members()
             self._note_end()
-        return None if self._is_at_work() else Stop()
+        return None if self._is_active() else Stop()
 
     def _serve(self) -> None:
         """Carries out what the training thread asks for, until it has nothing more."""
         while (asked := self._wait_asked()) is not None:
-            if self._is_at_work():
+            if self._is_active():
                 self._note_end()
             self._answers.put(self._rounds.wait_mean(*asked))
 

@@ -29,13 +29,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from lasgd.core.counters import Record, Stopwatch
+from lasgd.core.counters import IntervalCallback, StepTimer
 from lasgd.core.layout import Section
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Contribution, Failure, Mean
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.runtime.engine.communicator import Communicator
-from lasgd.runtime.lifecycle.component import Answers, Component
+from lasgd.runtime.lifecycle.component import Component, RequestHandlers
 from lasgd.runtime.lifecycle.optimizer_hooks import ModelHook
 from lasgd.runtime.lifecycle.phase import Lifecycle
 from lasgd.runtime.membership.broadcast import wait_broadcast
@@ -49,7 +49,7 @@ class MeanGradients(Replica):
     @torch.no_grad()
     def gradient(self) -> Contribution:
         """Contributes only its weight, which is 0 if a gradient is NaN or Inf; then it is so on every rank."""
-        window = self._only_window()
+        window = self._whole_views()
         parameters = [*window.live(Section.EXACT), *window.live(Section.LOW_PRECISION)]
         gradients = [parameter.grad for parameter in parameters if parameter.grad is not None and parameter.numel()]
         return Contribution(_NOTHING, weight=float(_is_finite(gradients)), is_gradient=True)
@@ -89,7 +89,7 @@ class Bucket:
 class Reducer(threading.Thread):
     """The thread that waits for the buckets' all-reduces, in their order. It starts with the first bucket."""
 
-    def __init__(self, gradient_group: GradientGroup, lifecycle: Lifecycle, record: Record):
+    def __init__(self, gradient_group: GradientGroup, lifecycle: Lifecycle, record: IntervalCallback):
         super().__init__(name="lasgd-reducer", daemon=True)
         self._gradient_group, self._lifecycle, self._record = gradient_group, lifecycle, record
         self._handed: queue.SimpleQueue[Bucket | None] = queue.SimpleQueue()
@@ -166,8 +166,8 @@ class DDPModelWrapper(ModelWrapper):
         gradient_group: GradientGroup,
         communicator: Communicator,
         lifecycle: Lifecycle,
-        stopwatch: Stopwatch,
-        record: Record,
+        stopwatch: StepTimer,
+        record: IntervalCallback,
         world_size: int,
         timeout_s: tuple[float, float],
     ):
@@ -196,7 +196,7 @@ class DDPModelWrapper(ModelWrapper):
             first.register_post_accumulate_grad_hook(ModelHook(self._gradient_grows)),
         ]
 
-    def answers(self) -> Answers:
+    def answers(self) -> RequestHandlers:
         """Rounds carry the header alone, because the mean of the gradients is there already.
 
         The header leaves after the update and is read at the next gradient, so that nobody waits for it. It says what
@@ -232,8 +232,8 @@ class DDPModelWrapper(ModelWrapper):
             self._gradient_group.set_timeout(self._timeout_s)
         *earlier, last = self._waits  # the last is that of the backward pass
         for begin_s, end_s in earlier:
-            self._stopwatch.waited(begin_s, end_s, before="update")
-        self._stopwatch.waited(*last, before="compute")
+            self._stopwatch.record_wait(begin_s, end_s, before="update")
+        self._stopwatch.record_wait(*last, before="compute")
         self._waits, self._is_reduced = [], False
 
     def wait_equal_buffers(self, group: Transport, timeout_s: float) -> None:

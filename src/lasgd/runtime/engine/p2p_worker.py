@@ -9,12 +9,12 @@ import time
 from collections.abc import Generator
 from typing import Any
 
-from lasgd.core.counters import Record, Stopwatch
-from lasgd.core.requests import Answer, Channel, ExchangeEnded, Message, NextExchange, Receive, Request, Send, Stop
+from lasgd.core.counters import IntervalCallback, StepTimer
+from lasgd.core.requests import Answer, Channel, Message, NextExchange, Receive, Request, Send, Stop, WaitExchangeEnd
 from lasgd.core.run_state import RunState
 from lasgd.errors import PeerError, ProtocolError
 from lasgd.runtime.engine.p2p_endpoint import POLL_INTERVAL_S, P2PEndpoint
-from lasgd.runtime.lifecycle.component import Answers, BackgroundComponent
+from lasgd.runtime.lifecycle.component import BackgroundComponent, RequestHandlers
 from lasgd.runtime.lifecycle.phase import Lifecycle, Phase
 from lasgd.transport.base import P2PTransport
 
@@ -29,8 +29,8 @@ class P2PWorker(BackgroundComponent):
         size: int,
         run_state: RunState,
         lifecycle: Lifecycle,
-        stopwatch: Stopwatch,
-        record: Record,
+        stopwatch: StepTimer,
+        record: IntervalCallback,
         timeout_s: float,
     ):
         """Takes over `p2p`, whose letters have no values or `size` of them.
@@ -46,9 +46,9 @@ class P2PWorker(BackgroundComponent):
 
     # The training thread's side
 
-    def answers(self) -> Answers:
+    def answers(self) -> RequestHandlers:
         """Messages to and from `compute`."""
-        return {Send: self._of_compute.send, Receive: self._wait_message, ExchangeEnded: self._wait_ended}
+        return {Send: self._of_compute.send, Receive: self._wait_message, WaitExchangeEnd: self._wait_ended}
 
     def start(self) -> None:
         """Starts the thread, if there is anything for it to do."""
@@ -71,16 +71,16 @@ class P2PWorker(BackgroundComponent):
             self._lifecycle.fail(error, "the training thread")
             raise
         if counts and self._lifecycle.failure is None:
-            self._stopwatch.waited(begin_s, time.monotonic())
+            self._stopwatch.record_wait(begin_s, time.monotonic())
         return answer
 
-    def _wait_ended(self, request: ExchangeEnded) -> None:
+    def _wait_ended(self, request: WaitExchangeEnd) -> None:
         """Ends because the end is agreed, at which exchanges end, each within its time-out."""
         while not self.ended.wait(POLL_INTERVAL_S):
             self._lifecycle.raise_failure()
 
     def _is_over(self) -> bool:
-        return self._lifecycle.failure is not None or self._lifecycle.now is Phase.CLOSED
+        return self._lifecycle.failure is not None or self._lifecycle.phase is Phase.CLOSED
 
     # The thread
 

@@ -5,16 +5,16 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from lasgd.core.fences import HostFences
+from lasgd.core.fences import StreamFences
 
 
 class PinnedStagingBuffers:
     """CPU copies of a round's codes, or the codes themselves if they are on the CPU already.
 
-    To be used where the communicator's tensor operations run (`fences.communicating`).
+    To be used where the communicator's tensor operations run (`fences.side_stream`).
     """
 
-    def __init__(self, fences: HostFences):
+    def __init__(self, fences: StreamFences):
         self._fences = fences
         self._memory = [torch.empty(0, dtype=torch.uint8) for _ in range(2)]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from functools import partial
 
-from lasgd.core.counters import Record
+from lasgd.core.counters import IntervalCallback
 from lasgd.core.health import Health
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Failure, Mean
@@ -16,7 +16,7 @@ from lasgd.runtime.engine.mean_collector import MeanCollector
 from lasgd.runtime.engine.timeouts import AdaptiveTimeout
 from lasgd.runtime.lifecycle.phase import Lifecycle
 from lasgd.runtime.membership.reconfiguration import Reconfigurer
-from lasgd.runtime.monitoring.model_changes import LateParameters
+from lasgd.runtime.monitoring.model_changes import AddedParameterCheck
 from lasgd.runtime.monitoring.stats import PeerStats
 from lasgd.transport.base import Transport
 
@@ -33,8 +33,8 @@ class Rounds:
         lifecycle: Lifecycle,
         means: MeanCollector,
         peer_stats: PeerStats,
-        record: Record,
-        late_parameters: LateParameters,
+        record: IntervalCallback,
+        late_parameters: AddedParameterCheck,
         timeout_s: tuple[float, float],
         members: Reconfigurer | None = None,
     ):
@@ -68,7 +68,7 @@ class Rounds:
             )
         self._late_parameters.check()
         try:
-            with self._replica.fences.communicating():
+            with self._replica.fences.side_stream():
                 if self._members is not None:
                     return self._members.wait_mean(request, partial(self._carry_out, keeps_mean=keeps_mean))
                 return self._carry_out(request, keeps_mean)
@@ -108,7 +108,7 @@ class Rounds:
             self._patience.forget()
             raise
         self._patience.take(kind, arrived_s - begin_s)
-        self._peer_stats.take(header)
+        self._peer_stats.update(header)
         if sent.values.numel():  # else there is nothing but the header
             self._record("round", begin_s, arrived_s)
             if keeps_mean and not request.exact and mean.values is not None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Generator, Sequence
 from typing import Any
 
-from lasgd.core.counters import Stopwatch
+from lasgd.core.counters import StepTimer
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Answer, Gradient, Request, Update
 from lasgd.core.run_state import RunState
@@ -31,7 +31,7 @@ class StepDriver:
         replica: Replica,
         run_state: RunState,
         lifecycle: Lifecycle,
-        stopwatch: Stopwatch,
+        stopwatch: StepTimer,
         means: MeanCollector,
     ):
         """`text` is the algorithm's `compute`. If two parts can answer a request, the earlier one does."""
@@ -69,7 +69,7 @@ class StepDriver:
 
     def step_done(self, now_s: float, skipped: int) -> None:
         """To be called when the optimizer has stepped. `skipped`: how many earlier steps a GradScaler skipped."""
-        self._replica.fences.trained()
+        self._replica.fences.after_training()
         self._stopwatch.step_done(now_s)
         self._replica.counters.samples -= skipped * self._replica.counters.batch_size
         if self._request is not None:

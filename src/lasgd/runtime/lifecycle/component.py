@@ -10,14 +10,14 @@ from typing import Any
 from lasgd.core.requests import Answer, Request
 from lasgd.runtime.lifecycle.phase import Lifecycle
 
-Answers = Mapping[type, Callable[[Any], Answer]]
+RequestHandlers = Mapping[type, Callable[[Any], Answer]]
 """By the type of a request: what carries it out, on the training thread, which waits for that."""
 
 
 class Component:
     """One of a rank's activities. All verbs are the training thread's; a part leaves out those that it needs not."""
 
-    def answers(self) -> Answers:
+    def answers(self) -> RequestHandlers:
         """What this part carries out for the algorithm's `compute`."""
         return {}
 
@@ -117,5 +117,5 @@ class BackgroundComponent(Component):
         """Ended by `begin` or `close`, of which leaving the `with` block calls one."""
         self._wake.get()
 
-    def _is_at_work(self) -> bool:
+    def _is_active(self) -> bool:
         return self._lifecycle.failure is None and not self._closing.is_set()

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from lasgd.core.momentum import Hyperparameters, Strength, hyperparameters_of_rank
+from lasgd.core.momentum import BoostStrength, Hyperparameters, local_hyperparameters
 from lasgd.runtime.lifecycle.component import Component
 
 
@@ -21,9 +21,9 @@ class HyperparameterOverride(Component):
     Between two steps `param_groups` hold the user's numbers, which schedulers, logs and checkpoints see.
     """
 
-    def __init__(self, optimizers: Sequence[Optimizer], ranks: int, of_mean: float, boost: Strength = 0.0):
+    def __init__(self, optimizers: Sequence[Optimizer], ranks: int, of_mean: float, boost: BoostStrength = 0.0):
         self._ranks, self._of_mean = ranks, of_mean
-        self._boost: Strength = boost
+        self._boost: BoostStrength = boost
         self._users: dict[int, list[dict[str, Any]]] = {}
         self._handles = []
         for optimizer in optimizers:
@@ -33,7 +33,7 @@ class HyperparameterOverride(Component):
             self._handles += [optimizer.register_step_pre_hook(before), optimizer.register_step_post_hook(after)]
             self._handles.append(optimizer.register_state_dict_pre_hook(self._restore))
 
-    def enter(self, members: Sequence[int]) -> None:
+    def set_members(self, members: Sequence[int]) -> None:
         """From the next step on, these ranks take part."""
         self._ranks = len(members)
 
@@ -47,7 +47,7 @@ class HyperparameterOverride(Component):
         self._restore(optimizer)
         users = self._users[id(optimizer)] = []
         for group in optimizer.param_groups:
-            changed = hyperparameters_of_rank(
+            changed = local_hyperparameters(
                 group, self._ranks, self._of_mean, is_decoupled=_decouples_decay(optimizer, group), boost=self._boost
             )
             users.append({name: group[name] for name in changed})

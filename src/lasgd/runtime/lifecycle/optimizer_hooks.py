@@ -40,7 +40,7 @@ class OptimizerHooks:
         self._is_turn_open = False
         self._stepping: set[int] = set()
         self._steps_without_boundary = 0
-        self._skipped = SkippedTurns()
+        self._skipped = SkippedStepCounter()
         self._found_inf: list[Tensor | None] = []
         self._handles = []
         # Where `optimizer.step` is compiled its hooks would be too, clocks and locks within them.
@@ -102,7 +102,7 @@ class OptimizerHooks:
         self._after(self._skipped.take())
 
 
-class SkippedTurns:
+class SkippedStepCounter:
     """Counts the turns that a GradScaler skipped inside fused optimizers, on each of which it leaves `found_inf`.
 
     On a GPU the flag travels to pinned memory and is read at a later step, so that nothing waits for it.

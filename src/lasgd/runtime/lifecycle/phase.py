@@ -55,7 +55,7 @@ class Lifecycle:
     def __init__(self, rank: int, run_state: RunState):
         self.failure: LasgdError | None = None
         """What the training thread is to meet at its next step boundary; the first failure counts."""
-        self.met_failure: LasgdError | None = None
+        self.raised_failure: LasgdError | None = None
         """The same, once the training thread has met it."""
         self.on_failure: Callable[[], None] = lambda: None
         """Called once, by the thread that fails: wakes whoever waits for what will not come now."""
@@ -64,7 +64,7 @@ class Lifecycle:
         self._lock = threading.RLock()
 
     @property
-    def now(self) -> Phase:
+    def phase(self) -> Phase:
         """The present phase."""
         return self._phase
 
@@ -101,5 +101,5 @@ class Lifecycle:
     def raise_failure(self) -> None:
         """Raises the failure, if there is one. Called by the training thread."""
         if self.failure is not None:
-            self.met_failure = self.failure
+            self.raised_failure = self.failure
             raise self.failure

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lasgd.core.layout import Layout, check_no_element_twice, described, memory_key, own_values
+from lasgd.core.layout import Layout, check_not_expanded, described, local_tensor, memory_key
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.membership.broadcast import wait_broadcast
 from lasgd.transport.base import Transport
@@ -46,7 +46,7 @@ def _others(model: nn.Module, layout: Layout) -> dict[str, Tensor]:
 def check_writable(model: nn.Module) -> None:
     """Raises ConfigurationError for a tensor whose elements cannot be written one by one."""
     for name, tensor in _state_once(model).items():
-        check_no_element_twice(name, tensor)
+        check_not_expanded(name, tensor)
 
 
 def _state_once(model: nn.Module) -> dict[str, Tensor]:
@@ -54,7 +54,7 @@ def _state_once(model: nn.Module) -> dict[str, Tensor]:
     state: dict[Hashable, tuple[str, Tensor]] = {}
     for name, tensor in model.state_dict(keep_vars=True).items():
         if isinstance(tensor, Tensor):
-            state.setdefault(memory_key(tensor), (name, own_values(tensor)))
+            state.setdefault(memory_key(tensor), (name, local_tensor(tensor)))
     return dict(state.values())
 
 

@@ -25,7 +25,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from lasgd.core.health import Neighbours
+from lasgd.core.health import NodeHealth
 from lasgd.core.layout import Fragment, Layout
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import EndReason, RunState
@@ -68,7 +68,7 @@ class Recovery(IntEnum):
     READY = 2  # it has all of the mean, and shows it when the whole node has
 
 
-NEIGHBOURS = {frozenset({Recovery.NONE}): Neighbours.HEALTHY, frozenset({Recovery.READY}): Neighbours.READY}
+NEIGHBOURS = {frozenset({Recovery.NONE}): NodeHealth.HEALTHY, frozenset({Recovery.READY}): NodeHealth.READY}
 """What follows if all ranks of the node say the same. If anything else, some are sick."""
 
 
@@ -124,7 +124,7 @@ class IntraNodeSync(Component):
         self._said = torch.zeros(group.world_size, len(NodeStatusField), dtype=torch.float64)
         self._shown_from, self._shown_to = math.inf, 0.0
         self._has_recovered, self._forget = False, replica.on_recovery
-        replica.on_apply, replica.neighbours = self._note_shown, Neighbours.HEALTHY
+        replica.on_apply, replica.node_health = self._note_shown, NodeHealth.HEALTHY
         self._steps_left = 1  # until the ranks tell each other again
         self._pauses = Pauses()
 
@@ -140,7 +140,7 @@ class IntraNodeSync(Component):
             self._pauses.begin()
             self._steps_left = self._talk()
             self._pauses.end(self._steps_left)
-        self._replica.may_change = self._steps_left == 1
+        self._replica.may_merge = self._steps_left == 1
 
     def _talk(self) -> int:
         """Tells the others where this rank stands, and does what follows from what all say.
@@ -175,7 +175,9 @@ class IntraNodeSync(Component):
         )
         self.agreed.durable_checkpoint = int(said[:, NodeStatusField.DURABLE_CHECKPOINT].min())
         replica.counters.wants_stop = bool(said[:, NodeStatusField.WANTS_STOP].any())
-        replica.neighbours = NEIGHBOURS.get(frozenset(said[:, NodeStatusField.RECOVERY].tolist()), Neighbours.UNHEALTHY)
+        replica.node_health = NEIGHBOURS.get(
+            frozenset(said[:, NodeStatusField.RECOVERY].tolist()), NodeHealth.UNHEALTHY
+        )
         self._spread([(int(row[NodeStatusField.SHOWN_FROM]), int(row[NodeStatusField.SHOWN_TO])) for row in said])
         if said[:, NodeStatusField.HAS_RECOVERED].any():
             self._forget()

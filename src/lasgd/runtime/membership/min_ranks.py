@@ -19,7 +19,7 @@ class MinRanksGuard:
         self._are_there = threading.Event()
         self._are_there.set()
 
-    def enter(self, members: Sequence[int]) -> None:
+    def set_members(self, members: Sequence[int]) -> None:
         """From now on these ranks take part. Called by the communicator."""
         has_enough = len(members) >= self._least
         if has_enough != self._are_there.is_set():

@@ -24,7 +24,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from lasgd.core.layout import memory_key, own_values
+from lasgd.core.layout import local_tensor, memory_key
 from lasgd.errors import ConfigurationError, format_ranks
 from lasgd.processes.cores import ranks_sharing_cores, usable_cores
 from lasgd.rendezvous.torchrun import is_single_host, wait_rendezvous
@@ -146,7 +146,7 @@ def _tensors_of(module: nn.Module) -> dict[str, Tensor]:
     for name, tensor in module.state_dict(keep_vars=True).items():
         if not isinstance(tensor, Tensor):  # a module's extra state
             continue
-        own = own_values(tensor)
+        own = local_tensor(tensor)
         if isinstance(tensor, nn.Parameter) and own is not tensor:
             own = nn.Parameter(own, tensor.requires_grad)
         found.setdefault(memory_key(own), (name, own))
@@ -187,7 +187,7 @@ def _mesh_of(model: nn.Module) -> Any:
     if not meshes:
         return None
     mesh = next(iter(meshes.values()))
-    if len(meshes) > 1 or mesh.ndim > 1 or any(own_values(p) is p for p in model.parameters()):
+    if len(meshes) > 1 or mesh.ndim > 1 or any(local_tensor(p) is p for p in model.parameters()):
         raise ConfigurationError(
             "the model is sharded in several ways. Shard all of it, with fully_shard(model, mesh=...) for the whole "
             "model at last, over the ranks of one node: say mesh=init_device_mesh(device, (nodes, ranks), "

@@ -71,12 +71,12 @@ class Reconfigurer:
         self._pending: list[int] = []
         """In the last exact average: where the fragment begins whose mean each member lacks."""
         self._has_told_end = False
-        group.has_begun = not group.is_newcomer
+        group.has_begun = not group.is_joining
 
     def wait_between_rounds(self) -> None:
         """Enters the next epoch if it is due; or leaves, if this rank is to go and its work is in the mean."""
         if self._run_state.change_due and self._has_taught_all:
-            self._run_state.end = EndReason.GONE
+            self._run_state.end = EndReason.DEPARTED
             self._group.leave()
         elif self._group.needs_epoch or self._run_state.change_due:
             self.wait_changed()
@@ -142,7 +142,7 @@ class Reconfigurer:
         """
         helped = False
         while (lacking := min(self._pending, default=begin)) < begin:
-            sent = self._replica.adopted(self._fragment_at(lacking))
+            sent = self._replica.adopted_mean(self._fragment_at(lacking))
             first = next(place for place, lacks in enumerate(self._pending) if lacks > lacking)
             if self._group.members[first] != self._group.rank:
                 sent = Contribution(sent.values.zero_(), 0.0, sent.begin)
@@ -180,15 +180,17 @@ class Reconfigurer:
             "rank": group.rank,
             "state": [self._lineage, run_state.round],
             "health": replica.health,
-            "turn": replica.turn,
-            "clock": run_state.clock(),
+            "turn": replica.cycle_position,
+            "clock": run_state.state_dict(),
             "lacks": lacks,
         }
         words = [json.loads(text) for text in group.wait_exchange("roll call", json.dumps(own).encode(), SETTLE_S)]
         reference = _reference(words)
         if reference is None:
             raise PeerError(MODEL_LOST_MESSAGE)
-        has_newcomers = any(word["state"] != reference["state"] or word["health"] >= Health.JOINING for word in words)
+        has_joining_ranks = any(
+            word["state"] != reference["state"] or word["health"] >= Health.JOINING for word in words
+        )
         if own["state"] != reference["state"]:
             was_in = bool(self._lineage) and replica.health is not Health.JOINING
             alone = replica.counters.local_steps - self._steps_at_round
@@ -199,7 +201,7 @@ class Reconfigurer:
             self._wait_completed(newcomers, source=reference["rank"])
         self._lineage, group.has_begun = reference["state"][0], True
         self._pending = [word["lacks"] for word in words] if run_state.end is not None else []
-        run_state.enter(group.members, has_newcomers)
+        run_state.set_members(group.members, has_joining_ranks)
         for hear in self._membership_callbacks:
             hear(group.members)
 
@@ -216,7 +218,7 @@ class Reconfigurer:
         wait_broadcast(group, [tensor for tensor, *sums in of_each if len(set(sums)) > 1], timeout_s, source)
 
     def _follow(self, reference: dict[str, Any], health: Health) -> None:
-        self._run_state.set_clock(reference["clock"])
+        self._run_state.load_state_dict(reference["clock"])
         self._replica.rejoin(tuple(reference["turn"]), health)
         counters = self._replica.counters
         counters.saved_checkpoint = self._run_state.checkpoint

@@ -1,7 +1,7 @@
 """Notices a rank that has received another average than the others: bits have changed on the way or in memory.
 
 Every average ends with the same bytes on all ranks. Each rank puts a checksum of them into its next header
-(`StatsColumn.RECEIVED`). TCP has checksums of its own, but of 16 bits only, and none for what happens within a machine.
+(`StatsColumn.CHECKSUM`). TCP has checksums of its own, but of 16 bits only, and none for what happens within a machine.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from torch import Tensor
 from lasgd.core.header import Column, StatsColumn
 from lasgd.errors import format_ranks
 
-FASTEST_BYTES_PER_S = 150e6
+MAX_CHECKSUM_BYTES_PER_S = 150e6
 """Averages that travel faster than this get no checksum, because it would take more than 2 % of a round. That is the
 speed of a link of 1.2 Gbit/s; benchmarks/checksum.py measures it."""
 
@@ -26,7 +26,7 @@ PRIME = 9_007_199_254_740_881
 def checksum_if_cheap(received: Tensor, header: Tensor) -> int:
     """Returns the checksum of an average, or 0 if the summed `header` of its round says that rounds are too fast."""
     rounds_s = [seconds for seconds in header.numpy()[:, Column.ROUND_S].tolist() if seconds]
-    return checksum(received) if received.nbytes <= FASTEST_BYTES_PER_S * min(rounds_s, default=0.0) else 0
+    return checksum(received) if received.nbytes <= MAX_CHECKSUM_BYTES_PER_S * min(rounds_s, default=0.0) else 0
 
 
 def checksum(received: Tensor) -> int:
@@ -50,9 +50,9 @@ class ChecksumVerifier:
         """Calls `note` on the first rank, and on one that differs."""
         self._rank, self._tell = rank, note
 
-    def take(self, members: Sequence[int], table: np.ndarray) -> None:
+    def update(self, members: Sequence[int], table: np.ndarray) -> None:
         """Takes in what all `members` said in a round, (members, columns)."""
-        told = table[:, StatsColumn.RECEIVED]
+        told = table[:, StatsColumn.CHECKSUM]
         if (told == told[0]).all() or not told.all():  # a rank without a number has missed that round
             return
         [(usual, ranks), *_] = Counter(told.tolist()).most_common()

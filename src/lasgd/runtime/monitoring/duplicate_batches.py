@@ -32,7 +32,7 @@ class DuplicateBatchDetector:
         self._is_awaited, self._is_compared = True, False
         self._handle = model.register_forward_pre_hook(ModelHook(self._see_inputs), with_kwargs=True)
 
-    def see(self, batch: Any) -> None:
+    def observe(self, batch: Any) -> None:
         """Takes the first batch, and nothing of later ones."""
         if self._is_awaited:
             self._counters.first_batch = _number_for(batch)
@@ -68,7 +68,7 @@ class DuplicateBatchDetector:
         if torch.compiler.is_compiling():
             return  # hooks become part of what is compiled
         if model.training and torch.is_grad_enabled() and self._is_awaited:
-            self.see((inputs, named))
+            self.observe((inputs, named))
             self.close()
             self._begin()
 

@@ -16,7 +16,7 @@ from lasgd.runtime.lifecycle.optimizer_hooks import ModelHook
 from lasgd.runtime.lifecycle.phase import Lifecycle
 
 
-class LateParameters:
+class AddedParameterCheck:
     """Used by the communicator."""
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], replica: Replica, lifecycle: Lifecycle):
@@ -45,7 +45,7 @@ class LateParameters:
                 yield from tuple(group["params"])
 
 
-class LoadedWeights(Component):
+class WeightLoadingMonitor(Component):
     """Warns if the model's `load_state_dict` is called between two local steps."""
 
     def __init__(self, model: nn.Module, replica: Replica):
@@ -61,7 +61,7 @@ class LoadedWeights(Component):
         self._handle.remove()
 
     def _see(self, model: nn.Module, keys: Any) -> None:
-        if not self._has_begun or self._replica.is_frozen or self._replica.holds_other_values:
+        if not self._has_begun or self._replica.is_frozen or self._replica.has_swapped_weights:
             return
         warnings.warn(
             "weights were loaded into the model in the middle of the run. The mean of all ranks takes the difference "

@@ -50,7 +50,7 @@ class StallDetector:
         """Calls `note` when a rank stands still, and when it goes on: on the first rank, and on the one concerned."""
         self._rank, self._tell = rank, note
 
-    def take(self, members: Sequence[int], table: np.ndarray, now_s: float) -> None:
+    def update(self, members: Sequence[int], table: np.ndarray, now_s: float) -> None:
         """Takes in what all `members` said in a round that ended at `now_s`, (members, columns)."""
         steps, step_s = table[:, Column.LOCAL_STEPS], table[:, Column.STEP_S]
         if members is not self._members:

@@ -50,7 +50,7 @@ class RankStats:
     """Seconds for which its training has stood still because of the network, a lock or another rank."""
     loss: float | None
     """Mean of the `loss` that it has lately given to `averaging.log`."""
-    still_s: float = 0.0
+    stalled_s: float = 0.0
     """Seconds since its latest local step, if it is standing still."""
 
 
@@ -86,7 +86,7 @@ class Stats:
     """The rank that asks."""
     ranks: Sequence[RankStats]
     """A row for every rank, in their order: the asking rank's as of now, the others' as of the latest round."""
-    of_nodes: bool = False
+    per_node: bool = False
     """Whether the ranks of a node train together. Then `ranks` has one row for each node, under one of its ranks."""
 
     @property
@@ -106,7 +106,7 @@ class Stats:
         return {name: value for name, value in found.items() if value is not None}
 
 
-_OF_RUN = tuple(field.name for field in fields(Stats) if field.name not in ("wire", "rank", "ranks", "of_nodes"))
+_OF_RUN = tuple(field.name for field in fields(Stats) if field.name not in ("wire", "rank", "ranks", "per_node"))
 _OF_RANK = tuple(field.name for field in fields(RankStats) if field.name not in ("rank", "state"))
 
 
@@ -122,15 +122,15 @@ class PeerStats:
     def __init__(self, members: Sequence[int]) -> None:
         self.round_limit_s: float | None = None
         """Seconds that the latest round was given."""
-        self.stall_detector, self.received = StallDetector(), ChecksumVerifier()
+        self.stall_detector, self.checksum_verifier = StallDetector(), ChecksumVerifier()
         self._seen: dict[int, np.ndarray] = {}  # the last row of every rank that was a member, should it return
         self.told: tuple[Sequence[int], np.ndarray, np.ndarray] = ((), _NOTHING, _NOTHING)
         """Who takes part, their table of 10 to 20 seconds ago, and the latest one, both (members, columns).
 
         Before the first round, and soon after it, tables hold nothing but zeros."""
-        self.enter(members)
+        self.set_members(members)
 
-    def enter(self, members: Sequence[int]) -> None:
+    def set_members(self, members: Sequence[int]) -> None:
         """From the next round on, the ranks `members` take part. Those who are new begin now, with zeros."""
         before, _, latest = self.told
         self._seen.update(zip(before, latest, strict=True))
@@ -150,18 +150,18 @@ class PeerStats:
         """What all ranks said in the latest round, (members, columns)."""
         return self.told[2]
 
-    def take(self, header: Tensor) -> None:
+    def update(self, header: Tensor) -> None:
         """Copies the summed header of one round."""
         latest, now_s = header.numpy().copy(), time.monotonic()
         if now_s - self._marks[-1][0] >= WINDOW_S:
             self._marks.append((now_s, latest))
         self.told = (self.told[0], self._marks[0][1], latest)
-        self.stall_detector.take(self.told[0], latest, now_s)
-        self.received.take(self.told[0], latest)
+        self.stall_detector.update(self.told[0], latest, now_s)
+        self.checksum_verifier.update(self.told[0], latest)
 
 
-def stats(rank: int, replica: Replica, run_state: RunState, peer_stats: PeerStats, of_nodes: bool = False) -> Stats:
-    """Puts together what this rank knows. Any thread may call it. `of_nodes`: as in `Stats`."""
+def stats(rank: int, replica: Replica, run_state: RunState, peer_stats: PeerStats, per_node: bool = False) -> Stats:
+    """Puts together what this rank knows. Any thread may call it. `per_node`: as in `Stats`."""
     (members, earlier, latest), counters = peer_stats.told, replica.counters
     latest = latest.copy()
     rounds_s = [seconds for seconds in latest[:, Column.ROUND_S].tolist() if seconds]
@@ -199,13 +199,13 @@ def stats(rank: int, replica: Replica, run_state: RunState, peer_stats: PeerStat
         loss=sum(losses) / len(losses) if losses else None,
         rank=rank,
         ranks=rows,
-        of_nodes=of_nodes,
+        per_node=per_node,
     )
 
 
-def _rank(rank: int, earlier: Sequence[float], latest: Sequence[float], still_s: float = 0.0) -> RankStats:
+def _rank(rank: int, earlier: Sequence[float], latest: Sequence[float], stalled_s: float = 0.0) -> RankStats:
     loss = latest[StatsColumn.LOSS]
-    state: State = "standing still" if still_s else "training"
+    state: State = "standing still" if stalled_s else "training"
     return RankStats(
         rank=rank,
         state="sitting out" if latest[Column.UNHEALTHY] else "left" if latest[Column.LEFT] else state,
@@ -215,7 +215,7 @@ def _rank(rank: int, earlier: Sequence[float], latest: Sequence[float], still_s:
         staleness_steps=latest[StatsColumn.STALENESS_STEPS],
         waited_s=latest[StatsColumn.WAITED_S],
         loss=loss if math.isfinite(loss) else None,
-        still_s=still_s,
+        stalled_s=stalled_s,
     )
 
 
