@@ -21,9 +21,9 @@ from lasgd.core.codec import wire as wire_named
 from lasgd.core.counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
-from lasgd.lab.simulator.cluster import Cluster, Links
-from lasgd.lab.simulator.network_models import Network
-from lasgd.lab.simulator.process import Rank, ScheduledCall
+from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
+from lasgd.lab.simulator.rank_state import ScheduledCall, SimulatedRank
 from scripted_driver import Point
 
 Rate = float | Callable[[float], float]
@@ -86,7 +86,7 @@ class Run:
         lr: Rate = 0.1,
         start: Sequence[Sequence[float]] | None = None,
         step_s: float | Sequence[float] | Sequence[Iterator[float]] = 1.0,
-        network: Network | None = None,
+        network: NetworkModel | None = None,
         round_s: float = 0.1,
         settings: dict[str, Any] | None = None,
         steps_per_round: float = 1.0,
@@ -118,7 +118,7 @@ class Run:
             replica.on_recovery = work.velocity.clear
         each = [step_s] * n if isinstance(step_s, int | float) else step_s
         self.ranks = [
-            Rank(replica, repeat(duration) if isinstance(duration, int | float) else duration, work)
+            SimulatedRank(replica, repeat(duration) if isinstance(duration, int | float) else duration, work)
             for replica, work, duration in zip(self.replicas, self.works, each, strict=True)
         ]
         self.run_states = [
@@ -126,14 +126,14 @@ class Run:
             for _ in range(1 if text.shares_run_state else n)
         ]
         self.trace: list[tuple[int, str, float, float]] = []
-        self.cluster = Cluster(
+        self.cluster = SimulatedCluster(
             text,
             self.ranks,
             self.run_states,
-            Links(
+            CommunicationModel(
                 lambda n_bytes, share: round_s * share,
                 self.models[0].x.nbytes,
-                network or Network(n, math.inf),
+                network or NetworkModel(n, math.inf),
                 wire=wire_named(wire),
             ),
             lambda *event: self.trace.append(event),

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from lasgd.lab.emulation.links import ShapedNetwork, _ip, _run, why_not_namespaces
+from lasgd.lab.emulation.network_namespaces import ShapedNetwork, _ip, _run, namespaces_unavailable_reason
 from warm_python import Python, enter_network
 
 NAMES = ("first-host", "second-host")
@@ -111,7 +111,7 @@ class TwoHosts:
 @contextlib.contextmanager
 def two_hosts(folder: Path) -> Iterator[TwoHosts]:
     """Skips the test where namespaces cannot be made. Kills all that was started on the hosts at the end."""
-    if why_not := why_not_namespaces():
+    if why_not := namespaces_unavailable_reason():
         pytest.skip(f"two hosts on one machine: {why_not}")
     with ShapedNetwork(2, 125e6) as network:
         both = TwoHosts(network, folder)

@@ -39,10 +39,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from lasgd.algorithms import registry
 from lasgd.core.autotune import LATE
 from lasgd.core.momentum import default_outer_settings
-from lasgd.lab.simulator.compute_models import Constant, Stragglers
-from lasgd.lab.simulator.network_models import Network
-from lasgd.lab.simulator.simulation import Simulation, simulated
-from lasgd.lab.simulator.timing_replica import Vector
+from lasgd.lab.cluster.compute_models import ConstantStepTime, StepTimesWithStragglers
+from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.lab.simulator.simulation import SimulationConfig, simulate
+from lasgd.lab.simulator.timing_replica import VectorSize
 from lasgd.processes.cores import usable_cores
 from lasgd.recipe.data.dataset import open_data
 from shared.reporting import RESULTS, Bar, Report, arguments_for, run_card, where_to_store
@@ -127,20 +127,20 @@ class Run:
         slow = f", one {self.slowest:g} times slower" if self.slowest > 1 else ""
         return f"{self.ranks} ranks{slow}, {self.steps} steps, {self.algorithm}, {self.delay:g} steps late"
 
-    def simulation(self, like: Loop) -> Simulation:
+    def simulation(self, like: Loop) -> SimulationConfig:
         """All ranks have a model and an optimizer `like` these."""
         own: dict[str, Any] = {}
         delay = self.delay
         if self.algorithm == OURS:
             own = default_outer_settings(like.optimizer.param_groups, self.ranks, "auto")
             delay /= 1 if delay < LATE else 4
-        vector = Vector(sum(parameter.numel() for parameter in like.model.parameters()))
+        vector = VectorSize(sum(parameter.numel() for parameter in like.model.parameters()))
         all_reduced_bytes = 2 * (self.ranks - 1) / self.ranks * vector.nbytes
-        return Simulation(
+        return SimulationConfig(
             registry.find(self.algorithm, own),
             self.ranks,
-            Stragglers(Constant(STEP_S), {0: self.slowest}),
-            Network(self.ranks, all_reduced_bytes / (delay * STEP_S)),
+            StepTimesWithStragglers(ConstantStepTime(STEP_S), {0: self.slowest}),
+            NetworkModel(self.ranks, all_reduced_bytes / (delay * STEP_S)),
             vector,
             self.ranks * self.steps * BATCH,
             BATCH,
@@ -163,7 +163,7 @@ def trained(run: Run, lr: float, folder: Path) -> dict[str, float] | None:
     mean = mean_of_run(simulation, loops, adapt_steps=run.algorithm == OURS)
     if mean is None:
         return None
-    return judged(mean.eval(), photographs("val", folder)) | {"seconds": simulated(simulation).virtual_s}
+    return judged(mean.eval(), photographs("val", folder)) | {"seconds": simulate(simulation).virtual_s}
 
 
 @torch.no_grad()

@@ -30,7 +30,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from lasgd.lab.emulation.conditions import parse
+from lasgd.lab.cluster.spec import parse_condition
 from lasgd.run_folder.records import RunRecord, read_run
 from shared.reporting import Bar, Report, arguments_for, retention_bars, run_card, spread, where_to_store
 from shared.timed_runs import PADDING_OVERRUN, make_images
@@ -61,7 +61,7 @@ class Cell:
     @property
     def is_padded(self) -> bool:
         """Every rank stands for a machine of its own, so each is held to the bar; else they share cores."""
-        return parse(self.condition).step_s is not None
+        return parse_condition(self.condition).step_s is not None
 
 
 CELLS = {
@@ -100,7 +100,7 @@ def samples_for(cell: Cell, algorithm: str, condition: str, seconds: float) -> i
     Independent ranks stop each at its own share, so a straggler goes on alone after the others: it may take twice as
     long, and the others' part is as much shorter as that demands.
     """
-    parsed = parse(condition)
+    parsed = parse_condition(condition)
     step_s = [(parsed.step_s or cell.step_s) * parsed.factor(rank, cell.ranks) for rank in range(cell.ranks)]
     if algorithm == "independent":
         steps = min(seconds / min(step_s), 2 * seconds / max(step_s)) * cell.ranks

@@ -30,7 +30,7 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.core.layout import Layout
-from lasgd.lab.emulation.padding import StepPadding
+from lasgd.lab.emulation.step_padding import StepPadding
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import Batch, training_batches
 from lasgd.recipe.display.live import print_summary
@@ -170,7 +170,7 @@ class Run:
         if waits_from_s is not None:  # DDP: the rest of the backward pass is the network's
             self._waited_in_passes_s += passes_s - waits_from_s
             self._note_wait(waits_from_s, passes_s)
-        self.padding.wait_rest()
+        self.padding.wait_step_end()
         self.timeline.add("compute", begin_s, time.monotonic() if waits_from_s is None else waits_from_s)
 
     def update(self, optimizer: torch.optim.Optimizer) -> None:
@@ -215,7 +215,7 @@ class Run:
         """
 
         def padded(state, bucket):  # DDP compares annotations with classes; here they would be strings
-            self.padding.wait_moment()
+            self.padding.wait_gradient_ready()
             if bucket.is_last():
                 self._last_bucket_s = time.monotonic()
             return hook(state, bucket)

@@ -20,7 +20,7 @@ def printed(script: Path, asked: Any, world_size: int, bandwidth_bytes_per_s: fl
 
     Raises ConfigurationError where links cannot be emulated by namespaces, RuntimeError for a rank that fails.
     """
-    from lasgd.lab.emulation.links import ShapedNetwork
+    from lasgd.lab.emulation.network_namespaces import ShapedNetwork
     from lasgd.network.secret import Secret
 
     secret = Secret.generate()

@@ -16,8 +16,7 @@ import torch
 from torch import nn
 
 import lasgd
-from lasgd.lab.emulation.link_cost import EmulatedLink
-from lasgd.lab.emulation.padded_group import PaddedTransport
+from lasgd.lab.emulation.padded_transport import EmulatedLink, PaddedTransport
 from lasgd.transport import gloo_transport as c10d
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"

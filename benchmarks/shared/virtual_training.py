@@ -10,9 +10,9 @@ from torch.optim import Optimizer
 from lasgd.core.counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import EndReason
-from lasgd.lab.emulation.injection import not_happened
+from lasgd.lab.emulation.fault_injection import missed_faults_error
 from lasgd.lab.simulator.elastic import happened
-from lasgd.lab.simulator.simulation import Simulation, cluster_of
+from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster
 from lasgd.recipe.schedule import factor
 from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
 
@@ -54,7 +54,7 @@ class Loop:
         self.optimizer.zero_grad()
 
 
-def mean_of_run(simulation: Simulation, loops: Sequence[Loop], adapt_steps: bool) -> nn.Module | None:
+def mean_of_run(simulation: SimulationConfig, loops: Sequence[Loop], adapt_steps: bool) -> nn.Module | None:
     """Runs it and returns a model that holds the final mean; None if the run has diverged.
 
     `adapt_steps`: ranks step with hyperparameters of their own, as `lasgd.attach` lets them. There is a loop for every
@@ -74,10 +74,10 @@ def mean_of_run(simulation: Simulation, loops: Sequence[Loop], adapt_steps: bool
     ]
     for replica, loop in zip(replicas, loops, strict=True):
         replica.on_recovery = loop.optimizer.state.clear  # as lasgd.attach does
-    cluster, run_states = cluster_of(simulation, replicas, loops)
+    cluster, run_states = build_cluster(simulation, replicas, loops)
     cluster.run()
     if run_states[0].end is EndReason.DIVERGED:
         return None
-    if (error := not_happened(happened(simulation.faults, cluster))) is not None:
+    if (error := missed_faults_error(happened(simulation.faults, cluster))) is not None:
         raise RuntimeError(error)
     return loops[cluster.present[0].counters.rank].model

@@ -40,12 +40,12 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.algorithms import registry
 from lasgd.core.header import Column
-from lasgd.lab.emulation.conditions import parse
+from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.lab.cluster.spec import parse_condition
+from lasgd.lab.simulator.bandwidth_sharing import FlowSimulator
 from lasgd.lab.simulator.conditions import from_condition
-from lasgd.lab.simulator.flows import Flows
-from lasgd.lab.simulator.network_models import Network
-from lasgd.lab.simulator.simulation import Simulation, simulated
-from lasgd.lab.simulator.timing_replica import Vector
+from lasgd.lab.simulator.simulation import SimulationConfig, simulate
+from lasgd.lab.simulator.timing_replica import VectorSize
 from lasgd.run_folder.records import RunRecord, read_metrics, read_run
 from shared import all_reduces, messages
 from shared.drawing import BLUE, GREY, IMAGES, pyplot, save
@@ -208,19 +208,19 @@ def options_of(algorithm: str, condition: str, samples: int, seed: int) -> dict[
 
 def predicted(algorithm: str, condition: str, samples: int, seed: int, elements: int) -> RunStatus:
     """A run without gradients."""
-    compute, network = from_condition(parse(condition), RANKS, seed)
-    simulation = Simulation(
+    compute, network = from_condition(parse_condition(condition), RANKS, seed)
+    simulation = SimulationConfig(
         registry.find(algorithm),
         ranks=RANKS,
         compute=compute,
         network=network,
-        vector=Vector(elements),
+        vector=VectorSize(elements),
         samples=samples,
         batch_size=BATCH_SIZE,
         steps_per_round=STEPS_PER_ROUND.get(algorithm, 1),
     )
     intervals: dict[int, list[tuple[str, float, float]]] = {rank: [] for rank in range(RANKS)}
-    run = simulated(simulation, lambda rank, kind, begin_s, end_s: intervals[rank].append((kind, begin_s, end_s)))
+    run = simulate(simulation, lambda rank, kind, begin_s, end_s: intervals[rank].append((kind, begin_s, end_s)))
     tallies = [rank.counters for rank in run.ranks]
     return seen(
         algorithm,
@@ -296,16 +296,16 @@ def commits_of(folder: Path) -> list[str]:
 
 def network_part(report: Report, repeats: int) -> None:
     """All-reduces back to back, and each after a pause in which the emulated link's bucket fills."""
-    from lasgd.lab.emulation.links import why_not_namespaces
+    from lasgd.lab.emulation.network_namespaces import namespaces_unavailable_reason
 
     table = _Table("link", "vector", "quantity", unit="s")
-    why_not = why_not_namespaces(world_size=RANKS)
+    why_not = namespaces_unavailable_reason(world_size=RANKS)
     if why_not is not None:
         report.notes.append(f"Network: not measured, because {why_not}.")
     header_bytes = RANKS * len(Column) * 8
     figures = report.figures["network"] = {}
     for link in LINKS:
-        condition = parse(f"link={link}+step=100ms")
+        condition = parse_condition(f"link={link}+step=100ms")
         assert condition.bandwidth_bytes_per_s is not None
         _, network = from_condition(condition, RANKS, 0)
         found = {}
@@ -341,16 +341,16 @@ def network_part(report: Report, repeats: int) -> None:
 
 def messages_part(report: Report, repeats: int) -> None:
     """Messages of cnn4's vector to one rank: when the last one of each case is there, and each of them."""
-    from lasgd.lab.emulation.links import why_not_namespaces
+    from lasgd.lab.emulation.network_namespaces import namespaces_unavailable_reason
 
     world_size, n_bytes = 1 + max(map(len, TOGETHER.values())), VECTOR_BYTES[-1]
     table = _Table("link", "messages", "which", unit="s")
-    why_not = why_not_namespaces(world_size=world_size)
+    why_not = namespaces_unavailable_reason(world_size=world_size)
     if why_not is not None:
         report.notes.append(f"Messages: not measured, because {why_not}.")
     figures = report.figures["messages"] = {}
     for link in LINKS:
-        condition = parse(f"link={link}+step=100ms")
+        condition = parse_condition(f"link={link}+step=100ms")
         assert condition.bandwidth_bytes_per_s is not None
         _, network = from_condition(condition, world_size, 0)
         alone_s = network.message_s(1, 0, n_bytes)
@@ -373,9 +373,9 @@ def messages_part(report: Report, repeats: int) -> None:
     report.notes += table.lines
 
 
-def shared(network: Network, begins_s: Sequence[float], n_bytes: int) -> dict[int, float]:
+def shared(network: NetworkModel, begins_s: Sequence[float], n_bytes: int) -> dict[int, float]:
     """Seconds that messages of ranks 1, 2, ... to rank 0 take which begin at these times; from 0 on, in this order."""
-    flows, took_s = Flows(network), {}
+    flows, took_s = FlowSimulator(network), {}
     for sender, begin_s in enumerate(begins_s, start=1):
         flows.start(begin_s, sender, 0, n_bytes)
     while (turn := flows.next_turn()) is not None:
@@ -662,7 +662,7 @@ def _some_of(known: Sequence[str]) -> Any:
 def _conditions(text: str) -> tuple[str, ...]:
     conditions = tuple(dict.fromkeys(text.split(",")))
     for condition in conditions:
-        if parse(condition).step_s is None:
+        if parse_condition(condition).step_s is None:
             raise argparse.ArgumentTypeError(f"{condition!r} does not say how long a step takes, as in step=100ms")
     return conditions
 

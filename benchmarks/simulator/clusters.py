@@ -26,15 +26,15 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from lasgd.algorithms import registry
 from lasgd.core.autotune import FragmentCountTuner
 from lasgd.core.header import Column
-from lasgd.lab.simulator.buckets import Buckets
-from lasgd.lab.simulator.compute_models import ComputeModel, Constant, LogNormal, Stragglers
-from lasgd.lab.simulator.network_models import Network
-from lasgd.lab.simulator.simulation import Simulated, Simulation, simulated
-from lasgd.lab.simulator.timing_replica import Vector
+from lasgd.lab.cluster.compute_models import ComputeModel, ConstantStepTime, LogNormalStepTime, StepTimesWithStragglers
+from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.lab.simulator.ddp_buckets import GradientBuckets
+from lasgd.lab.simulator.simulation import SimulationConfig, SimulationResult, simulate
+from lasgd.lab.simulator.timing_replica import VectorSize
 from shared.drawing import BLUE, GREEN, IMAGES, ORANGE, PURPLE, pyplot, save
 from shared.reporting import Bar, Report, arguments_for, run_card, where_to_store
 
-VECTOR = Vector(25_557_032)  # ResNet-50's parameters, float32
+VECTOR = VectorSize(25_557_032)  # ResNet-50's parameters, float32
 STEP_S, SIGMA = 0.2, 0.05
 HEADER_BYTES = 8 * len(Column)
 """Of each rank, in every round."""
@@ -53,9 +53,9 @@ class Links:
     bytes_per_s: float
     latency_s: float
 
-    def between(self, ranks: int) -> Network:
+    def between(self, ranks: int) -> NetworkModel:
         """The network."""
-        return Network(ranks, self.bytes_per_s, latency_s=self.latency_s)
+        return NetworkModel(ranks, self.bytes_per_s, latency_s=self.latency_s)
 
 
 @dataclass(frozen=True)
@@ -94,13 +94,13 @@ CURVE_RANKS, CURVE_SIGMAS, CURVE_STEPS = 16, (0.0, 0.02, 0.05, 0.1), 1_000
 # Runs
 
 
-def best_method(network: Network, n_bytes: float) -> str:
+def best_method(network: NetworkModel, n_bytes: float) -> str:
     """The fastest all-reduce of `n_bytes` among all ranks."""
     members = range(network.world_size)
     return min(METHODS, key=lambda method: network.all_reduce_s(n_bytes, members, method))
 
 
-def round_s(network: Network, parts: int = 1) -> float:
+def round_s(network: NetworkModel, parts: int = 1) -> float:
     """Seconds of a round that carries one of `parts` fragments, and the header."""
     n_bytes = VECTOR.nbytes / parts + HEADER_BYTES * network.world_size
     return network.all_reduce_s(n_bytes, range(network.world_size), best_method(network, n_bytes))
@@ -118,7 +118,7 @@ def settled_fragments(delay_steps: Callable[[int], float]) -> int:
     return asked
 
 
-def run(line: Line, compute: ComputeModel, network: Network, least_steps: int) -> tuple[Simulated, str]:
+def run(line: Line, compute: ComputeModel, network: NetworkModel, least_steps: int) -> tuple[SimulationResult, str]:
     """One run in virtual time, long enough to say how fast it goes; and how it all-reduced."""
     ranks, fragments = network.world_size, 1
     algorithm = registry.find(line.algorithm)
@@ -127,7 +127,7 @@ def run(line: Line, compute: ComputeModel, network: Network, least_steps: int) -
         fragments = settled_fragments(lambda parts: round_s(network, parts) / STEP_S)
         steps = max(steps, round(MIN_ROUNDS * round_s(network, fragments) / STEP_S))
     method = best_method(network, VECTOR.nbytes / fragments + HEADER_BYTES * ranks)
-    simulation = Simulation(
+    simulation = SimulationConfig(
         algorithm,
         ranks,
         compute,
@@ -139,20 +139,20 @@ def run(line: Line, compute: ComputeModel, network: Network, least_steps: int) -
         fragments=fragments,
         all_reduce=method,
     )
-    return simulated(simulation), method
+    return simulate(simulation), method
 
 
 def alone(compute: ComputeModel, ranks: int) -> float:
     """Local steps per second of all ranks that never communicate."""
     samples = ranks * 2 * LEAST_STEPS
-    simulation = Simulation(
-        registry.find("independent"), ranks, compute, Network(ranks, 1.0), VECTOR, samples, batch_size=1
+    simulation = SimulationConfig(
+        registry.find("independent"), ranks, compute, NetworkModel(ranks, 1.0), VECTOR, samples, batch_size=1
     )
-    return simulated(simulation).steps_per_s
+    return simulate(simulation).steps_per_s
 
 
 def point(
-    line: Line, compute: ComputeModel, network: Network, alone_per_s: float, least_steps: int | None = None
+    line: Line, compute: ComputeModel, network: NetworkModel, alone_per_s: float, least_steps: int | None = None
 ) -> dict[str, Any]:
     """What the figures show of one run."""
     enough = DRIFTING_STEPS if line.algorithm == "lasgd" else LEAST_STEPS
@@ -171,7 +171,7 @@ def point(
 
 def step_times(sigma: float, seed: int) -> ComputeModel:
     """Log-normal around STEP_S."""
-    return LogNormal(STEP_S, sigma, seed) if sigma else Constant(STEP_S)
+    return LogNormalStepTime(STEP_S, sigma, seed) if sigma else ConstantStepTime(STEP_S)
 
 
 # The three questions
@@ -197,7 +197,7 @@ def against_straggler(factors: Sequence[float], seed: int) -> list[dict[str, Any
     found = []
     ranks, shown = STRAGGLING
     for factor in factors:
-        compute = Stragglers(step_times(SIGMA, seed), {ranks - 1: float(factor)})
+        compute = StepTimesWithStragglers(step_times(SIGMA, seed), {ranks - 1: float(factor)})
         alone_per_s = alone(compute, ranks)
         for links in shown:
             for line in LINES:
@@ -207,10 +207,10 @@ def against_straggler(factors: Sequence[float], seed: int) -> list[dict[str, Any
     return found
 
 
-def taking(ranks: int, round_steps: float) -> Network:
+def taking(ranks: int, round_steps: float) -> NetworkModel:
     """A network in which a round of the whole vector takes so many local steps, in proportion to its bytes."""
     n_bytes = VECTOR.nbytes + HEADER_BYTES * ranks
-    return Network(ranks, 2 * (ranks - 1) / ranks * n_bytes / (round_steps * STEP_S))
+    return NetworkModel(ranks, 2 * (ranks - 1) / ranks * n_bytes / (round_steps * STEP_S))
 
 
 def crossover(ranks: int, sigma: float, seed: int) -> float | None:
@@ -236,7 +236,7 @@ def crossover_of_equal_steps(ranks: int) -> float:
     The step ends when the all-reduce of the last bucket does, which begins with its end, or that of the whole vector,
     which begins when the first bucket is full; whichever is later is LOST late.
     """
-    buckets, header_bytes = Buckets(), HEADER_BYTES * ranks
+    buckets, header_bytes = GradientBuckets(), HEADER_BYTES * ranks
     late = 1 / (1 - LOST) - 1
     last_share = (buckets.last_bytes(VECTOR.nbytes) + header_bytes) / (VECTOR.nbytes + header_bytes)
     return min(late / last_share, late + buckets.ready_before_end_s(VECTOR.nbytes, 1.0))

@@ -69,15 +69,17 @@ def measure(cell: Cell, ranks: int, steps: int, seed: int) -> dict[str, Any]:
     from lasgd.algorithms import registry
     from lasgd.lab.simulator.compute_text import parse_compute
     from lasgd.lab.simulator.network_text import parse_network
-    from lasgd.lab.simulator.simulation import Simulation, simulated
-    from lasgd.lab.simulator.timing_replica import Vector
+    from lasgd.lab.simulator.simulation import SimulationConfig, simulate
+    from lasgd.lab.simulator.timing_replica import VectorSize
 
     def run(ranks: int, steps: int) -> dict[str, Any]:
         compute, network = parse_compute(cell.compute, ranks, seed), parse_network(cell.network, ranks)
         samples = ranks * BATCH_SIZE * steps
-        simulation = Simulation(registry.find("lasgd"), ranks, compute, network, Vector(ELEMENTS), samples, BATCH_SIZE)
+        simulation = SimulationConfig(
+            registry.find("lasgd"), ranks, compute, network, VectorSize(ELEMENTS), samples, BATCH_SIZE
+        )
         cpu_s, wall_s = time.process_time(), time.perf_counter()
-        outcome = simulated(simulation)
+        outcome = simulate(simulation)
         cpu_s, wall_s = time.process_time() - cpu_s, time.perf_counter() - wall_s
         return {
             "ranks": ranks,

@@ -10,7 +10,7 @@ import torch
 
 from lasgd.algorithms import registry
 from lasgd.core.run_state import EndReason
-from lasgd.lab.simulator.network_models import Network
+from lasgd.lab.cluster.network_model import NetworkModel
 from quadratics import Run, decaying
 
 NAMES = registry.names()
@@ -49,7 +49,7 @@ def test_every_algorithm_is_in_one_of_the_groups():
 @pytest.mark.parametrize("is_slow", [False, True], ids=["fast", "slow"])
 def test_every_algorithm_ends_at_the_optimum_of_the_mean_with_equal_replicas(name, is_slow):
     # A message is of 80 bytes. At a server whoever waits less counts more: there the link must not make much of it.
-    network = Network(4, 8000.0 if name in WAIT_FOR_A_SERVER else 40.0, latency_s=0.01)
+    network = NetworkModel(4, 8000.0 if name in WAIT_FOR_A_SERVER else 40.0, latency_s=0.01)
     ended = run(name, network=network, round_s=1.7) if is_slow else run(name)
     assert ended.run_states[0].end is EndReason.SAMPLES
     assert all(torch.equal(ended.x(0), x) for x in ended.xs)
@@ -97,7 +97,7 @@ def test_one_rank_is_torchs_sgd_with_momentum_bit_for_bit(name):
 @pytest.mark.parametrize("name", NAMES)
 def test_the_same_input_gives_the_same_trace_and_bits(name):
     def once() -> tuple[list, torch.Tensor]:
-        ended = run(name, steps=40, step_s=[1.0, 1.1, 0.7, 3.0], network=Network(4, 30.0, latency_s=0.01))
+        ended = run(name, steps=40, step_s=[1.0, 1.1, 0.7, 3.0], network=NetworkModel(4, 30.0, latency_s=0.01))
         return ended.trace, ended.xs
 
     (first, xs), (second, ys) = once(), once()
@@ -115,7 +115,7 @@ def test_those_that_wait_for_all_or_for_neighbours_are_synchronous():
 @pytest.mark.parametrize("name", NAMES)
 def test_time_decides_when_synchronous_algorithms_learn_and_not_what(name):
     def points(step_s: list[float], bandwidth: float, round_s: float) -> list[torch.Tensor]:
-        network = Network(4, bandwidth, latency_s=0.01)
+        network = NetworkModel(4, bandwidth, latency_s=0.01)
         ended = run(name, steps=40, lr=0.1, steps_per_round=2, step_s=step_s, network=network, round_s=round_s)
         return ended.works[1].points[:30]
 
@@ -144,7 +144,7 @@ def test_nan_on_one_rank_is_healed_by_the_others(name):
 
 @pytest.mark.parametrize("name", [name for name in NEVER_WAIT if name != "independent"])
 def test_a_straggler_slows_nobody_who_never_waits(name):
-    slow = run(name, steps=60, step_s=[1.0, 1.0, 1.0, 4.0], network=Network(4, 30.0))
+    slow = run(name, steps=60, step_s=[1.0, 1.0, 1.0, 4.0], network=NetworkModel(4, 30.0))
     alone = run("independent", steps=60)
     for rank in range(3):
         steps = slow.of(rank, "compute")
@@ -166,7 +166,7 @@ def test_a_straggler_slows_all_who_wait_for_each_other(name):
 
 @pytest.mark.parametrize("name", WAIT_FOR_A_SERVER)
 def test_workers_of_a_server_wait_for_its_answer_and_for_no_straggler(name):
-    network = Network(4, math.inf, latency_s=0.25)
+    network = NetworkModel(4, math.inf, latency_s=0.25)
     slow = run(name, steps=40, step_s=[1.0, 1.0, 1.0, 4.0], network=network)
     assert slow.steps[1] == slow.steps[2] > 2.8 * slow.steps[3], "1.5 s a step instead of 4.5"
     assert [round(e - b, 9) for b, e in slow.of(1, "wait")[:5]] == [0.5] * 5, "there and back"
@@ -175,7 +175,7 @@ def test_workers_of_a_server_wait_for_its_answer_and_for_no_straggler(name):
 
 @pytest.mark.parametrize("name", NAMES)
 def test_times_add_up_whoever_waits_for_whom(name):
-    ended = run(name, steps=50, step_s=[1.0, 1.3, 0.6, 2.0], network=Network(4, 25.0, latency_s=0.02), round_s=2.3)
+    ended = run(name, steps=50, step_s=[1.0, 1.3, 0.6, 2.0], network=NetworkModel(4, 25.0, latency_s=0.02), round_s=2.3)
     for rank in ended.ranks:
         assert rank.left_s is not None
         assert rank.compute_s + rank.counters.waited_s == pytest.approx(rank.counters.boundary_s)
@@ -193,7 +193,7 @@ def test_times_add_up_whoever_waits_for_whom(name):
 
 @pytest.mark.parametrize("name", AGREEING)
 def test_staleness_is_counted_by_those_whose_averages_travel_meanwhile(name):
-    tallies = [rank.counters for rank in run(name, steps=60, network=Network(4, 10.0), round_s=2.5).ranks]
+    tallies = [rank.counters for rank in run(name, steps=60, network=NetworkModel(4, 10.0), round_s=2.5).ranks]
     stale = {"lasgd", "cocod_sgd", "osgp", "ad_psgd", "parameter_server"}
     assert (max(counters.staleness.max_steps for counters in tallies) > 0) == (name in stale)
 

@@ -17,7 +17,7 @@ from lasgd.core.counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Message, Receive, Send
 from lasgd.core.run_state import RunState
-from lasgd.lab.simulator.network_models import Network
+from lasgd.lab.cluster.network_model import NetworkModel
 from quadratics import Run
 
 
@@ -82,7 +82,7 @@ def test_sgp_on_two_to_the_k_ranks_is_an_exact_average_after_k_steps():
 @pytest.mark.parametrize("n", [2, 3, 4, 7])
 def test_gossip_in_the_background_brings_all_to_the_mean(name, n):
     start = unequal(n)
-    ended = cut_off(name, start, 60, network=Network(n, 500.0, latency_s=0.05))
+    ended = cut_off(name, start, 60, network=NetworkModel(n, 500.0, latency_s=0.05))
     mean = torch.tensor(start, dtype=torch.float64).mean(0)
     assert spread(ended.xs) < 1e-3 * spread(torch.tensor(start, dtype=torch.float64))
     # OSGP's weights differ while rounds are on their way, so that a cut finds the sum of w z conserved, not of z.
@@ -111,7 +111,7 @@ def test_one_round_of_lasgd_makes_all_equal(n):
 )
 def test_ad_psgd_never_deadlocks_and_loses_nothing_at_its_end(n, step_s, bytes_per_s, latency_s, name, steps):
     start = unequal(n)
-    network = Network(n, bytes_per_s, latency_s=latency_s)
+    network = NetworkModel(n, bytes_per_s, latency_s=latency_s)
     ended = Run(
         "ad_psgd",
         start,

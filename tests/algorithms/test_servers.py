@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from lasgd.lab.simulator.network_models import Network
+from lasgd.lab.cluster.network_model import NetworkModel
 from quadratics import Run
 
 TARGETS = [4.0, -2.0, 7.0]
@@ -76,14 +76,14 @@ def test_worker_and_centre_move_towards_each_other(steps, pull):
 def test_workers_that_push_at_once_share_the_servers_link(name):
     bytes_per_s = 100.0
     message_s = (8 + 64) / bytes_per_s  # one float64 and the head
-    ended = Run(name, [[1.0]] * 4, steps=10, lr=LR, network=Network(4, bytes_per_s))
+    ended = Run(name, [[1.0]] * 4, steps=10, lr=LR, network=NetworkModel(4, bytes_per_s))
     # Three messages share the link to the server, and then three answers the link back.
     assert ended.of(1, "wait")[0] == pytest.approx((1.0, 1.0 + 6 * message_s))
-    alone = Run(name, [[1.0]] * 2, steps=10, lr=LR, network=Network(2, bytes_per_s, latency_s=0.1))
+    alone = Run(name, [[1.0]] * 2, steps=10, lr=LR, network=NetworkModel(2, bytes_per_s, latency_s=0.1))
     assert alone.of(1, "wait")[0] == pytest.approx((1.0, 1.0 + 2 * (message_s + 0.1)))
 
 
 def test_what_the_server_is_sent_after_the_agreed_end_is_dropped_and_nobody_waits_for_it():
-    ended = Run("parameter_server", [[1.0]] * 3, steps=3, lr=LR, network=Network(3, math.inf, latency_s=50.0))
+    ended = Run("parameter_server", [[1.0]] * 3, steps=3, lr=LR, network=NetworkModel(3, math.inf, latency_s=50.0))
     assert ended.cluster.ended_s is not None and ended.cluster.ended_s < 50.0
     assert all(rank.counters.waited_s <= ended.cluster.ended_s for rank in ended.ranks)

@@ -26,11 +26,11 @@ def test_a_round_lasts_from_when_the_last_rank_joined_whatever_the_clocks_say():
 
 
 def test_messages_that_share_a_link_are_foretold_from_when_each_begins():
-    from lasgd.lab.simulator.network_models import Network
+    from lasgd.lab.cluster.network_model import NetworkModel
     from simulator.calibrate import shared
 
-    assert shared(Network(3, 100.0), [0.0, 0.5], 100) == pytest.approx({0: 1.5, 1: 1.5})
-    assert shared(Network(3, 100.0, first_window_bytes=1.0, full_window_s=10.0), [0.0, 0.5], 100)[0] < 1.2
+    assert shared(NetworkModel(3, 100.0), [0.0, 0.5], 100) == pytest.approx({0: 1.5, 1: 1.5})
+    assert shared(NetworkModel(3, 100.0, first_window_bytes=1.0, full_window_s=10.0), [0.0, 0.5], 100)[0] < 1.2
 
 
 def test_staleness_counts_the_steps_from_snapshot_to_merge():

@@ -94,7 +94,7 @@ def test_a_condition_that_a_peer_cannot_have_is_refused(monkeypatch):
 
     with pytest.raises(ConfigurationError, match="round= is made within lasgd's own group"):
         run.check_condition(Settings(condition="round=1s"), 4)
-    monkeypatch.setattr(run.links, "why_not_namespaces", lambda *_: "network namespaces need root")
+    monkeypatch.setattr(run.links, "namespaces_unavailable_reason", lambda *_: "network namespaces need root")
     with pytest.raises(ConfigurationError, match=r"network namespaces only.*need root"):
         run.check_condition(Settings(condition="link=20mbit"), 4)
     run.check_condition(Settings(condition="link=20mbit"), 1)

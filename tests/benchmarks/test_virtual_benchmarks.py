@@ -90,31 +90,39 @@ def test_one_size_is_run_and_measured():
 
 def test_fragments_settle_where_auto_does_in_a_run():
     from lasgd.algorithms import registry
-    from lasgd.lab.simulator.compute_models import Constant
-    from lasgd.lab.simulator.network_models import Network
-    from lasgd.lab.simulator.simulation import Simulation, simulated
-    from lasgd.lab.simulator.timing_replica import Vector
+    from lasgd.lab.cluster.compute_models import ConstantStepTime
+    from lasgd.lab.cluster.network_model import NetworkModel
+    from lasgd.lab.simulator.simulation import SimulationConfig, simulate
+    from lasgd.lab.simulator.timing_replica import VectorSize
     from simulator.clusters import settled_fragments
 
     for latency_s, bytes_per_s in ((0.0, 1e4), (0.0, 1e3), (0.2, 1e4), (0.0, 1e9)):
-        network = Network(2, bytes_per_s, latency_s=latency_s)
+        network = NetworkModel(2, bytes_per_s, latency_s=latency_s)
 
         def delay(parts, network=network):
             return network.all_reduce_s(40_000 / parts + 160, range(2))
 
-        simulation = Simulation(
-            registry.find("lasgd"), 2, Constant(1.0), network, Vector(10_000), samples=2 * 2_000, batch_size=1
+        simulation = SimulationConfig(
+            registry.find("lasgd"),
+            2,
+            ConstantStepTime(1.0),
+            network,
+            VectorSize(10_000),
+            samples=2 * 2_000,
+            batch_size=1,
         )
-        assert simulated(simulation).fragments == settled_fragments(delay), (latency_s, bytes_per_s)
+        assert simulate(simulation).fragments == settled_fragments(delay), (latency_s, bytes_per_s)
 
 
 def test_the_method_is_the_one_that_suits_the_message():
-    from lasgd.lab.simulator.network_models import Network
+    from lasgd.lab.cluster.network_model import NetworkModel
     from simulator.clusters import best_method
 
-    assert best_method(Network(12, 1e6, latency_s=1e-6), 1e8) == "ring", "12 is no power of two"
-    assert best_method(Network(16, 1e6, latency_s=1e-6), 1e8) == "halving_doubling"
-    assert best_method(Network(12, 1e6, latency_s=1.0), 8) == "halving_doubling", "22 messages on end in a ring, 8 here"
+    assert best_method(NetworkModel(12, 1e6, latency_s=1e-6), 1e8) == "ring", "12 is no power of two"
+    assert best_method(NetworkModel(16, 1e6, latency_s=1e-6), 1e8) == "halving_doubling"
+    assert best_method(NetworkModel(12, 1e6, latency_s=1.0), 8) == "halving_doubling", (
+        "22 messages on end in a ring, 8 here"
+    )
 
 
 def test_a_network_that_takes_so_many_steps_takes_them():

@@ -8,7 +8,7 @@ import pytest
 
 from lasgd.cli.config import combine, read_config, read_stored, validated
 from lasgd.errors import ConfigurationError
-from lasgd.lab.emulation.conditions import parse
+from lasgd.lab.cluster.spec import parse_condition
 from lasgd.recipe.settings import Settings, SimulationSettings
 
 
@@ -71,10 +71,10 @@ def test_a_config_value_of_another_type_is_refused(tmp_path, line, said):
 
 def test_a_condition_is_parsed_with_the_settings_and_written_as_it_was_given(tmp_path):
     settings = combine({}, read_config(config_file(tmp_path, 'condition = "slow"\n')))
-    assert settings.condition == parse("link=20mbit+step=100ms")
+    assert settings.condition == parse_condition("link=20mbit+step=100ms")
     assert settings.model_dump(mode="json")["condition"] == "slow"
     assert Settings.model_validate_json(settings.model_dump_json()) == settings
-    assert combine({"condition": parse("link=20mbit+step=100ms")}, {}, stored=settings) == settings
+    assert combine({"condition": parse_condition("link=20mbit+step=100ms")}, {}, stored=settings) == settings
 
 
 def test_whole_numbers_are_numbers_too_and_fragments_either(tmp_path):

@@ -16,7 +16,7 @@ from lasgd.cli.checks import check, check_simulation
 from lasgd.cli.compare import Scope, planned
 from lasgd.errors import LasgdError
 from lasgd.extras import EXTRAS
-from lasgd.lab.simulator.recipe_setup import cluster
+from lasgd.lab.simulator.recipe_setup import build_cluster_models
 from lasgd.recipe.settings import Settings, SimulationSettings
 from training_runs import Command, running
 
@@ -46,7 +46,7 @@ def check_lasgd(arguments: list[str]) -> None:
     settings = bound.kwargs.get("settings") or Settings()
     check(settings)
     if isinstance(settings, SimulationSettings):
-        cluster(settings, 0.1)
+        build_cluster_models(settings, 0.1)
 
 
 def check_torchrun(arguments: list[str]) -> None:

@@ -14,11 +14,11 @@ from documents import DOCUMENTS, ROOT, anchors, blocks, text_of, without_blocks
 from lasgd.core import fragment_state
 from lasgd.core.fragment_state import ResidualState
 from lasgd.core.header import Column
+from lasgd.lab.cluster.compute_models import ConstantStepTime
+from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.compare.advisor import advise
 from lasgd.lab.compare.cluster_profile import ClusterProfile
-from lasgd.lab.simulator.compute_models import Constant
-from lasgd.lab.simulator.network_models import Network
-from lasgd.lab.simulator.timing_replica import Vector
+from lasgd.lab.simulator.timing_replica import VectorSize
 from lasgd.recipe.settings import MAY_DIFFER, option
 from lasgd.runtime.lifecycle import phase
 from lasgd.runtime.lifecycle.phase import Phase
@@ -127,8 +127,8 @@ def test_the_licence_is_the_one_that_the_package_names():
 def test_nodes_keep_as_much_of_their_pace_as_advise_foretells(model, parameters, step_s):
     row = next(line for line in text_of("docs/how-to/multi-gpu.md").splitlines() if line.startswith(f"| {model}"))
     for gbit_per_s, cell in zip((10, 25, 100), row.split("|")[2:5], strict=True):
-        network = Network(8, gbit_per_s * 1e9 / 8)
-        cluster = ClusterProfile(8, Constant(step_s), network, Vector(parameters), batch_size=256)
+        network = NetworkModel(8, gbit_per_s * 1e9 / 8)
+        cluster = ClusterProfile(8, ConstantStepTime(step_s), network, VectorSize(parameters), batch_size=256)
         kept = {one.algorithm: one.retention for one in advise(cluster, algorithms=("lasgd", "sync_sgd"))}
         assert f"{kept['sync_sgd']:.0%}" == cell.strip().replace(" ", "")
         assert kept["lasgd"] > 0.995
@@ -138,7 +138,9 @@ def test_nodes_keep_as_much_of_their_pace_as_advise_foretells(model, parameters,
 def test_imagenet_takes_as_many_minutes_as_advise_foretells(algorithm):
     minutes = []
     for bytes_per_s in (1.25e9, 1.25e8):
-        cluster = ClusterProfile(4, Constant(0.1), Network(4, bytes_per_s), Vector(25_500_000), batch_size=2048)
+        cluster = ClusterProfile(
+            4, ConstantStepTime(0.1), NetworkModel(4, bytes_per_s), VectorSize(25_500_000), batch_size=2048
+        )
         best = max(advice.samples_per_s for advice in advise(cluster, algorithms=(algorithm,)))
         minutes.append(round(90 * 1_281_167 / best / 60))
     (row,) = [line for line in text_of("docs/how-to/imagenet.md").splitlines() if line.startswith(f"| `{algorithm}`")]

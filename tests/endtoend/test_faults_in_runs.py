@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from lasgd.lab.emulation.links import why_not_namespaces
+from lasgd.lab.emulation.network_namespaces import namespaces_unavailable_reason
 from lasgd.run_folder.step_log import read_steps
 from training_runs import Command, finished, running
 
@@ -52,7 +52,7 @@ def test_a_rank_that_hangs_and_a_rank_that_becomes_nan_cost_the_run_nothing_but_
 
 @pytest.mark.root
 def test_ranks_that_are_cut_off_average_again_when_the_links_are_whole(folder):
-    if (reason := why_not_namespaces()) is not None:
+    if (reason := namespaces_unavailable_reason()) is not None:
         pytest.skip(f"links cannot be cut here: {reason}")
     condition = ("--condition", "link=100mbit+step=20ms", "--faults", "cut=0|1@1s:2s")
     with running(Command(*QUICK, "--seconds", "6", *condition, "--out", "run", cwd=folder)) as command:
@@ -64,7 +64,7 @@ def test_ranks_that_are_cut_off_average_again_when_the_links_are_whole(folder):
 
 @pytest.mark.root
 def test_an_elastic_run_goes_on_without_those_that_are_cut_off_and_merges_them_afterwards(folder):
-    if (reason := why_not_namespaces()) is not None:
+    if (reason := namespaces_unavailable_reason()) is not None:
         pytest.skip(f"links cannot be cut here: {reason}")
     elastic = ("--elastic", "--ranks", "3", "--max-restarts", "0")
     condition = ("--condition", "link=1gbit+step=50ms", "--faults", "cut=0,1|2@1s:5s")

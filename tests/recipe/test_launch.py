@@ -13,7 +13,7 @@ import pytest
 
 from fake_ranks import FAKE, Fakes
 from lasgd.errors import ConfigurationError, DataError, LasgdError, PeerError
-from lasgd.lab.emulation import links
+from lasgd.lab.emulation import network_namespaces as links
 from lasgd.recipe.launcher.launch import launch
 from lasgd.recipe.settings import Settings
 from lasgd.run_folder.records import read_run
@@ -295,7 +295,7 @@ class FakeNetwork:
 
 
 def use_network(monkeypatch, why_not: str | None) -> None:
-    monkeypatch.setattr(links, "why_not_namespaces", lambda latency_s, world_size: why_not)
+    monkeypatch.setattr(links, "namespaces_unavailable_reason", lambda latency_s, world_size: why_not)
     monkeypatch.setattr(links, "ShapedNetwork", FakeNetwork)
 
 
@@ -361,7 +361,7 @@ def test_ranks_find_each_other_at_a_store_that_only_this_machine_reaches(tmp_pat
 
 @pytest.mark.root
 def test_ranks_find_each_other_across_shaped_links(tmp_path):
-    why_not = links.why_not_namespaces()
+    why_not = links.namespaces_unavailable_reason()
     if why_not is not None:
         pytest.skip(why_not)
     rendezvous(tmp_path, "link=20mbit")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lasgd.lab.simulator.drift import Cycle, MeanCycle
+from lasgd.lab.simulator.stability_analysis import MeanStabilityModel, ReplicaDriftModel
 from lasgd.recipe.display.live import warnings
 from lasgd.recipe.stability_margin import MIN_ROOM, room, room_of
 
@@ -44,11 +44,11 @@ def test_room_is_little_where_learning_was_clearly_worse(
 
 
 def test_room_is_either_limit_over_that_of_synchronous_sgd():
-    of_ranks, of_mean = Cycle(4, 1, 0.5).limit(), MeanCycle(4, 1, 0.5, 0.8).limit()
+    of_ranks, of_mean = ReplicaDriftModel(4, 1, 0.5).limit(), MeanStabilityModel(4, 1, 0.5, 0.8).limit()
     assert room(0.5, 0.8, 4, 2, 1.0) == pytest.approx((of_ranks / 3.8, of_mean / 3.8))
-    of_mean = MeanCycle(1, 1, 0.5, 0.8).limit()
+    of_mean = MeanStabilityModel(1, 1, 0.5, 0.8).limit()
     assert room(0.5, 0.8, 1, 2, 1.0).of_mean == pytest.approx(of_mean / 3.8)
-    assert room(0.5, 0.0, 4, 2, 1.0) == pytest.approx((min(1.0, Cycle(4, 1, 0.5).limit() / 3.0), 1.0))
+    assert room(0.5, 0.0, 4, 2, 1.0) == pytest.approx((min(1.0, ReplicaDriftModel(4, 1, 0.5).limit() / 3.0), 1.0))
 
 
 def test_room_can_be_told_of_very_long_cycles():

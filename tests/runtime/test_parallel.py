@@ -18,8 +18,7 @@ from helpers import LIMIT_S, alone, batch, raise_any, small_model, train_step, w
 from lasgd.core.counters import RankCounters
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, DivergenceError, PeerError, ProtocolError
-from lasgd.lab.emulation.link_cost import EmulatedLink
-from lasgd.lab.emulation.padded_group import PaddedTransport
+from lasgd.lab.emulation.padded_transport import EmulatedLink, PaddedTransport
 from lasgd.runtime.engine.ddp import MeanGradients
 from lasgd.transport.gloo_transport import GlooTransport
 

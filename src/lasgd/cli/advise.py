@@ -10,10 +10,16 @@ from rich.console import Console
 from rich.text import Text
 
 from lasgd.errors import ConfigurationError, counted
+from lasgd.lab.cluster.spec import ClusterSpec
 from lasgd.lab.compare.advisor import advice_table, advise
 from lasgd.lab.compare.cluster_profile import ClusterProfile, read_cluster_profile
-from lasgd.lab.emulation.conditions import Condition
-from lasgd.lab.simulator.recipe_setup import DEFAULT_STEP_S, cluster, opened, says_no_step, step_time
+from lasgd.lab.simulator.recipe_setup import (
+    DEFAULT_STEP_S,
+    build_cluster_models,
+    default_step_time,
+    lacks_step_time,
+    load_workload,
+)
 from lasgd.processes.signals import raise_on_sigint
 from lasgd.recipe.settings import SimulationSettings, option
 
@@ -61,16 +67,16 @@ def print_advice(settings: SimulationSettings, given: frozenset[str], run: Path 
 
 
 def _from_settings(settings: SimulationSettings) -> ClusterProfile:
-    subject = opened(settings)
-    own = step_time(settings, subject)
-    compute, network = cluster(settings, own.seconds)
+    subject = load_workload(settings)
+    own = default_step_time(settings, subject)
+    compute, network = build_cluster_models(settings, own.seconds)
     whose = "as given" if subject.data is None else f"{settings.model} on {Path(settings.data).name}"
     said = [
         f"{counted(settings.world_size, 'rank')}, batch size {settings.batch_size} a rank",
         f"model: {subject.vector.nbytes / 1e6:.3g} MB, {whose}",
         f"cluster: {described(settings)}",
     ]
-    if says_no_step(settings):
+    if lacks_step_time(settings):
         said.append(f"a local step: {own.seconds * 1e3:.4g} ms, {own.said}")
     if says_no_link(settings):
         said.append("links: infinitely fast, because neither --network nor link= in --condition is given")
@@ -91,8 +97,8 @@ def _from_run(settings: SimulationSettings, given: frozenset[str], run: Path) ->
     compute, network = measured.compute, measured.network
     if given & {"compute", "network", "condition"}:
         settings = settings.model_copy(update={"ranks": measured.ranks})
-        own_compute, own_network = cluster(settings, DEFAULT_STEP_S)
-        if not says_no_step(settings):
+        own_compute, own_network = build_cluster_models(settings, DEFAULT_STEP_S)
+        if not lacks_step_time(settings):
             compute = own_compute
         elif "condition" in given and says_no_link(settings):
             raise ConfigurationError(
@@ -111,7 +117,7 @@ def _from_run(settings: SimulationSettings, given: frozenset[str], run: Path) ->
 
 def described(settings: SimulationSettings) -> str:
     """The cluster as the options describe it."""
-    said = [f"condition {settings.condition}"] if settings.condition != Condition() else []
+    said = [f"condition {settings.condition}"] if settings.condition != ClusterSpec() else []
     said += [f"network {settings.network}"] if settings.network else []
     said += [f"compute {settings.compute}"] if settings.compute else []
     return ", ".join(said) or "condition fast"

@@ -27,17 +27,19 @@ from lasgd.cli.config import problems
 from lasgd.cli.train import HELP, train
 from lasgd.cli.unexpected_errors import keep_traceback, surprise
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.lab.emulation import faults
-from lasgd.lab.emulation.conditions import Condition, parse
+from lasgd.lab.cluster import faults
+from lasgd.lab.cluster.spec import ClusterSpec, parse_condition
 from lasgd.processes.console import EscapingConsole
 from lasgd.processes.output import escape_controls
 from lasgd.processes.signals import exit_on_sigint
 
 # A condition is one word on the command line, and an object in the settings. So are faults.
-Parameter(n_tokens=1, accepts_keys=False, metavar="STR", converter=lambda _, tokens: parse(tokens[0].value))(Condition)
-Parameter(n_tokens=1, accepts_keys=False, metavar="STR", converter=lambda _, tokens: faults.parse(tokens[0].value))(
-    faults.Faults
+Parameter(n_tokens=1, accepts_keys=False, metavar="STR", converter=lambda _, tokens: parse_condition(tokens[0].value))(
+    ClusterSpec
 )
+Parameter(
+    n_tokens=1, accepts_keys=False, metavar="STR", converter=lambda _, tokens: faults.parse_faults(tokens[0].value)
+)(faults.FaultPlan)
 
 app = App(
     name="lasgd",

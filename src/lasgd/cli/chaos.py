@@ -13,12 +13,12 @@ from lasgd.cli import config as sources
 from lasgd.cli.checks import check, check_data_and_model, check_faults
 from lasgd.cli.nodes import refuse_nodes
 from lasgd.errors import ConfigurationError, counted, unknown
+from lasgd.lab.cluster.faults import KINDS, FaultKind, FaultPlan
+from lasgd.lab.cluster.random_faults import draw_fault_plan
+from lasgd.lab.cluster.spec import parse_condition
 from lasgd.lab.compare.chaos import FILE, ChaosResult, run_chaos_test
 from lasgd.lab.compare.runner import prepare
 from lasgd.lab.compare.verdict import ChaosLimits
-from lasgd.lab.emulation.conditions import parse
-from lasgd.lab.emulation.drawn_faults import drawn
-from lasgd.lab.emulation.faults import KINDS, Faults, Kind
 from lasgd.processes.console import EscapingConsole
 from lasgd.processes.output import print_line
 from lasgd.processes.rank_process import INTERRUPTED
@@ -40,7 +40,7 @@ class TrialSettings(Settings):
     """`resnet20`, `resnet50`, `resnet56`, `cnn4`, or your own as package.module:callable, called with num_classes=."""
     seconds: Positive | None = None
     """Seconds for which the first run trains. Default: 60."""
-    condition: WrittenCondition = parse("step=100ms")
+    condition: WrittenCondition = parse_condition("step=100ms")
     """What is slow, as in `lasgd train --help`."""
     evaluations: Annotated[int, Field(ge=0, le=10_000)] = 1
     """Number of times that the averaged model is saved during a run, to be evaluated after it."""
@@ -109,7 +109,7 @@ def _for_train(given: TrialSettings) -> Settings:
     return Settings.model_validate(chosen | {"seconds": given.seconds or SECONDS})
 
 
-def _drawn(settings: Settings, number: int, kinds: str) -> Faults:
+def _drawn(settings: Settings, number: int, kinds: str) -> FaultPlan:
     if number < 1:
         raise ConfigurationError(f"--number: a trial needs at least one fault, got {number}.")
     named = [kind.strip() for kind in kinds.split(",")]
@@ -118,12 +118,12 @@ def _drawn(settings: Settings, number: int, kinds: str) -> Faults:
             raise unknown("--kinds:", kind, KINDS)
     seconds = settings.seconds or 0.0
     settle_s, lasts_s = min(2.0, seconds / 30), (min(2.0, seconds / 60), min(8.0, seconds / 12))
-    return drawn(
+    return draw_fault_plan(
         settings.seed,
         settings.world_size,
         number,
         seconds * PLANNED_SHARE,
-        kinds=cast(list[Kind], named),
+        kinds=cast(list[FaultKind], named),
         lasts_s=lasts_s,
         settle_s=settle_s,
     )

@@ -34,13 +34,13 @@ def check(settings: Settings) -> None:
 
 def check_faults(settings: Settings) -> None:
     """Raises ConfigurationError for faults that the ranks of `lasgd train` on this machine cannot meet with."""
-    from lasgd.lab.emulation import links
+    from lasgd.lab.emulation import network_namespaces as links
 
     kinds = {fault.kind for fault in settings.faults.planned}
     if "join" in kinds and not settings.elastic:
         raise ConfigurationError("--faults: join: the ranks of this run are fixed when it starts. Add --elastic")
     if "cut" in kinds:
-        why_not = links.why_not_namespaces(settings.condition.latency_s, settings.world_size)
+        why_not = links.namespaces_unavailable_reason(settings.condition.latency_s, settings.world_size)
         if settings.condition.bandwidth_bytes_per_s is None:
             why_not = "the ranks share the loopback. Give them links: --condition link=1gbit"
         if why_not is not None:
@@ -72,14 +72,21 @@ def check_data_and_model(settings: Settings) -> None:
 def check_simulation(settings: SimulationSettings) -> None:
     """Checks settings, data, model, cluster and memory of a run in virtual time. Raises LasgdError."""
     check(settings)
-    from lasgd.lab.simulator.recipe_setup import DEFAULT_STEP_S, check_memory, cluster, opened, simulation_of, step_time
+    from lasgd.lab.simulator.recipe_setup import (
+        DEFAULT_STEP_S,
+        build_cluster_models,
+        build_simulation,
+        check_memory,
+        default_step_time,
+        load_workload,
+    )
 
     check_memory(settings.world_size)
     if settings.model_bytes is None:
-        cluster(settings, DEFAULT_STEP_S)
+        build_cluster_models(settings, DEFAULT_STEP_S)
         check_data_and_model(settings)
         return
     if not settings.no_gradients:
         raise ConfigurationError("--model-bytes works only with --no-gradients, because gradients need a model.")
-    subject = opened(settings)
-    simulation_of(settings, subject, step_time(settings, subject).seconds)
+    subject = load_workload(settings)
+    build_simulation(settings, subject, default_step_time(settings, subject).seconds)

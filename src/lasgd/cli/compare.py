@@ -21,11 +21,11 @@ from lasgd.cli.checks import check, check_data_and_model
 from lasgd.cli.nodes import refuse_nodes
 from lasgd.cli.unexpected_errors import report_unexpected_errors
 from lasgd.errors import ConfigurationError, unknown
+from lasgd.lab.cluster.spec import ClusterSpec, parse_condition
 from lasgd.lab.compare.entry import ComparisonEntry, options
 from lasgd.lab.compare.plan import FILE, TARGET_FRACTION, ComparisonPlan, TuningMode, read_stored
 from lasgd.lab.compare.progress import ComparisonProgress, table
 from lasgd.lab.compare.runner import ComparisonResult, ComparisonRunner
-from lasgd.lab.emulation.conditions import Condition, parse
 from lasgd.processes.console import EscapingConsole
 from lasgd.processes.output import escape_controls, fail_safe_output
 from lasgd.processes.rank_process import INTERRUPTED
@@ -49,7 +49,7 @@ class SharedSettings(Settings):
     """The settings that all runs of a comparison share. Those hidden from the command line differ between runs."""
 
     algorithm: Annotated[str, _HIDDEN] = "lasgd"
-    condition: Annotated[WrittenCondition, _HIDDEN] = Condition()
+    condition: Annotated[WrittenCondition, _HIDDEN] = ClusterSpec()
     seed: Annotated[int, _HIDDEN] = 0
     evaluations: Annotated[int, Field(ge=0, le=10_000)] = 20
     """Number of times that the averaged model is saved during each run, to be evaluated after it."""
@@ -162,7 +162,7 @@ def _parse_conditions(texts: Sequence[str]) -> tuple[str, ...]:
     found: dict[Any, str] = {}
     for text in texts:
         name = "+".join(word.strip() for word in text.casefold().split("+"))
-        meaning = parse(name)
+        meaning = parse_condition(name)
         if meaning in found:
             raise ConfigurationError(f"--condition: {found[meaning]} and {name} are the same condition. Give it once.")
         found[meaning] = name

@@ -12,7 +12,7 @@ from cyclopts import Group, Parameter
 from pydantic import ValidationError
 
 from lasgd.errors import ConfigurationError, unknown
-from lasgd.lab.emulation.faults import Faults
+from lasgd.lab.cluster.faults import FaultPlan
 from lasgd.recipe import presets
 from lasgd.recipe.settings import MAY_DIFFER, Settings, option
 from lasgd.run_folder.records import read_json
@@ -130,7 +130,7 @@ def read_stored(folder: Path) -> Settings:
                 "lasgd simulate."
             )
         stored = validated(check_keys(values, f"{path}: setting"))
-        return stored.model_copy(update={"faults": Faults()})  # they have happened, and may be why it is resumed
+        return stored.model_copy(update={"faults": FaultPlan()})  # they have happened, and may be why it is resumed
     except ConfigurationError as error:
         raise ConfigurationError(f"--resume: {error}") from error
 

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lasgd.lab.emulation.padding import StepPadding
+from lasgd.lab.emulation.step_padding import StepPadding
 from lasgd.processes.output import escape_controls
 from lasgd.recipe import local_step
 from lasgd.recipe.checkpoint import Checkpoints, copied
@@ -149,14 +149,14 @@ class Trainer:
         self._padding.begin()
         loss = local_step.gradient(self._called, images, labels, self._settings)
         self._wait_device()
-        self._padding.wait_rest()
+        self._padding.wait_step_end()
         self.position = batch.position + len(batch.labels)
         local_step.update(self._optimizer, self._settings, self._averaging.progress)
         return loss
 
     def _wait_bucket(self) -> None:
         self._wait_device()
-        self._padding.wait_moment()
+        self._padding.wait_gradient_ready()
 
     def _wait_device(self) -> None:
         if self._device.type == "cuda" and not self._padding.is_idle:

@@ -27,8 +27,8 @@ from torch import nn
 from lasgd.core.layout import Layout
 from lasgd.core.run_state import EndReason
 from lasgd.errors import LasgdError, PeerError
-from lasgd.lab.emulation.injection import TriedRank
-from lasgd.lab.emulation.padding import StepPadding
+from lasgd.lab.emulation.fault_injection import RankFaultInjector
+from lasgd.lab.emulation.step_padding import StepPadding
 from lasgd.processes.output import FailSafeStream, escape_controls, fail_safe_output
 from lasgd.processes.rank_process import INTERRUPTED, SUPERVISOR_PID_VARIABLE
 from lasgd.processes.signals import STOP_SIGNALS, graceful_stop
@@ -257,7 +257,7 @@ class _Run:
         if self.settings.nodes is not None and self.rank < self.settings.world_size // self.settings.nodes:
             calls.append(MeansOfNode(self.averaging, self.model, self.kept.save_mean).save_if_due)
         if self.settings.faults:
-            tried = TriedRank(self.settings.faults, self.rank, self.out)
+            tried = RankFaultInjector(self.settings.faults, self.rank, self.out)
             calls.append(lambda: tried.at_boundary(self.model, self.averaging.run_state.round, self.averaging.counters))
         return calls
 

@@ -17,7 +17,7 @@ import safetensors
 import safetensors.torch
 from torch import Tensor
 
-from lasgd.lab.simulator.spread import consensus_distance, mean_replica
+from lasgd.lab.simulator.replica_means import consensus_distance, mean_replica
 from lasgd.recipe.evaluation import SavedMean
 from lasgd.run_folder.records import replacing
 
@@ -64,7 +64,7 @@ class SavedReplicas:
 
 @dataclass(frozen=True)
 class _Stored:
-    """The values of a replica, in the form that lab/simulator/spread.py takes."""
+    """The values of a replica, in the form that lab/simulator/replica_means.py takes."""
 
     values: Tensor
 

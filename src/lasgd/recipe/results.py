@@ -108,7 +108,7 @@ class Results:
         record = RunRecord(
             status="interrupted" if was_interrupted else "finished",
             algorithm=self.settings.algorithm,
-            condition=self.settings.condition.in_full,
+            condition=self.settings.condition.canonical,
             settings=self.settings.model_dump(mode="json")
             | {"samples": self.budget, "epochs": None}
             | dict(self.settings_beside),

@@ -9,9 +9,9 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, PlainValidator, field_validator, model_validator
 
 from lasgd.core.momentum import default_outer_settings, local_hyperparameters
-from lasgd.lab.emulation import faults
-from lasgd.lab.emulation.conditions import Condition, parse
-from lasgd.lab.emulation.faults import Faults
+from lasgd.lab.cluster import faults
+from lasgd.lab.cluster.faults import FaultPlan
+from lasgd.lab.cluster.spec import ClusterSpec, parse_condition
 
 Positive = Annotated[float, Field(gt=0)]
 Timeout = Annotated[float, Field(ge=0.001, le=30 * 86400)]
@@ -31,26 +31,26 @@ _ALGORITHM = (
 )
 
 
-def _condition(value: object) -> Condition:
+def _condition(value: object) -> ClusterSpec:
     if isinstance(value, str):
-        return parse(value)
-    if isinstance(value, Condition):
+        return parse_condition(value)
+    if isinstance(value, ClusterSpec):
         return value
     raise ValueError("must be a valid string")
 
 
-def _faults(value: object) -> Faults:
+def _faults(value: object) -> FaultPlan:
     if isinstance(value, str):
-        return faults.parse(value)
-    if isinstance(value, Faults):
+        return faults.parse_faults(value)
+    if isinstance(value, FaultPlan):
         return value
     raise ValueError("must be a valid string")
 
 
-WrittenCondition = Annotated[Condition, PlainValidator(_condition), PlainSerializer(str)]
+WrittenCondition = Annotated[ClusterSpec, PlainValidator(_condition), PlainSerializer(str)]
 """A condition, which files and the command line write as text."""
 
-WrittenFaults = Annotated[Faults, PlainValidator(_faults), PlainSerializer(str)]
+WrittenFaults = Annotated[FaultPlan, PlainValidator(_faults), PlainSerializer(str)]
 """Faults, which files and the command line write as text."""
 
 
@@ -145,10 +145,10 @@ class Settings(BaseModel):
     seed: Annotated[int, Field(ge=0, lt=2**32)] = 0
     """Random seed for initial weights, order of images, augmentation and stalls."""
 
-    condition: WrittenCondition = Condition()
+    condition: WrittenCondition = ClusterSpec()
     """`fast`, or what is slow, joined with `+`: link=20mbit, step=100ms, straggler=last:4x, stall=1s@1%, round=1s."""
 
-    faults: WrittenFaults = Faults()
+    faults: WrittenFaults = FaultPlan()
     """Faults to cause on purpose, joined with `+`: kill=2@round5, hang=1@20s:8s, cut=0,1|2,3@30s:10s, nan=3@9s."""
 
     evaluations: Annotated[int, Field(ge=0, le=10_000)] = 10

@@ -13,8 +13,7 @@ from lasgd.algorithms.registry import Algorithm
 from lasgd.api import attach
 from lasgd.core.layout import Layout
 from lasgd.errors import ConfigurationError
-from lasgd.lab.emulation.link_cost import EmulatedLink
-from lasgd.lab.emulation.padded_group import PaddedTransport
+from lasgd.lab.emulation.padded_transport import EmulatedLink, PaddedTransport
 from lasgd.recipe.data.dataset import ImageData, open_data
 from lasgd.recipe.dataset_check import wait_same_data
 from lasgd.recipe.models import build_model, check_model, check_single_images

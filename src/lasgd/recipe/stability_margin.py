@@ -2,7 +2,7 @@
 
 In a direction of curvature h, training is stable only up to some c = lr h. For synchronous SGD this limit is
 2 (1 + momentum). With late averages it is lower, because above it the ranks swing apart, or their mean swings ever
-further (lasgd.lab.simulator.drift, docs/explanation/theory.md). A run's room is its own limit divided by that of synchronous SGD: with a
+further (lasgd.lab.simulator.stability_analysis, docs/explanation/theory.md). A run's room is its own limit divided by that of synchronous SGD: with a
 room of 0.1, stable learning rates are ten times smaller. The curvatures of a network are not known here, so little room
 does not mean that a run has failed, only that a learning rate that suits synchronous SGD may not suit it.
 """
@@ -30,13 +30,13 @@ def room(
     momentum: float, outer_momentum: float, fragments: int, staleness: int, steps_per_round: float
 ) -> StabilityMargin:
     """The room of a run whose rounds begin every `steps_per_round` local steps; `staleness` is in local steps."""
-    from lasgd.lab.simulator.drift import Cycle, MeanCycle  # imports torch
+    from lasgd.lab.simulator.stability_analysis import MeanStabilityModel, ReplicaDriftModel  # imports torch
 
     flight = max(1, staleness - 1)  # a mean is shown at the first step boundary after its arrival
     steps = max(flight, round(fragments * steps_per_round))
     alone = 2 * (2 - (1 - momentum) * (1 - outer_momentum))
-    of_ranks = Cycle(steps, flight, momentum).limit()
-    of_mean = MeanCycle(steps, flight, momentum, outer_momentum).limit() if outer_momentum else alone
+    of_ranks = ReplicaDriftModel(steps, flight, momentum).limit()
+    of_mean = MeanStabilityModel(steps, flight, momentum, outer_momentum).limit() if outer_momentum else alone
     return StabilityMargin(min(1.0, of_ranks / alone), min(1.0, of_mean / alone))
 
 

@@ -13,6 +13,13 @@ from lasgd.core.codec import chunk_bytes, wire
 from lasgd.core.header import Column
 from lasgd.core.momentum import MIN_FRAGMENTS
 from lasgd.errors import ConfigurationError
+from lasgd.lab.cluster.compute_models import (
+    ConstantStepTime,
+    LogNormalStepTime,
+    StepTimesWithStalls,
+    StepTimesWithStragglers,
+)
+from lasgd.lab.cluster.network_model import NetworkModel, NodeTopology
 from lasgd.lab.compare import throughput_estimator as estimates
 from lasgd.lab.compare.advisor import (
     ABOUT_EQUAL,
@@ -26,13 +33,11 @@ from lasgd.lab.compare.advisor import (
 )
 from lasgd.lab.compare.cluster_profile import ClusterProfile
 from lasgd.lab.compare.throughput_estimator import CachedStepTimes, Estimator
-from lasgd.lab.simulator.compute_models import Constant, LogNormal, Stalls, Stragglers
-from lasgd.lab.simulator.network_models import Network, Nodes
-from lasgd.lab.simulator.simulation import Simulation, cluster_of, simulated
-from lasgd.lab.simulator.timing_replica import Vector
+from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster, simulate
+from lasgd.lab.simulator.timing_replica import VectorSize
 
-MODEL = Vector(11_250_000)  # 45 MB
-STEP = Constant(0.2)
+MODEL = VectorSize(11_250_000)  # 45 MB
+STEP = ConstantStepTime(0.2)
 FAST_LAN = 1.25e10  # 100 Gbit/s
 SLOW_LINK = 1.25e7  # 100 Mbit/s
 HEADER_BYTES = 8 * 8 * len(Column)  # of eight ranks
@@ -42,7 +47,7 @@ THREE = ("lasgd", "local_sgd", "sync_sgd")
 def advices(
     compute=STEP, bytes_per_s=SLOW_LINK, ranks=8, vector=MODEL, network=None, algorithms=THREE, **more
 ) -> list[Advice]:
-    cluster = ClusterProfile(ranks, compute, network or Network(ranks, bytes_per_s), vector, batch_size=32)
+    cluster = ClusterProfile(ranks, compute, network or NetworkModel(ranks, bytes_per_s), vector, batch_size=32)
     return advise(cluster, algorithms=algorithms, **more)
 
 
@@ -108,7 +113,7 @@ def test_a_number_of_steps_that_nobody_would_use_is_not_proposed():
 
 
 def test_a_straggler_holds_up_only_those_who_wait_and_is_named():
-    found = advices(Stragglers(STEP, {3: 4.0}), bytes_per_s=FAST_LAN)
+    found = advices(StepTimesWithStragglers(STEP, {3: 4.0}), bytes_per_s=FAST_LAN)
     assert found[0].algorithm == "lasgd" and found[0].retention == 1
     assert found[0].samples_per_s == pytest.approx(32 * (7 / 0.2 + 1 / 0.8))
     # Everybody at 0.8 s a step: 10 steps a second where 36.25 are possible.
@@ -118,7 +123,11 @@ def test_a_straggler_holds_up_only_those_who_wait_and_is_named():
 
 
 def test_stalls_hold_up_those_who_wait_the_less_the_more_steps_are_in_a_round():
-    found = advices(Stalls(Constant(0.055), 1.0, 0.01, seed=0), bytes_per_s=FAST_LAN, vector=Vector(391_466))
+    found = advices(
+        StepTimesWithStalls(ConstantStepTime(0.055), 1.0, 0.01, seed=0),
+        bytes_per_s=FAST_LAN,
+        vector=VectorSize(391_466),
+    )
     assert found[0].algorithm == "lasgd" and found[0].retention == 1
     sync = of(found, "sync_sgd")
     # A step takes 1.055 s where any of 8 ranks stalls: 55 ms + (1 - 0.99^8) s, of which a rank's own are 65 ms.
@@ -145,7 +154,9 @@ def test_one_rank_has_nobody_to_wait_for():
 
 
 def test_a_thousand_ranks_are_simulated_in_seconds():
-    found = advices(Stragglers(STEP, {999: 4.0}), ranks=1000, network=Network(1000, SLOW_LINK, latency_s=1e-4))
+    found = advices(
+        StepTimesWithStragglers(STEP, {999: 4.0}), ranks=1000, network=NetworkModel(1000, SLOW_LINK, latency_s=1e-4)
+    )
     assert found[0].algorithm == "lasgd"
     assert "rank 999" in of(found, "sync_sgd").reason
 
@@ -154,16 +165,16 @@ def test_few_headers_pass_while_the_first_local_step_waits_for_messages(monkeypa
     clusters = []
 
     def noted(*arguments, **options):
-        clusters.append(cluster_of(*arguments, **options))
+        clusters.append(build_cluster(*arguments, **options))
         return clusters[-1]
 
-    monkeypatch.setattr(estimates, "cluster_of", noted)
-    advices(bytes_per_s=2.5e5, vector=Vector(2 * 10**7), algorithms=["d_psgd"])  # each message takes 320 s
+    monkeypatch.setattr(estimates, "build_cluster", noted)
+    advices(bytes_per_s=2.5e5, vector=VectorSize(2 * 10**7), algorithms=["d_psgd"])  # each message takes 320 s
     assert sum(cluster.rounds for cluster, _ in clusters) < 2000
 
 
 def test_nodes_and_other_all_reduces_are_taken_into_account():
-    network = Network(8, 1.25e9, latency_s=1e-4, nodes=Nodes(4, 1.25e7))
+    network = NetworkModel(8, 1.25e9, latency_s=1e-4, nodes=NodeTopology(4, 1.25e7))
     ring, hierarchical = (
         of(advices(network=network, all_reduce=method), "sync_sgd") for method in ("ring", "hierarchical")
     )
@@ -197,7 +208,11 @@ def test_every_algorithm_that_agrees_is_advised_on_and_progress_says_so():
 def test_what_is_not_tried_takes_the_time_of_what_is(name, other):
     settings = {"synchronous_share": 1.0} if name == "post_local_sgd" else {}
     runs = [
-        simulated(Simulation(algorithm, 4, Stragglers(STEP, {3: 2.0}), Network(4, 1e7), MODEL, 4 * 32 * 30))
+        simulate(
+            SimulationConfig(
+                algorithm, 4, StepTimesWithStragglers(STEP, {3: 2.0}), NetworkModel(4, 1e7), MODEL, 4 * 32 * 30
+            )
+        )
         for algorithm in (registry.find(name, settings), registry.find(other))
     ]
     assert runs[0].samples_per_s == pytest.approx(runs[1].samples_per_s)
@@ -229,23 +244,25 @@ def test_a_rank_hears_of_all_after_as_many_exchanges_as_the_topology_takes(name,
 
 
 def test_the_limit_is_what_independent_reaches():
-    compute = Stragglers(STEP, {3: 4.0})
-    simulation = Simulation(registry.find("independent"), 8, compute, Network(8, 1e6), MODEL, samples=8 * 32 * 50)
+    compute = StepTimesWithStragglers(STEP, {3: 4.0})
+    simulation = SimulationConfig(
+        registry.find("independent"), 8, compute, NetworkModel(8, 1e6), MODEL, samples=8 * 32 * 50
+    )
     first = advices(compute)[0]
-    assert first.samples_per_s / first.retention == pytest.approx(simulated(simulation).samples_per_s)
+    assert first.samples_per_s / first.retention == pytest.approx(simulate(simulation).samples_per_s)
 
 
 @pytest.mark.parametrize("bytes_per_s, latency_s", [(SLOW_LINK, 0.0), (1.25e8, 0.0), (1.25e8, 5e-3), (2.5e6, 0.02)])
 def test_the_number_of_fragments_is_the_one_that_auto_comes_to(bytes_per_s, latency_s):
-    network = Network(8, bytes_per_s, latency_s=latency_s)
+    network = NetworkModel(8, bytes_per_s, latency_s=latency_s)
     default = registry.find("lasgd", {"outer_momentum": 0.8})
-    simulation = Simulation(default, 8, STEP, network, MODEL, samples=8 * 32 * 2000, wire="auto")
+    simulation = SimulationConfig(default, 8, STEP, network, MODEL, samples=8 * 32 * 2000, wire="auto")
     found = of(advices(network=network), "lasgd").fragments
-    assert found == pytest.approx(simulated(simulation).fragments, abs=1)
+    assert found == pytest.approx(simulate(simulation).fragments, abs=1)
 
 
 def test_steps_joined_into_one_change_little_of_what_a_long_round_shows():
-    cluster = ClusterProfile(8, STEP, Network(8, 1.25e5), MODEL, batch_size=32)  # a fragment takes 160 steps
+    cluster = ClusterProfile(8, STEP, NetworkModel(8, 1.25e5), MODEL, batch_size=32)  # a fragment takes 160 steps
     estimator = Estimator.of(cluster, "ring")
     algorithm = registry.find("lasgd")
     alone, joined = (
@@ -260,7 +277,7 @@ def test_steps_joined_into_one_change_little_of_what_a_long_round_shows():
 
 
 def test_step_times_that_are_kept_are_those_of_the_model():
-    model = LogNormal(0.1, 0.5, seed=3)
+    model = LogNormalStepTime(0.1, 0.5, seed=3)
     kept = CachedStepTimes(model, 2)
     assert kept.first(1, 10) == kept.first(1, 600)[:10]
     ours, theirs = kept.durations(1), model.durations(1)
@@ -280,7 +297,7 @@ def test_about_equal_times_are_ordered_by_age_and_others_by_time():
 
 
 def test_the_table_fits_eighty_columns_and_says_what_to_try_first():
-    text = printed(advices(Stragglers(STEP, {7: 4.0})))
+    text = printed(advices(StepTimesWithStragglers(STEP, {7: 4.0})))
     assert max(map(len, text.splitlines())) <= 80
     assert "..." not in text and "…" not in text
     assert "Try first: lasgd." in text

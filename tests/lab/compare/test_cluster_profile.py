@@ -16,8 +16,8 @@ import torch
 from lasgd.core.codec import chunk_bytes, wire
 from lasgd.core.header import HEADER_COLUMNS
 from lasgd.errors import ConfigurationError, DataError
+from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.compare.cluster_profile import ClusterProfile, read_cluster_profile
-from lasgd.lab.simulator.network_models import Network
 from lasgd.run_folder.records import RankRecord, RunRecord, StalenessSteps, write_run
 from lasgd.run_folder.timeline import Timeline, write_chrome_trace
 from lasgd.transport.cost import ring_all_reduce_s, ring_bytes_sent
@@ -187,7 +187,7 @@ def test_the_estimate_gives_back_the_rounds_it_was_made_from(folder):
 def test_a_link_that_was_emulated_is_believed_and_a_round_too(folder):
     condition = "link=100mbit,latency=20ms+round=1s"
     measured = read_cluster_profile(folder.write(condition=condition, link_emulation="namespaces"))
-    assert measured.network == Network(RANKS, 1.25e7 * 8948 / 9014, latency_s=0.02, round_s=1.0)
+    assert measured.network == NetworkModel(RANKS, 1.25e7 * 8948 / 9014, latency_s=0.02, round_s=1.0)
     assert condition in measured.notes[2]
     ran_without = read_cluster_profile(folder.write(condition="link=100mbit"))
     assert "an estimate, 20 Mbit/s" in ran_without.notes[2]
@@ -243,7 +243,7 @@ def test_a_run_without_rounds_says_nothing_of_the_network_but_its_condition_may(
     with pytest.raises(ConfigurationError, match=r"had no rounds.*Give the network yourself"):
         read_cluster_profile(folder.write(rounds=[], algorithm="independent"))
     path = folder.write(rounds=[], algorithm="independent", condition="link=20mbit", link_emulation="user space")
-    assert read_cluster_profile(path).network == Network(RANKS, 2.5e6)
+    assert read_cluster_profile(path).network == NetworkModel(RANKS, 2.5e6)
 
 
 @pytest.mark.parametrize(("algorithm", "why"), [("sync_sgd", "in several buckets"), ("sgp", "as messages")])
@@ -251,7 +251,7 @@ def test_rounds_that_do_not_carry_the_vector_say_nothing_of_the_network(folder, 
     with pytest.raises(ConfigurationError, match=rf"{why}.*Give the network yourself"):
         read_cluster_profile(folder.write(algorithm=algorithm, fragments=1))
     path = folder.write(algorithm=algorithm, fragments=1, condition="link=20mbit", link_emulation="user space")
-    assert read_cluster_profile(path).network == Network(RANKS, 2.5e6)
+    assert read_cluster_profile(path).network == NetworkModel(RANKS, 2.5e6)
 
 
 def test_one_rank_says_nothing_of_the_network(folder):

@@ -12,9 +12,9 @@ from compare_folders import SHARED, plan
 from lasgd.cli.algorithm_specs import parse_entries
 from lasgd.cli.app import app
 from lasgd.errors import ConfigurationError
+from lasgd.lab.cluster.spec import parse_condition
 from lasgd.lab.compare.entry import ComparisonEntry, options, simulate, train, yardstick
 from lasgd.lab.compare.plan import FILE, PlannedRun, resume_plan, store
-from lasgd.lab.emulation.conditions import parse
 from lasgd.recipe.settings import Settings
 
 
@@ -98,7 +98,13 @@ def test_entries_that_would_share_a_folder_are_refused():
 def test_a_run_gets_what_all_share_and_what_is_its_own():
     entry = ComparisonEntry("local_sgd:steps-per-round=5", "local_sgd", {"steps_per_round": 5.0})
     settings = entry.settings(SHARED, "slow", 7, 0.3)
-    wanted = {"algorithm": "local_sgd", "steps_per_round": 5.0, "condition": parse("slow"), "seed": 7, "lr": 0.3}
+    wanted = {
+        "algorithm": "local_sgd",
+        "steps_per_round": 5.0,
+        "condition": parse_condition("slow"),
+        "seed": 7,
+        "lr": 0.3,
+    }
     assert settings == SHARED.model_copy(update=wanted)
 
 

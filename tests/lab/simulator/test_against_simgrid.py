@@ -9,9 +9,9 @@ import sys
 
 import pytest
 
-from lasgd.lab.simulator import schedules
-from lasgd.lab.simulator.flows import Flows
-from lasgd.lab.simulator.network_models import Network
+from lasgd.lab.cluster import all_reduce_schedules as schedules
+from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.lab.simulator.bandwidth_sharing import FlowSimulator
 
 pytestmark = [
     pytest.mark.processes,
@@ -70,7 +70,7 @@ def simgrid_ends_s(up, down, messages) -> list[float]:
 
 
 def ends_s(up, down, messages) -> list[float]:
-    flows = Flows(Network(len(up), up, down, latency_s=LATENCY_S))
+    flows = FlowSimulator(NetworkModel(len(up), up, down, latency_s=LATENCY_S))
     numbers = {flows.start(*messages[k]): k for k in sorted(range(len(messages)), key=lambda k: messages[k][0])}
     ends = [0.0] * len(messages)
     while (turn := flows.next_turn()) is not None:

@@ -18,10 +18,10 @@ from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean
 from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import ProtocolError
-from lasgd.lab.simulator.cluster import Cluster, Links
-from lasgd.lab.simulator.network_models import Network
-from lasgd.lab.simulator.process import Rank
-from lasgd.lab.simulator.timing_replica import TimingReplica, Vector
+from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
+from lasgd.lab.simulator.rank_state import SimulatedRank
+from lasgd.lab.simulator.timing_replica import TimingReplica, VectorSize
 from scripted_driver import Point
 
 
@@ -63,18 +63,20 @@ class Run:
         self.run_states = [RunState(n, samples, **pace_options) for _ in range(1 if text.shares_run_state else n)]
         self.trace: list[tuple] = []
         self.ranks = [
-            Rank(replica, repeat(step_s[i] if isinstance(step_s, list) else step_s), works[i] if works else None)
+            SimulatedRank(
+                replica, repeat(step_s[i] if isinstance(step_s, list) else step_s), works[i] if works else None
+            )
             for i, replica in enumerate(replicas)
         ]
         seconds = round_s if callable(round_s) else lambda n_bytes, share: round_s * share
-        self.cluster = Cluster(
+        self.cluster = SimulatedCluster(
             text,
             self.ranks,
             self.run_states,
-            Links(
+            CommunicationModel(
                 seconds,
                 vector_bytes,
-                Network(n, 4 / 3 * vector_bytes / seconds(0, 1.0)) if text.uses_p2p else None,
+                NetworkModel(n, 4 / 3 * vector_bytes / seconds(0, 1.0)) if text.uses_p2p else None,
             ),
             lambda *e: self.trace.append(e),
         )
@@ -85,7 +87,7 @@ class Run:
 
 
 def timed(n: int, elements: int = 10, fragments: int = 1) -> list[TimingReplica]:
-    vector = Vector(elements)
+    vector = VectorSize(elements)
     return [TimingReplica(vector, RankCounters(1, rank), fragments) for rank in range(n)]
 
 
@@ -193,17 +195,21 @@ def test_ranks_that_wait_for_each_other_for_ever_are_reported_not_waited_for():
 
     replicas = timed(3)
     run_state = RunState(3, 10**9)
-    ranks = [Rank(r, iter([1.0] * 5)) for r in replicas]
-    cluster = Cluster(Algorithm("quits", _five_steps, quits), ranks, [run_state], Links(lambda n_bytes, share: 1.0, 40))
+    ranks = [SimulatedRank(r, iter([1.0] * 5)) for r in replicas]
+    cluster = SimulatedCluster(
+        Algorithm("quits", _five_steps, quits), ranks, [run_state], CommunicationModel(lambda n_bytes, share: 1.0, 40)
+    )
     with pytest.raises(ProtocolError, match=r"ranks 0, 2 in round 1 wait for rank 1\."):
         cluster.run()
 
 
 @pytest.mark.parametrize("algorithm", registry.names())
 def test_a_cluster_that_has_run_is_gone_when_nobody_needs_it_any_more(algorithm):
-    text, ranks = registry.find(algorithm), [Rank(replica, repeat(1.0)) for replica in timed(3)]
+    text, ranks = registry.find(algorithm), [SimulatedRank(replica, repeat(1.0)) for replica in timed(3)]
     run_states = [RunState(3, 30) for _ in range(1 if text.shares_run_state else 3)]
-    cluster = Cluster(text, ranks, run_states, Links(lambda n_bytes, share: 0.5, 40, Network(3, 100.0)))
+    cluster = SimulatedCluster(
+        text, ranks, run_states, CommunicationModel(lambda n_bytes, share: 0.5, 40, NetworkModel(3, 100.0))
+    )
     cluster.run()
     still_there = weakref.ref(cluster)
     was_enabled = gc.isenabled()
@@ -228,8 +234,8 @@ def _five_steps(replica, run_state):
 @pytest.mark.parametrize("name", registry.names())
 def test_what_the_registry_says_of_gradients_is_what_the_text_asks_for(name, monkeypatch):
     asked: list[AllReduceMean] = []
-    join = Cluster._join
-    monkeypatch.setattr(Cluster, "_join", lambda self, *given: asked.append(given[1]) or join(self, *given))
+    join = SimulatedCluster._join
+    monkeypatch.setattr(SimulatedCluster, "_join", lambda self, *given: asked.append(given[1]) or join(self, *given))
     run = Run(name, timed(2), 1.0, 0.1, samples=20)
     rounds = [request.sent for request in asked if not request.exact]
     assert bool(rounds) == (run.run_states[0].round > 0)

@@ -14,24 +14,24 @@ from hypothesis import strategies as st
 from lasgd.algorithms import registry
 from lasgd.core.header import Column
 from lasgd.errors import ConfigurationError
-from lasgd.lab.emulation.conditions import parse
-from lasgd.lab.simulator.compute_models import Constant, LogNormal, Stragglers
+from lasgd.lab.cluster.compute_models import ConstantStepTime, LogNormalStepTime, StepTimesWithStragglers
+from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.lab.cluster.spec import parse_condition
 from lasgd.lab.simulator.conditions import from_condition
-from lasgd.lab.simulator.network_models import Network
-from lasgd.lab.simulator.simulation import Simulated, Simulation, simulated
-from lasgd.lab.simulator.timing_replica import Vector
+from lasgd.lab.simulator.simulation import SimulationConfig, SimulationResult, simulate
+from lasgd.lab.simulator.timing_replica import VectorSize
 
-VECTOR = Vector(10_000)
+VECTOR = VectorSize(10_000)
 COMMUNICATING = [name for name in registry.names() if registry.find(name).shares_run_state]
 
 
-def plan(algorithm="lasgd", ranks=4, compute=None, network=None, steps=60, **changes) -> Simulation:
-    compute, network = compute or Constant(0.1), network or Network(ranks, 1e6, latency_s=1e-4)
+def plan(algorithm="lasgd", ranks=4, compute=None, network=None, steps=60, **changes) -> SimulationConfig:
+    compute, network = compute or ConstantStepTime(0.1), network or NetworkModel(ranks, 1e6, latency_s=1e-4)
     known = {"samples": ranks * steps, "batch_size": 1}
-    return Simulation(registry.find(algorithm), ranks, compute, network, VECTOR, **(known | changes))
+    return SimulationConfig(registry.find(algorithm), ranks, compute, network, VECTOR, **(known | changes))
 
 
-def steps_of(outcome: Simulated) -> list[int]:
+def steps_of(outcome: SimulationResult) -> list[int]:
     return [rank.counters.local_steps for rank in outcome.ranks]
 
 
@@ -41,7 +41,7 @@ def steps_of(outcome: Simulated) -> list[int]:
 @pytest.mark.parametrize("algorithm", registry.names())
 def test_every_algorithm_runs_to_its_budget(algorithm):
     # Over links that cost nothing: a server's link lets its own rank take more steps than the others.
-    outcome = simulated(plan(algorithm, network=Network(4, math.inf)))
+    outcome = simulate(plan(algorithm, network=NetworkModel(4, math.inf)))
     assert outcome.samples >= 4 * 60
     assert min(steps_of(outcome)) >= 60
     assert outcome.virtual_s >= 6.0 - 1e-9
@@ -49,7 +49,7 @@ def test_every_algorithm_runs_to_its_budget(algorithm):
 
 def test_a_coarse_wire_format_sends_and_waits_for_as_many_bytes_as_its_codes_have():
     def of_a_round(wire):
-        outcome = simulated(plan(wire=wire, fragments=1, network=Network(4, 1e5), steps=200))
+        outcome = simulate(plan(wire=wire, fragments=1, network=NetworkModel(4, 1e5), steps=200))
         rank = outcome.ranks[0]
         header = 4 * len(Column) * 8
         return rank.bytes_sent / outcome.rounds / 1.5 - header, outcome.virtual_s / outcome.rounds
@@ -64,7 +64,7 @@ def test_a_coarse_wire_format_sends_and_waits_for_as_many_bytes_as_its_codes_hav
 
 def test_auto_cuts_late_vectors_less_than_fp32_and_leaves_early_ones_in_fp32():
     def fragments(wire, bytes_per_s):
-        found = simulated(plan(wire=wire, fragments="auto", steps=600, network=Network(4, bytes_per_s)))
+        found = simulate(plan(wire=wire, fragments="auto", steps=600, network=NetworkModel(4, bytes_per_s)))
         return found.fragments
 
     late, early = VECTOR.nbytes / 1.0, 1e7  # fifteen steps for the whole vector, and a small part of one
@@ -74,35 +74,37 @@ def test_auto_cuts_late_vectors_less_than_fp32_and_leaves_early_ones_in_fp32():
 
 def test_an_algorithm_that_would_lose_what_is_rounded_off_takes_no_wire_format():
     with pytest.raises(ConfigurationError, match="wire format int8: sync_sgd"):
-        simulated(plan("sync_sgd", wire="int8"))
+        simulate(plan("sync_sgd", wire="int8"))
 
 
 @pytest.mark.parametrize("bytes_per_s", [math.inf, 1e9])
 @pytest.mark.parametrize(("beta", "fragments"), [(0.0, 1), (0.8, 4)])
 def test_on_a_fast_network_auto_leaves_the_vector_whole_but_for_momentum_of_the_mean(beta, fragments, bytes_per_s):
     text = registry.find("lasgd", {"outer_momentum": beta})
-    fast = Simulation(text, 4, Constant(0.1), Network(4, bytes_per_s), VECTOR, samples=240, batch_size=1)
-    assert simulated(fast).fragments == fragments
+    fast = SimulationConfig(
+        text, 4, ConstantStepTime(0.1), NetworkModel(4, bytes_per_s), VECTOR, samples=240, batch_size=1
+    )
+    assert simulate(fast).fragments == fragments
 
 
 def test_without_communication_ranks_keep_their_own_pace_to_the_last():
-    outcome = simulated(plan("independent", compute=Stragglers(Constant(0.1), {3: 4.0})))
+    outcome = simulate(plan("independent", compute=StepTimesWithStragglers(ConstantStepTime(0.1), {3: 4.0})))
     assert outcome.steps_per_s == pytest.approx(3 / 0.1 + 1 / 0.4)
     assert outcome.virtual_s == pytest.approx(60 * 0.4), "the straggler takes as many steps, and is the last to end"
     assert (outcome.rounds, outcome.waited_share, outcome.staleness_steps) == (0, 0.0, 0.0)
 
 
 def test_lasgd_keeps_the_pace_of_ranks_that_do_not_communicate():
-    compute = Stragglers(Constant(0.1), {3: 4.0})
-    outcome = simulated(plan("lasgd", compute=compute, network=Network(4, 1e5), steps=400))
+    compute = StepTimesWithStragglers(ConstantStepTime(0.1), {3: 4.0})
+    outcome = simulate(plan("lasgd", compute=compute, network=NetworkModel(4, 1e5), steps=400))
     assert outcome.waited_share == 0.0
     assert outcome.steps_per_s == pytest.approx(3 / 0.1 + 1 / 0.4, rel=0.01)
     assert outcome.staleness_steps > 1
 
 
 def test_what_synchronous_sgd_waits_is_what_its_step_is_longer_by():
-    network = Network(4, 1e5)
-    outcome = simulated(plan("sync_sgd", network=network))
+    network = NetworkModel(4, 1e5)
+    outcome = simulate(plan("sync_sgd", network=network))
     round_s = network.all_reduce_s(VECTOR.nbytes + 4 * 8 * len(Column), range(4))
     assert outcome.steps_per_s == pytest.approx(4 / (0.1 + round_s)), "40 kB fit one bucket: nothing overlaps"
     assert outcome.waited_share == pytest.approx(round_s / (0.1 + round_s))
@@ -110,27 +112,27 @@ def test_what_synchronous_sgd_waits_is_what_its_step_is_longer_by():
 
 
 def test_samples_count_each_rank_at_its_own_batch():
-    few, many = (simulated(plan(batch_size=size, samples=4 * 60 * size)) for size in (1, 32))
+    few, many = (simulate(plan(batch_size=size, samples=4 * 60 * size)) for size in (1, 32))
     assert many.samples_per_s == pytest.approx(32 * few.samples_per_s)
     assert many.steps_per_s == few.steps_per_s
 
 
 def test_a_straggler_slows_those_who_wait_for_it_and_nobody_else():
-    compute = Stragglers(Constant(0.1), {0: 8.0})
-    waiting, going_on = (simulated(plan(name, compute=compute, steps=400)) for name in ("sync_sgd", "lasgd"))
+    compute = StepTimesWithStragglers(ConstantStepTime(0.1), {0: 8.0})
+    waiting, going_on = (simulate(plan(name, compute=compute, steps=400)) for name in ("sync_sgd", "lasgd"))
     assert waiting.steps_per_s < 4 / 0.8
     assert going_on.steps_per_s > 3 / 0.1
 
 
 @pytest.mark.parametrize("algorithm", registry.names())
 def test_whole_vectors_are_averaged_by_algorithms_that_take_no_fragments(algorithm):
-    outcome = simulated(plan(algorithm, fragments=5))
+    outcome = simulate(plan(algorithm, fragments=5))
     assert outcome.fragments == (5 if registry.find(algorithm).supports_fragments else 1)
 
 
 def test_the_method_of_the_all_reduce_is_the_plans():
-    network = Network(4, math.inf, latency_s=0.01)  # a ring of four has six messages on end, a tree four
-    by_ring, by_tree = (simulated(plan("sync_sgd", network=network, all_reduce=m)) for m in ("ring", "tree"))
+    network = NetworkModel(4, math.inf, latency_s=0.01)  # a ring of four has six messages on end, a tree four
+    by_ring, by_tree = (simulate(plan("sync_sgd", network=network, all_reduce=m)) for m in ("ring", "tree"))
     assert by_ring.steps_per_s == pytest.approx(4 / 0.16)
     assert by_tree.steps_per_s == pytest.approx(4 / 0.14)
 
@@ -145,8 +147,8 @@ def test_the_method_of_the_all_reduce_is_the_plans():
     st.integers(0, 9),
 )
 def test_whatever_the_cluster_time_and_steps_are_accounted_for(algorithm, ranks, bytes_per_s, fragments, sigma, seed):
-    compute, network = LogNormal(0.1, sigma, seed), Network(ranks, bytes_per_s)
-    outcome = simulated(plan(algorithm, ranks, compute, network, steps=20, fragments=fragments))
+    compute, network = LogNormalStepTime(0.1, sigma, seed), NetworkModel(ranks, bytes_per_s)
+    outcome = simulate(plan(algorithm, ranks, compute, network, steps=20, fragments=fragments))
     assert outcome.samples >= 20 * ranks
     assert 0 <= outcome.waited_share < 1
     for rank in outcome.ranks:
@@ -158,18 +160,18 @@ def test_whatever_the_cluster_time_and_steps_are_accounted_for(algorithm, ranks,
 # Repeating
 
 
-def told(given: Simulation) -> bytes:
+def told(given: SimulationConfig) -> bytes:
     """All that happens in a run, and all that is counted, as text: floats in full."""
     events: list = []
-    outcome = simulated(given, lambda *event: events.append(event))
+    outcome = simulate(given, lambda *event: events.append(event))
     counts = [(dataclasses.asdict(rank.counters), rank.bytes_sent, rank.left_s) for rank in outcome.ranks]
     assert events or given.algorithm.name == "independent"
     return json.dumps([events, counts, outcome.virtual_s, outcome.rounds, outcome.fragments], default=list).encode()
 
 
-def conditioned(algorithm: str, seed: int) -> Simulation:
+def conditioned(algorithm: str, seed: int) -> SimulationConfig:
     """Stragglers, stalls and a slow link."""
-    compute, network = from_condition(parse("link=1mbit+step=100ms+straggler=last:3x+stall=1s@5%"), 8, seed)
+    compute, network = from_condition(parse_condition("link=1mbit+step=100ms+straggler=last:3x+stall=1s@5%"), 8, seed)
     return plan(algorithm, 8, compute, network, steps=50)
 
 
@@ -182,7 +184,7 @@ def test_the_same_seed_gives_the_same_trace_byte_for_byte_and_another_one_anothe
 
 @pytest.mark.parametrize("algorithm", COMMUNICATING)
 def test_the_number_of_torchs_threads_changes_no_byte_of_the_trace(algorithm):
-    compute = LogNormal(0.1, 0.4, 7)
+    compute = LogNormalStepTime(0.1, 0.4, 7)
     before = torch.get_num_threads()
     traces = []
     try:
@@ -196,12 +198,12 @@ def test_the_number_of_torchs_threads_changes_no_byte_of_the_trace(algorithm):
 
 def pulls_of_a_servers_workers(**of_the_network) -> list[list[float]]:
     """How long each of three workers waits each time, one after the other, whose message alone would take 0.63 s."""
-    simulation = Simulation(
+    simulation = SimulationConfig(
         registry.find("parameter_server"),
         ranks=4,
-        compute=Constant(0.1),
-        network=Network(4, 2.5e6, **of_the_network),
-        vector=Vector(391_466),
+        compute=ConstantStepTime(0.1),
+        network=NetworkModel(4, 2.5e6, **of_the_network),
+        vector=VectorSize(391_466),
         samples=None,
         seconds=120.0,
     )
@@ -211,7 +213,7 @@ def pulls_of_a_servers_workers(**of_the_network) -> list[list[float]]:
         if kind == "wait":
             waits[rank].append(end_s - begin_s)
 
-    simulated(simulation, note)
+    simulate(simulation, note)
     return waits[1:]
 
 

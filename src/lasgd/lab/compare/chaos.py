@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from lasgd.errors import LasgdError
+from lasgd.lab.cluster.faults import FaultPlan
 from lasgd.lab.compare.entry import train
 from lasgd.lab.compare.figures import LOG, read_run_output
 from lasgd.lab.compare.verdict import ChaosLimits, Check, verdict
-from lasgd.lab.emulation.faults import Faults
 from lasgd.processes.child import InterruptCounter, last_line, run_child
 from lasgd.recipe.settings import Settings
 from lasgd.run_folder.lock import claimed
@@ -55,7 +55,7 @@ def run_chaos_test(settings: Settings, bars: ChaosLimits, out: Path) -> ChaosRes
             return ChaosResult([], interrupted=True)
         as_long = settings.model_dump(exclude_unset=True) | {"samples": run["samples"], "seconds": None}
         # Without faults, more ranks may be at work, so it takes no longer.
-        calm = _run(Settings.model_validate(as_long | {"faults": Faults()}), out / "calm", interrupts, limit_s)
+        calm = _run(Settings.model_validate(as_long | {"faults": FaultPlan()}), out / "calm", interrupts, limit_s)
         if calm is None:
             return ChaosResult([], interrupted=True)
     trial = ChaosResult(verdict(run, out / "faulty", calm, bars, settings.world_size))

@@ -28,12 +28,11 @@ from lasgd.core.codec import wire as wire_named
 from lasgd.core.header import HEADER_COLUMNS
 from lasgd.core.momentum import MIN_FRAGMENTS
 from lasgd.errors import ConfigurationError, DataError
-from lasgd.lab.emulation import conditions
-from lasgd.lab.emulation.frames import payload_share
-from lasgd.lab.simulator.compute_models import ComputeModel, Trace
-from lasgd.lab.simulator.network_models import Network
-from lasgd.lab.simulator.step_times import read_step_times
-from lasgd.lab.simulator.timing_replica import Vector
+from lasgd.lab.cluster import spec as conditions
+from lasgd.lab.cluster.compute_models import ComputeModel, RecordedStepTimes
+from lasgd.lab.cluster.network_model import NetworkModel, payload_fraction
+from lasgd.lab.cluster.step_time_files import read_step_times
+from lasgd.lab.simulator.timing_replica import VectorSize
 from lasgd.recipe.display.live import OVERRUN_LIMIT
 from lasgd.recipe.settings import Settings
 from lasgd.run_folder.records import RunRecord, has_checkpoint, read_run
@@ -51,8 +50,8 @@ class ClusterProfile:
 
     ranks: int
     compute: ComputeModel
-    network: Network
-    vector: Vector
+    network: NetworkModel
+    vector: VectorSize
     batch_size: int
     notes: Sequence[str] = ()
     """A sentence for each figure that says where it comes from."""
@@ -116,7 +115,7 @@ def read_cluster_profile(run_folder: Path, ranks: int | None = None) -> ClusterP
         )
     elif ranks < run.world_size:
         said.append(f"ranks: {ranks}, the first of {run.world_size} that were measured")
-    return ClusterProfile(ranks, Trace(_repeated(times, ranks)), network, vector, batch_size, said)
+    return ClusterProfile(ranks, RecordedStepTimes(_repeated(times, ranks)), network, vector, batch_size, said)
 
 
 # Step times
@@ -162,7 +161,7 @@ def _repeated(times: Sequence[Sequence[float]], ranks: int) -> list[list[float]]
 # Model
 
 
-def _vector(run_folder: Path, run: RunRecord) -> tuple[Vector, str]:
+def _vector(run_folder: Path, run: RunRecord) -> tuple[VectorSize, str]:
     path = run_folder / "model.safetensors"
     if path.exists():
         return _vector_of(path), "the floating-point tensors of model.safetensors"
@@ -174,10 +173,10 @@ def _vector(run_folder: Path, run: RunRecord) -> tuple[Vector, str]:
             "the vector was cut, coded or never sent."
         )
     n_bytes = sent / rounds / ring_bytes_sent(10**9, run.world_size) * 10**9 - _header_bytes(run.world_size)
-    return Vector(max(1, round(n_bytes / 4))), "from the bytes sent in each round"
+    return VectorSize(max(1, round(n_bytes / 4))), "from the bytes sent in each round"
 
 
-def _vector_of(path: Path) -> Vector:
+def _vector_of(path: Path) -> VectorSize:
     """Reads the file's header only: 8 bytes with its length, and JSON (huggingface.co/docs/safetensors)."""
     try:
         with open(path, "rb") as file:
@@ -189,25 +188,25 @@ def _vector_of(path: Path) -> Vector:
         raise ConfigurationError(f"{path} is not a model that a run has written: {error!r}.") from error
     if not elements:
         raise ConfigurationError(f"{path} holds no floating-point values, so nothing was averaged.")
-    return Vector(elements, 8 if any(entry["dtype"] == "F64" for entry in real) else 4)
+    return VectorSize(elements, 8 if any(entry["dtype"] == "F64" for entry in real) else 4)
 
 
 # Network
 
 
 def _network(
-    run_folder: Path, run: RunRecord, intervals: Sequence[dict[str, Any]], vector: Vector, ranks: int
-) -> tuple[Network, str]:
+    run_folder: Path, run: RunRecord, intervals: Sequence[dict[str, Any]], vector: VectorSize, ranks: int
+) -> tuple[NetworkModel, str]:
     """The network, and a phrase that says where its figures come from."""
-    condition = conditions.parse(run.condition)
+    condition = conditions.parse_condition(run.condition)
     source = f"the run's condition {run.condition}"
     if condition.bandwidth_bytes_per_s is not None and run.link_emulation != "none":
         link = condition.bandwidth_bytes_per_s
         # Network namespaces also carry frames and headers; links in user space carry only what the ranks send.
-        share = payload_share(link) if run.link_emulation == "namespaces" else 1.0
-        network = Network(ranks, share * link, latency_s=condition.latency_s)
+        share = payload_fraction(link) if run.link_emulation == "namespaces" else 1.0
+        network = NetworkModel(ranks, share * link, latency_s=condition.latency_s)
     elif condition.round_s is not None:
-        network = Network(ranks, math.inf)
+        network = NetworkModel(ranks, math.inf)
     else:
         network, source = _estimated(run_folder, run, intervals, vector, ranks)
     if condition.round_s is not None:
@@ -219,7 +218,7 @@ def _wire(run: RunRecord) -> Codec | None:
     return wire_named(run.wire or run.settings.get("wire", "fp32"))
 
 
-def _travelling_bytes(run: RunRecord, vector: Vector, fragments: int) -> float:
+def _travelling_bytes(run: RunRecord, vector: VectorSize, fragments: int) -> float:
     """The bytes of one of `fragments` fragments in the run's wire format."""
     wire, n = _wire(run), run.world_size
     return vector.nbytes / fragments if wire is None else n * chunk_bytes(wire, vector.elements // fragments, n)
@@ -239,7 +238,7 @@ def _why_unknown(run: RunRecord, rounds: Sequence[float]) -> str | None:
     return None
 
 
-def _first_bytes(run: RunRecord, vector: Vector) -> tuple[int, float]:
+def _first_bytes(run: RunRecord, vector: VectorSize) -> tuple[int, float]:
     """With how many fragments a run with `fragments="auto"` has begun, and the bytes of one of them."""
     own = run.settings.get("algorithm_settings")  # of a training loop of the user's own
     if own is None:
@@ -252,8 +251,8 @@ def _first_bytes(run: RunRecord, vector: Vector) -> tuple[int, float]:
 
 
 def _estimated(
-    run_folder: Path, run: RunRecord, intervals: Sequence[dict[str, Any]], vector: Vector, ranks: int
-) -> tuple[Network, str]:
+    run_folder: Path, run: RunRecord, intervals: Sequence[dict[str, Any]], vector: VectorSize, ranks: int
+) -> tuple[NetworkModel, str]:
     """A network on which the run's rounds would take as long as they did, with a ring all-reduce."""
     n = run.world_size
     rounds = _round_times(intervals, n)
@@ -276,11 +275,13 @@ def _estimated(
             s_per_byte = (min(rounds[1:least_rounds]) - late_s) / (first_bytes - n_bytes)
             fixed_s = late_s - s_per_byte * n_bytes
             if s_per_byte > 0 and fixed_s >= 0:
-                network = Network(ranks, messages / n / s_per_byte, latency_s=fixed_s / messages)
+                network = NetworkModel(ranks, messages / n / s_per_byte, latency_s=fixed_s / messages)
                 return network, _estimate(
                     network, f"rounds of {_cut(first_fragments)} at first and of {_cut(fragments)} later"
                 )
-    network = Network(ranks, n_bytes / late_s * ring_all_reduce_s(1.0, n, latency_s=0.0, bandwidth_bytes_per_s=1.0))
+    network = NetworkModel(
+        ranks, n_bytes / late_s * ring_all_reduce_s(1.0, n, latency_s=0.0, bandwidth_bytes_per_s=1.0)
+    )
     return network, (
         _estimate(network, f"rounds of {_cut(fragments)}, median {with_unit(late_s)}")
         + ". All of this time counts as bandwidth, because rounds of one size do not show the latency"
@@ -291,7 +292,7 @@ def _cut(fragments: int) -> str:
     return "the whole vector" if fragments == 1 else f"one of {fragments} fragments"
 
 
-def _estimate(network: Network, source: str) -> str:
+def _estimate(network: NetworkModel, source: str) -> str:
     assert isinstance(network.up_bytes_per_s, float) and isinstance(network.latency_s, float)
     latency = f" and {with_unit(network.latency_s)} latency" if network.latency_s else ""
     mbit_per_s = float(f"{network.up_bytes_per_s * 8 / 1e6:.3g}")

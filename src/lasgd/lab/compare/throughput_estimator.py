@@ -19,9 +19,9 @@ from lasgd.core.codec import wire as wire_named
 from lasgd.core.counters import RECENT_STEPS
 from lasgd.core.header import Column
 from lasgd.core.momentum import MIN_FRAGMENTS
+from lasgd.lab.cluster.compute_models import CHUNK, ComputeModel
 from lasgd.lab.compare.cluster_profile import ClusterProfile
-from lasgd.lab.simulator.compute_models import CHUNK, ComputeModel
-from lasgd.lab.simulator.simulation import Simulation, cluster_of, outcome, replicas_of
+from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster, collect_result, make_timing_replicas
 from lasgd.transport.cost import ring_bytes_sent
 
 ABOUT_EQUAL = 0.05
@@ -239,7 +239,7 @@ class Estimator:
         wire: str = "fp32",
     ) -> Estimate:
         """Simulates `steps` steps of each rank, each of which stands for `joined` local steps."""
-        simulation = Simulation(
+        simulation = SimulationConfig(
             algorithm,
             self.cluster.ranks,
             _Joined(self.compute, joined),
@@ -252,14 +252,14 @@ class Estimator:
             wire=wire,
             all_reduce=self.all_reduce,
         )
-        waits, replicas = Waits(self.cluster.ranks), replicas_of(simulation)
+        waits, replicas = Waits(self.cluster.ranks), make_timing_replicas(simulation)
         for replica in replicas:
             # Else a header passes every INITIAL_ROUND_INTERVAL_S until the first local step is over, which may wait for hours.
             replica.counters.recent_s[0] = joined * self.step_s
-        cluster, run_states = cluster_of(simulation, replicas, record=waits)
+        cluster, run_states = build_cluster(simulation, replicas, record=waits)
         cluster.run()
         waits.close()
-        run = outcome(cluster, run_states)
+        run = collect_result(cluster, run_states)
         # The limit is computed from the same steps, so that chance has no part in the ratio.
         alone_per_s = sum(rank.counters.samples / rank.compute_s for rank in run.ranks)
         agreed = run_states[0].round or run.rounds  # without those of the exact average at the end

@@ -9,7 +9,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from lasgd.lab.emulation.faults import Fault, parse
+from lasgd.lab.cluster.faults import Fault, parse_faults
 from lasgd.run_folder.progress import read_progress
 from lasgd.run_folder.step_log import Step, read_steps
 
@@ -72,7 +72,7 @@ def _there_at_end(run: Mapping[str, Any]) -> list[int]:
 
 def _expected_at_end(faults: Sequence[Mapping[str, Any]], ranks: int) -> list[int]:
     """Who must take part then: nobody is lost but those who were killed, and whoever was started has joined."""
-    planned = [parse(record["fault"]).planned[0] for record in faults if record["happened_s"] is not None]
+    planned = [parse_faults(record["fault"]).planned[0] for record in faults if record["happened_s"] is not None]
     started = range(ranks + sum(fault.kind == "join" for fault in planned))
     return sorted(set(started) - {fault.rank for fault in planned if fault.kind == "kill"})
 
@@ -133,7 +133,7 @@ def _windows(faults: Sequence[Mapping[str, Any]], folder: Path) -> list[tuple[in
     begun_s = lines[-1]["at"] - lines[-1]["elapsed_s"]
     windows = []
     for record in faults:
-        fault: Fault = parse(record["fault"]).planned[0]
+        fault: Fault = parse_faults(record["fault"]).planned[0]
         if fault.kind == "hang" and record["happened_s"] is not None:
             assert fault.rank is not None and fault.lasts_s is not None
             from_s = begun_s + record["happened_s"]

@@ -10,8 +10,8 @@ import jinja2
 import markupsafe
 
 from lasgd.errors import ConfigurationError
+from lasgd.lab.cluster.spec import parse_condition
 from lasgd.lab.compare.results import FILE as COMPARISON
-from lasgd.lab.emulation.conditions import parse
 from lasgd.lab.report import charts, tables
 from lasgd.lab.report import summary as words
 from lasgd.lab.report.comparison_data import ComparisonData, read_comparisons
@@ -144,7 +144,7 @@ def title(source: ComparisonData) -> str:
 def meaning(condition: str) -> str:
     """The parts that the name of a condition stands for; empty where the name lists them itself."""
     try:
-        spelt = parse(condition).in_full
+        spelt = parse_condition(condition).canonical
     except ConfigurationError:
         return ""
     return "" if set(spelt.split("+")) == set(condition.split("+")) else f"`{spelt}`"

@@ -51,14 +51,12 @@ from lasgd.core.requests import (
 )
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError, ProtocolError
-from lasgd.lab.simulator.averages import Averages
-from lasgd.lab.simulator.buckets import NO_OVERLAP, Buckets
-from lasgd.lab.simulator.clock import Clock
-from lasgd.lab.simulator.mailboxes import WAITING, Mailboxes, Waiting
-from lasgd.lab.simulator.network_models import Network
-from lasgd.lab.simulator.own_pace import OwnPace
-from lasgd.lab.simulator.process import Arrival, Process, Rank, ScheduledCall, Trace
-from lasgd.lab.simulator.spread import mean_replica
+from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, GradientBuckets
+from lasgd.lab.simulator.point_to_point import WAITING, Mailboxes, Waiting
+from lasgd.lab.simulator.rank_state import Arrival, OwnPace, Process, ScheduledCall, SimulatedRank, Trace
+from lasgd.lab.simulator.replica_means import Averages, mean_replica
+from lasgd.lab.simulator.virtual_clock import EventClock
 from lasgd.transport.cost import ring_bytes_sent
 
 AllReduceSeconds = Callable[[int, float], float]
@@ -78,15 +76,15 @@ class Means(Protocol):
 
 
 @dataclass(frozen=True)
-class Links:
+class CommunicationModel:
     """How long it takes the ranks to tell each other something."""
 
     all_reduce_s: AllReduceSeconds
     vector_bytes: int
     """Bytes of the whole vector."""
-    network: Network | None = None
+    network: NetworkModel | None = None
     """What carries the messages that ranks write to each other, for algorithms that have some."""
-    buckets: Buckets = NO_OVERLAP
+    buckets: GradientBuckets = NO_OVERLAP
     """How gradients are cut for their all-reduce, which then overlaps with the backward pass."""
     wire: Codec | None = None
     """The format in which means travel while the ranks' pace says so, unless they are asked for exactly."""
@@ -95,15 +93,15 @@ class Links:
 _ROW = Struct(f"{len(Column)}d")
 
 
-class Cluster:
+class SimulatedCluster:
     """Runs one algorithm on all ranks, once."""
 
     def __init__(
         self,
         algorithm: Algorithm,
-        ranks: Sequence[Rank],
+        ranks: Sequence[SimulatedRank],
         run_states: Sequence[RunState],
-        links: Links,
+        links: CommunicationModel,
         record: Trace | None = None,
         recorded_ranks: int | None = None,
         means: Means | None = None,
@@ -114,7 +112,7 @@ class Cluster:
         """
         if not ranks:
             raise ConfigurationError("a cluster needs at least one rank")
-        self.clock = Clock()
+        self.clock = EventClock()
         self.ended_s: float | None = None
         """When the end was agreed, or `stop` asked for it; on ranks that agree on nothing, when the first one ended."""
         self.average_s = 0.0
@@ -147,7 +145,7 @@ class Cluster:
         return self.clock.now_s
 
     @property
-    def present(self) -> Sequence[Rank]:
+    def present(self) -> Sequence[SimulatedRank]:
         """The ranks that take part at present."""
         return self.ranks
 

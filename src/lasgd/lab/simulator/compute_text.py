@@ -12,11 +12,11 @@ import os.path
 import re
 
 from lasgd.errors import unknown
-from lasgd.lab.emulation import conditions
-from lasgd.lab.emulation.quantities import Reader
-from lasgd.lab.simulator.compute_models import ComputeModel, Constant, LogNormal, Trace
+from lasgd.lab.cluster import spec as conditions
+from lasgd.lab.cluster.compute_models import ComputeModel, ConstantStepTime, LogNormalStepTime, RecordedStepTimes
+from lasgd.lab.cluster.spec_syntax import Reader
+from lasgd.lab.cluster.step_time_files import read_step_times
 from lasgd.lab.simulator.conditions import slowed
-from lasgd.lab.simulator.step_times import read_step_times
 
 _READ = Reader("compute")
 _EXAMPLE = "100ms, lognormal=100ms,sigma=0.2 or trace=FILE"
@@ -40,7 +40,7 @@ def parse_compute(text: str, world_size: int, seed: int) -> ComputeModel:
         if name not in _SLOWING:
             raise unknown(f"compute {text!r}: part", name, _SLOWING)
     model = _model(text, times, seed)
-    return slowed(model, conditions.parse("+".join(slowing)), world_size, seed) if slowing else model
+    return slowed(model, conditions.parse_condition("+".join(slowing)), world_size, seed) if slowing else model
 
 
 def _split(text: str) -> tuple[str, list[str]]:
@@ -63,11 +63,11 @@ def _model(text: str, part: str, seed: int) -> ComputeModel:
     if not equals:
         if name in _TIMES:
             _READ.refuse(part, f"`{name}` needs a value", _TRACE_EXAMPLE if name == "trace" else _LOG_NORMAL_EXAMPLE)
-        return Constant(_READ.duration_s(part or text, name, _EXAMPLE))
+        return ConstantStepTime(_READ.duration_s(part or text, name, _EXAMPLE))
     if name.casefold() == "trace":
         if not value:
             _READ.refuse(part, "no file is named", _TRACE_EXAMPLE)
-        return Trace(read_step_times(value))
+        return RecordedStepTimes(read_step_times(value))
     if name in _SLOWING:
         _READ.refuse(part, "the time of a step comes first", f"100ms+{part}")
     if name != "lognormal":
@@ -82,4 +82,4 @@ def _model(text: str, part: str, seed: int) -> ComputeModel:
     sigma = options[0].partition("=")[2].strip() if options else ""
     if not re.fullmatch(r"\d{1,9}\.?\d*|\.\d+", sigma, re.ASCII):
         _READ.refuse(part, f"sigma is {sigma!r}, not a positive decimal number", _LOG_NORMAL_EXAMPLE)
-    return LogNormal(_READ.duration_s(part, median, _LOG_NORMAL_EXAMPLE), float(sigma), seed)
+    return LogNormalStepTime(_READ.duration_s(part, median, _LOG_NORMAL_EXAMPLE), float(sigma), seed)

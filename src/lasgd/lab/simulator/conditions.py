@@ -6,13 +6,17 @@ import dataclasses
 import math
 
 from lasgd.errors import ConfigurationError
-from lasgd.lab.emulation.conditions import Condition
-from lasgd.lab.emulation.frames import ORDINARY_BYTES, mtu_bytes, payload_share
-from lasgd.lab.simulator.compute_models import ComputeModel, Constant, Stalls, Stragglers
-from lasgd.lab.simulator.network_models import Network
+from lasgd.lab.cluster.compute_models import (
+    ComputeModel,
+    ConstantStepTime,
+    StepTimesWithStalls,
+    StepTimesWithStragglers,
+)
+from lasgd.lab.cluster.network_model import ORDINARY_BYTES, NetworkModel, mtu_bytes, payload_fraction
+from lasgd.lab.cluster.spec import ClusterSpec
 
 SHARE_SPREAD = 0.2
-"""How unevenly messages that begin together share a link (`Network.share_spread`); see `Post` for the reason.
+"""How unevenly messages that begin together share a link (`NetworkModel.share_spread`); see `Post` for the reason.
 
 The value was chosen by comparison with measured runs of a parameter server: its workers take turns there, and with a
 much larger spread they would not do so in virtual time.
@@ -22,12 +26,12 @@ FIRST_FRAMES = 10
 
 
 def from_condition(
-    condition: Condition,
+    condition: ClusterSpec,
     world_size: int,
     seed: int,
     own_step_s: float | None = None,
-    own_network: Network | None = None,
-) -> tuple[ComputeModel, Network]:
+    own_network: NetworkModel | None = None,
+) -> tuple[ComputeModel, NetworkModel]:
     """The compute model and the network of `world_size` ranks under `condition`, with the stalls of `seed`.
 
     Where the condition has no `step=`, a step takes `own_step_s`. Where it has no `link=`, the network is `own_network`
@@ -45,10 +49,10 @@ def from_condition(
         )
     if condition.bandwidth_bytes_per_s is not None:
         link = condition.bandwidth_bytes_per_s
-        network = Network(world_size, link * payload_share(link), latency_s=condition.latency_s)
+        network = NetworkModel(world_size, link * payload_fraction(link), latency_s=condition.latency_s)
         frame_bytes = mtu_bytes(link)
     else:
-        network = own_network or Network(world_size, math.inf)
+        network = own_network or NetworkModel(world_size, math.inf)
         frame_bytes = ORDINARY_BYTES
     network = dataclasses.replace(
         network,
@@ -56,15 +60,15 @@ def from_condition(
         share_spread=SHARE_SPREAD,
         first_window_bytes=FIRST_FRAMES * frame_bytes,
     )
-    return slowed(Constant(step_s), condition, world_size, seed), network
+    return slowed(ConstantStepTime(step_s), condition, world_size, seed), network
 
 
-def slowed(model: ComputeModel, condition: Condition, world_size: int, seed: int) -> ComputeModel:
+def slowed(model: ComputeModel, condition: ClusterSpec, world_size: int, seed: int) -> ComputeModel:
     """`model` with the stragglers and stalls of `condition`. A straggler's stalls are as long as everybody's."""
     condition.check(world_size)
     factors = {rank: condition.factor(rank, world_size) for rank in range(world_size)}
     if slow := {rank: factor for rank, factor in factors.items() if factor != 1.0}:
-        model = Stragglers(model, slow)
+        model = StepTimesWithStragglers(model, slow)
     if condition.stall_probability:
-        model = Stalls(model, condition.stall_s, condition.stall_probability, seed)
+        model = StepTimesWithStalls(model, condition.stall_s, condition.stall_probability, seed)
     return model

@@ -1,4 +1,4 @@
-"""A virtual cluster whose ranks die, stand still, are cut off and join, as faults say (see lab/emulation/faults.py).
+"""A virtual cluster whose ranks die, stand still, are cut off and join, as faults say (see lab/cluster/faults.py).
 
 It does what real ranks do with a lighthouse (rendezvous/membership_service.py, runtime/membership/reconfiguration.py), by the same rules of core:
 
@@ -23,22 +23,22 @@ from lasgd.core.health import Health
 from lasgd.core.requests import AllReduceMean, Failure, NextRound
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError, LasgdError, PeerError
-from lasgd.lab.emulation.faults import Fault, Faults
-from lasgd.lab.simulator.cluster import Cluster
-from lasgd.lab.simulator.mailboxes import WAITING, Waiting
-from lasgd.lab.simulator.process import Arrival, Process, Rank, ScheduledCall
+from lasgd.lab.cluster.faults import Fault, FaultPlan
+from lasgd.lab.simulator.cluster import SimulatedCluster
+from lasgd.lab.simulator.point_to_point import WAITING, Waiting
+from lasgd.lab.simulator.rank_state import Arrival, Process, ScheduledCall, SimulatedRank
 from lasgd.rendezvous.membership_service import HEARTBEAT_TIMEOUT_S
 from lasgd.run_folder.records import FaultRecord
 from lasgd.runtime.membership.reconfiguration import MAX_STEPS_ALONE
 
 
-class ElasticCluster(Cluster):
+class ElasticCluster(SimulatedCluster):
     """Runs one algorithm on ranks upon which faults come. `ranks` has the founders first, and then those who will join.
 
     The agreement, `run_states[0]`, begins with the founders.
     """
 
-    def __init__(self, *arguments: Any, faults: Faults, **options: Any):
+    def __init__(self, *arguments: Any, faults: FaultPlan, **options: Any):
         """Raises ConfigurationError for an algorithm whose members cannot change."""
         super().__init__(*arguments, **options)
         if not self._algorithm.supports_elastic:
@@ -66,7 +66,7 @@ class ElasticCluster(Cluster):
                 self._after(fault.at.seconds, lambda fault=fault: self._befall(fault))
 
     @property
-    def present(self) -> Sequence[Rank]:
+    def present(self) -> Sequence[SimulatedRank]:
         """The ranks that take part at present."""
         return [self.ranks[rank] for rank in self._members]
 
@@ -289,7 +289,7 @@ class ElasticCluster(Cluster):
                 self._processes[rank].run_state = self._run_state  # so that it ends, too
 
 
-def happened(faults: Faults, cluster: Cluster) -> list[FaultRecord]:
+def happened(faults: FaultPlan, cluster: SimulatedCluster) -> list[FaultRecord]:
     """A record for every fault of a run that is over, in the order of the plan."""
     noted = list(cluster.happened) if isinstance(cluster, ElasticCluster) else []
     records = []

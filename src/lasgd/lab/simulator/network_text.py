@@ -18,8 +18,8 @@ import re
 from dataclasses import dataclass
 
 from lasgd.errors import unknown
-from lasgd.lab.emulation.quantities import BITS, Reader
-from lasgd.lab.simulator.network_models import Network, Nodes
+from lasgd.lab.cluster.network_model import NetworkModel, NodeTopology
+from lasgd.lab.cluster.spec_syntax import BITS, Reader
 
 _READ = Reader("network")
 _EXAMPLE = "20mbit or 100mbit,latency=20ms or up=10mbit,down=100mbit"
@@ -37,7 +37,7 @@ class _Link:
     latency_s: float | None
 
 
-def parse_network(text: str, world_size: int, joiners: int = 0) -> Network:
+def parse_network(text: str, world_size: int, joiners: int = 0) -> NetworkModel:
     """The network of `world_size` ranks that `text` describes; upper and lower case mean the same.
 
     It has room for `joiners` too, further ranks whose links are those that `text` gives all ranks.
@@ -58,11 +58,11 @@ def parse_network(text: str, world_size: int, joiners: int = 0) -> Network:
         ranks[rank] = own
     latency_s, places = link.latency_s or 0.0, world_size + joiners
     if not ranks:
-        return Network(
+        return NetworkModel(
             places, link.up_bytes_per_s, link.down_bytes_per_s, latency_s, nodes, backbone_bytes_per_s=backbone
         )
     links = [ranks.get(rank, link) for rank in range(places)]
-    return Network(
+    return NetworkModel(
         places,
         [each.up_bytes_per_s for each in links],
         [each.down_bytes_per_s for each in links],
@@ -72,7 +72,7 @@ def parse_network(text: str, world_size: int, joiners: int = 0) -> Network:
     )
 
 
-def _common(part: str, world_size: int) -> tuple[_Link, Nodes | None, float]:
+def _common(part: str, world_size: int) -> tuple[_Link, NodeTopology | None, float]:
     """Reads the first part: the link of every rank, the nodes if there are any, and the backbone's bandwidth."""
     options = _options(part, part, _OPTIONS, _EXAMPLE)
     backbone = _bandwidth(part, options["backbone"], "every rank") if "backbone" in options else math.inf
@@ -102,7 +102,7 @@ def _common(part: str, world_size: int) -> tuple[_Link, Nodes | None, float]:
         for name in ("latency", "inside-latency")
     )
     between = _bandwidth(part, options["between"], "every rank")
-    return _Link(inside, inside, latency_s), Nodes(size, between, between, inside_latency_s), backbone
+    return _Link(inside, inside, latency_s), NodeTopology(size, between, between, inside_latency_s), backbone
 
 
 def _rank(text: str, part: str, world_size: int) -> tuple[int, _Link]:

@@ -21,11 +21,18 @@ from lasgd.core.counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import EndReason
 from lasgd.errors import DivergenceError, LasgdError
-from lasgd.lab.emulation.injection import not_happened
+from lasgd.lab.emulation.fault_injection import missed_faults_error
 from lasgd.lab.simulator.elastic import happened
-from lasgd.lab.simulator.recipe_setup import StepTime, check_memory, opened, says_no_step, simulation_of, step_time
-from lasgd.lab.simulator.simulation import Simulated, cluster_of, outcome, replicas_of
-from lasgd.lab.simulator.spread import consensus_distance
+from lasgd.lab.simulator.recipe_setup import (
+    StepTime,
+    build_simulation,
+    check_memory,
+    default_step_time,
+    lacks_step_time,
+    load_workload,
+)
+from lasgd.lab.simulator.replica_means import consensus_distance
+from lasgd.lab.simulator.simulation import SimulationResult, build_cluster, collect_result, make_timing_replicas
 from lasgd.processes.cores import usable_cores
 from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.signals import STOP_SIGNALS, graceful_stop
@@ -133,9 +140,9 @@ class SimulatedRun:
         self.notes = Notes()
         if settings.model_bytes is None:
             display.status("opening data and model")
-        self.subject = opened(settings)
-        self.step_time: StepTime = step_time(settings, self.subject)
-        self.simulation = simulation_of(settings, self.subject, self.step_time.seconds)
+        self.subject = load_workload(settings)
+        self.step_time: StepTime = default_step_time(settings, self.subject)
+        self.simulation = build_simulation(settings, self.subject, self.step_time.seconds)
         self.ranks = self.simulation.slots
         if settings.no_gradients:
             check_memory(self.ranks)
@@ -152,12 +159,12 @@ class SimulatedRun:
         self._works: list[RecipeWork] = []
         self._pool: ThreadPoolExecutor | None = None
         self._first_step_s = self._end_s = self.begin_s
-        replicas = replicas_of(self.simulation) if settings.no_gradients else self._replicas_with_gradients()
+        replicas = make_timing_replicas(self.simulation) if settings.no_gradients else self._replicas_with_gradients()
         means = None
         if isinstance(replicas[0], Replica):
             means = MeanCollector(replicas[0].layout.size, replicas[0].layout.dtype)
             means.deliver_evaluations(self._save_mean)
-        self.cluster, self.run_states = cluster_of(
+        self.cluster, self.run_states = build_cluster(
             self.simulation,
             replicas,
             self._works,
@@ -205,7 +212,7 @@ class SimulatedRun:
         self.asked_to_stop = True
         self.cluster.stop()
 
-    def run(self) -> Simulated:
+    def run(self) -> SimulationResult:
         """Simulates until the agreed end and the last exact average, or until `stop`."""
         self.display.status("")
         self._first_step_s = time.monotonic()
@@ -224,15 +231,15 @@ class SimulatedRun:
                 f"virtual time {self.cluster.ended_s or 0:.6g} s, round {self.run_states[0].round}: every rank holds NaN or "
                 "Inf, so no mean is left to recover from. Lower the learning rate or lengthen the warm-up"
             )
-        return outcome(self.cluster, self.run_states)
+        return collect_result(self.cluster, self.run_states)
 
-    def finish(self, simulated: Simulated) -> int:
+    def finish(self, simulated: SimulationResult) -> int:
         """Evaluates the model and writes the results. Returns the exit code.
 
         Raises LasgdError if a fault has not happened.
         """
         was_interrupted, faults = self.cluster.was_stopped, happened(self.simulation.faults, self.cluster)
-        if not was_interrupted and (error := not_happened(faults)) is not None:
+        if not was_interrupted and (error := missed_faults_error(faults)) is not None:
             raise error
         identical = consensus = None
         if self._works and not was_interrupted:
@@ -240,7 +247,7 @@ class SimulatedRun:
             digests = {rank.replica.layout.content_digest() for rank in self.cluster.present}
             identical = len(digests) == 1
         # run.json names the step time that was measured or assumed, so that its settings give the same run again.
-        measured = {"compute": f"{self.step_time.seconds * 1e3:.6g}ms"} if says_no_step(self.settings) else {}
+        measured = {"compute": f"{self.step_time.seconds * 1e3:.6g}ms"} if lacks_step_time(self.settings) else {}
         results = Results(
             out=self.out,
             settings=self.settings,

@@ -14,14 +14,14 @@ from torch import nn
 
 from lasgd.core.layout import Layout
 from lasgd.errors import ConfigurationError
-from lasgd.lab.emulation.quantities import BYTES, Reader
-from lasgd.lab.simulator.compute_models import ComputeModel
+from lasgd.lab.cluster.compute_models import ComputeModel
+from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.lab.cluster.spec_syntax import BYTES, Reader
 from lasgd.lab.simulator.compute_text import parse_compute
 from lasgd.lab.simulator.conditions import from_condition, slowed
-from lasgd.lab.simulator.network_models import Network
 from lasgd.lab.simulator.network_text import parse_network
-from lasgd.lab.simulator.simulation import Simulation
-from lasgd.lab.simulator.timing_replica import Vector
+from lasgd.lab.simulator.simulation import SimulationConfig
+from lasgd.lab.simulator.timing_replica import VectorSize
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import TrainingBatchDataset
 from lasgd.recipe.data.dataset import ImageData
@@ -39,26 +39,26 @@ _READ = Reader("--model-bytes")
 class Subject:
     """What the simulated ranks average: a model with its data, or only a number of bytes (--model-bytes)."""
 
-    vector: Vector
+    vector: VectorSize
     data: ImageData | None = None
     model: nn.Module | None = None
 
 
-def opened(settings: SimulationSettings) -> Subject:
+def load_workload(settings: SimulationSettings) -> Subject:
     """Opens the data and makes the model on the chosen device. Raises ConfigurationError, DataError."""
     if settings.model_bytes is not None:
         text = settings.model_bytes
         n_bytes = _READ.quantity(text, text.strip().casefold(), "a size", BYTES, "102MB")
         if n_bytes < 4:
             _READ.refuse(text, "a vector needs at least one element of 4 bytes", "102MB")
-        return Subject(Vector(int(n_bytes) // 4))
+        return Subject(VectorSize(int(n_bytes) // 4))
     data = images_for(settings)
     model = make_model(settings, data).to(pick_device(settings.device))
     layout = Layout(model)
-    return Subject(Vector(layout.size, torch.finfo(layout.dtype).bits // 8), data, model)
+    return Subject(VectorSize(layout.size, torch.finfo(layout.dtype).bits // 8), data, model)
 
 
-def cluster(settings: SimulationSettings, own_step_s: float) -> tuple[ComputeModel, Network]:
+def build_cluster_models(settings: SimulationSettings, own_step_s: float) -> tuple[ComputeModel, NetworkModel]:
     """The compute model and the network that the settings describe. `own_step_s` is the step time if they give none.
 
     Raises ConfigurationError for settings that contradict each other or cannot be understood, and DataError for a trace
@@ -87,7 +87,7 @@ def cluster(settings: SimulationSettings, own_step_s: float) -> tuple[ComputeMod
     return compute, network
 
 
-def check_memory(ranks: int, replica: Vector | None = None, vectors: int = 1) -> None:
+def check_memory(ranks: int, replica: VectorSize | None = None, vectors: int = 1) -> None:
     """Raises ConfigurationError if the ranks do not fit into memory. Allocates nothing.
 
     Each rank holds this many `vectors` as large as a `replica`. Without a `replica`, ranks compute no gradients.
@@ -113,7 +113,7 @@ def available_bytes() -> int:
     return min(available, max(0, limit - used))
 
 
-def says_no_step(settings: SimulationSettings) -> bool:
+def lacks_step_time(settings: SimulationSettings) -> bool:
     """Whether neither --compute nor --condition says how long a local step takes."""
     return settings.compute in (None, "measured") and settings.condition.step_s is None
 
@@ -126,7 +126,7 @@ class StepTime:
     said: str  # where the figure comes from
 
 
-def step_time(settings: SimulationSettings, subject: Subject) -> StepTime:
+def default_step_time(settings: SimulationSettings, subject: Subject) -> StepTime:
     """The step time that `cluster` needs: measured here, or the default. Raises ConfigurationError."""
     if settings.compute != "measured":
         return StepTime(DEFAULT_STEP_S, "assumed, because neither --compute nor step= in --condition is given")
@@ -155,10 +155,10 @@ def _measured_step_s(settings: SimulationSettings, model: nn.Module, data: Image
     return statistics.median(seconds[2:])  # the first ones are slower
 
 
-def simulation_of(settings: SimulationSettings, subject: Subject, own_step_s: float) -> Simulation:
+def build_simulation(settings: SimulationSettings, subject: Subject, own_step_s: float) -> SimulationConfig:
     """The simulation that the settings describe. Raises ConfigurationError, DataError."""
-    compute, network = cluster(settings, own_step_s)
-    return Simulation(
+    compute, network = build_cluster_models(settings, own_step_s)
+    return SimulationConfig(
         algorithm_of(settings),
         ranks=settings.world_size,
         compute=compute,

@@ -2,9 +2,9 @@
 
     simulation = Simulation(registry.find("lasgd"), ranks=64, compute=Constant(0.1), network=Network(64, 2.5e6),
                             vector=Vector(391_466), samples=64 * 32 * 200)
-    simulated(simulation).samples_per_s
+    simulate(simulation).samples_per_s
 
-`cluster_of` is for runs with gradients too, which bring replicas and work of their own.
+`build_cluster` is for runs with gradients too, which bring replicas and work of their own.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ from lasgd.algorithms.registry import Algorithm
 from lasgd.core.codec import wire as wire_named
 from lasgd.core.counters import RankCounters
 from lasgd.core.run_state import RunState
-from lasgd.lab.emulation.faults import Faults
-from lasgd.lab.simulator.buckets import NO_OVERLAP, Buckets
-from lasgd.lab.simulator.cluster import Cluster, Links, Means
-from lasgd.lab.simulator.compute_models import ComputeModel, stall_s
+from lasgd.lab.cluster.compute_models import ComputeModel, stall_s
+from lasgd.lab.cluster.faults import FaultPlan
+from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.lab.simulator.cluster import CommunicationModel, Means, SimulatedCluster
+from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, GradientBuckets
 from lasgd.lab.simulator.elastic import ElasticCluster
-from lasgd.lab.simulator.network_models import Network
-from lasgd.lab.simulator.process import Rank, Trace, Work
-from lasgd.lab.simulator.timing_replica import TimingReplica, Vector
+from lasgd.lab.simulator.rank_state import SimulatedRank, Trace, Work
+from lasgd.lab.simulator.timing_replica import TimingReplica, VectorSize
 
 
 @dataclass(frozen=True)
-class Simulation:
+class SimulationConfig:
     """What is to run on which cluster."""
 
     algorithm: Algorithm
     ranks: int
     compute: ComputeModel
-    network: Network
-    vector: Vector
+    network: NetworkModel
+    vector: VectorSize
     """What is averaged, or as many gradients."""
     samples: int | None
     """Budget of all ranks together; None where it is in `seconds`."""
@@ -50,7 +50,7 @@ class Simulation:
     """How the averages travel."""
     all_reduce: str = "ring"
     """How the network all-reduces: one of network_models.METHODS."""
-    faults: Faults = field(default_factory=Faults)
+    faults: FaultPlan = field(default_factory=FaultPlan)
     """What befalls the ranks."""
 
     @property
@@ -70,7 +70,7 @@ class Simulation:
 
 
 @dataclass(frozen=True)
-class Simulated:
+class SimulationResult:
     """What came of a run."""
 
     virtual_s: float
@@ -78,7 +78,7 @@ class Simulated:
     samples: int
     rounds: int
     fragments: int
-    ranks: Sequence[Rank]
+    ranks: Sequence[SimulatedRank]
 
     @property
     def samples_per_s(self) -> float:
@@ -102,28 +102,28 @@ class Simulated:
         return sum(rank.counters.staleness.total_steps for rank in self.ranks) / merges if merges else 0.0
 
 
-def simulated(simulation: Simulation, record: Trace | None = None) -> Simulated:
+def simulate(simulation: SimulationConfig, record: Trace | None = None) -> SimulationResult:
     """Runs it without gradients. Raises ConfigurationError, and ProtocolError for ranks that wait for ever."""
-    cluster, run_states = cluster_of(simulation, replicas_of(simulation), record=record)
+    cluster, run_states = build_cluster(simulation, make_timing_replicas(simulation), record=record)
     cluster.run()
-    return outcome(cluster, run_states)
+    return collect_result(cluster, run_states)
 
 
-def replicas_of(simulation: Simulation) -> list[TimingReplica]:
+def make_timing_replicas(simulation: SimulationConfig) -> list[TimingReplica]:
     """A replica without values for every rank."""
     vector, batch_size, fragments = simulation.vector, simulation.batch_size, simulation.initial_fragments
     return [TimingReplica(vector, RankCounters(batch_size, rank), fragments) for rank in range(simulation.slots)]
 
 
-def cluster_of(
-    simulation: Simulation,
+def build_cluster(
+    simulation: SimulationConfig,
     replicas: Sequence[Any],
     works: Sequence[Work | None] | None = None,
     *,
     record: Trace | None = None,
     recorded_ranks: int | None = None,
     means: Means | None = None,
-) -> tuple[Cluster, list[RunState]]:
+) -> tuple[SimulatedCluster, list[RunState]]:
     """The cluster that will run it on `replicas`, and its agreements: one, or one of each rank."""
     algorithm, network = simulation.algorithm, simulation.network
     wire = algorithm.wire(simulation.wire)
@@ -141,7 +141,7 @@ def cluster_of(
         for _ in range(1 if algorithm.shares_run_state else simulation.ranks)
     ]
     ranks = [
-        Rank(
+        SimulatedRank(
             replica,
             simulation.compute.durations(rank),
             works[rank] if works else None,
@@ -149,18 +149,18 @@ def cluster_of(
         )
         for rank, replica in enumerate(replicas)
     ]
-    kind = partial(ElasticCluster, faults=simulation.faults) if simulation.faults else Cluster
+    kind = partial(ElasticCluster, faults=simulation.faults) if simulation.faults else SimulatedCluster
     cluster = kind(
         algorithm,
         ranks,
         run_states,
-        Links(
+        CommunicationModel(
             lambda n_bytes, share: network.all_reduce_s(
                 n_bytes, run_states[0].members, simulation.all_reduce, share=share
             ),
             simulation.vector.nbytes,
             network,
-            buckets=Buckets() if algorithm.averages_gradients else NO_OVERLAP,
+            buckets=GradientBuckets() if algorithm.averages_gradients else NO_OVERLAP,
             wire=wire_named(wire),
         ),
         record=record,
@@ -170,10 +170,10 @@ def cluster_of(
     return cluster, run_states
 
 
-def outcome(cluster: Cluster, run_states: Sequence[RunState]) -> Simulated:
+def collect_result(cluster: SimulatedCluster, run_states: Sequence[RunState]) -> SimulationResult:
     """Returns the figures of a cluster that has run."""
     own = sum(rank.counters.samples for rank in cluster.ranks)  # where ranks agree on nothing, nobody knows the sum
-    return Simulated(
+    return SimulationResult(
         virtual_s=max(rank.left_s or 0.0 for rank in cluster.ranks) if len(run_states) > 1 else cluster.ended_s or 0.0,
         samples=own if len(run_states) > 1 else run_states[0].samples,
         rounds=cluster.rounds,

@@ -15,7 +15,7 @@ from lasgd.core.health import Health
 from lasgd.core.requests import Contribution, Failure, Mean
 
 
-class Size(NamedTuple):
+class TensorSize(NamedTuple):
     """Stands for a tensor of which only the size matters. The operations that algorithms use leave it as it is."""
 
     elements: int
@@ -25,11 +25,11 @@ class Size(NamedTuple):
         """The number of elements."""
         return self.elements
 
-    def clone(self, *factors: float) -> Size:
+    def clone(self, *factors: float) -> TensorSize:
         """Returns the same size. Stands for operations on a single tensor."""
         return self
 
-    def copy_(self, other: Size, weight: float = 1.0, *, alpha: float = 1.0) -> Size:
+    def copy_(self, other: TensorSize, weight: float = 1.0, *, alpha: float = 1.0) -> TensorSize:
         """Returns the same size. Stands for operations with another tensor; raises ValueError if its size differs."""
         if other != self:
             raise ValueError(f"a vector of {self.elements} elements meets one of {other.elements}")
@@ -53,7 +53,7 @@ class SizedFragment:
 class TimingReplica:
     """One rank's replica in a run without gradients. Ranks with the same cut share its fragments."""
 
-    def __init__(self, vector: Vector, counters: RankCounters, fragments: int = 1):
+    def __init__(self, vector: VectorSize, counters: RankCounters, fragments: int = 1):
         self.counters = counters
         self._vector = vector
         self._is_frozen = False
@@ -169,11 +169,11 @@ class TimingReplica:
                 self._arrived.append(fragment.index)
 
 
-_NOTHING: Any = Size(0, 0)
+_NOTHING: Any = TensorSize(0, 0)
 _PRESENCE = Contribution(_NOTHING, weight=1.0)
 
 
-class Vector:
+class VectorSize:
     """The length of the vector that is averaged, and its cuts into fragments, which all ranks share."""
 
     def __init__(self, elements: int, element_bytes: int = 4):
@@ -199,6 +199,6 @@ class Vector:
         return self._cuts[fragments]
 
     def _fragment(self, index: int, begin: int, end: int) -> SizedFragment:
-        values: Any = Size(end - begin, (end - begin) * self.element_bytes)
+        values: Any = TensorSize(end - begin, (end - begin) * self.element_bytes)
         sent = Contribution(values, weight=1.0, begin=begin)
         return SizedFragment(index, begin, end, sent=sent, gradient=replace(sent, is_gradient=True))

@@ -17,8 +17,8 @@ from rich.console import Console
 
 import lasgd.errors
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.lab.emulation import links
-from lasgd.lab.emulation.injection import Injector, forget_faults, not_happened, what_happened
+from lasgd.lab.emulation import network_namespaces as links
+from lasgd.lab.emulation.fault_injection import FaultInjector, clear_fault_logs, missed_faults_error, read_fault_records
 from lasgd.processes.output import escape_controls, print_line
 from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.supervisor import RankExit, Supervisor
@@ -62,7 +62,7 @@ def launch(
     world_size = settings.world_size
     (out / "logs").mkdir(parents=True, exist_ok=True)
     write_json_atomically(out / "settings.json", settings.model_dump(mode="json"))
-    forget_faults(out)
+    clear_fault_logs(out)
     SharedFolder.forget(out)
     earlier_run = _stamp(out / "run.json")
 
@@ -86,18 +86,18 @@ def launch(
                 ranks.poll_callbacks.append(RunWatcher(out, display, replacements.notes).look)
             if settings.faults:
                 start_rank = None if replacements is None else replacements.start
-                ranks.poll_callbacks.append(Injector(settings.faults, out, ranks, network, start_rank).look)
+                ranks.poll_callbacks.append(FaultInjector(settings.faults, out, ranks, network, start_rank).look)
             outcome = ranks.wait_ended()
 
     for end in outcome.ended.values():
         _keep_traceback(out, end)
         if end.rank == 0 and end.code < 0:
             _tidy_terminal()
-    faults = what_happened(settings.faults, out)
+    faults = read_fault_records(settings.faults, out)
     reason = None if outcome.cause is None else _reason(outcome.cause, world_size, faults)
     interrupted = outcome.interrupted or any(end.code == INTERRUPTED for end in outcome.ended.values())
     if outcome.cause is None and not interrupted:
-        reason = not_happened(faults)
+        reason = missed_faults_error(faults)
     _complete_record(
         out,
         settings,
@@ -132,7 +132,7 @@ def _open_network(
     places = settings.replicas + sum(fault.kind == "join" for fault in settings.faults.planned)
     if condition.bandwidth_bytes_per_s is None or places == 1:
         return None, "none"
-    why_not = links.why_not_namespaces(condition.latency_s, places)
+    why_not = links.namespaces_unavailable_reason(condition.latency_s, places)
     if why_not is not None:
         if settings.elastic or settings.nodes is not None:
             what = "--elastic" if settings.elastic else "--nodes"

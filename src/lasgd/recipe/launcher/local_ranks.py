@@ -6,7 +6,7 @@ import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from lasgd.lab.emulation.links import ShapedNetwork
+from lasgd.lab.emulation.network_namespaces import ShapedNetwork
 from lasgd.processes.cores import usable_cores
 from lasgd.processes.supervisor import RankCommand
 

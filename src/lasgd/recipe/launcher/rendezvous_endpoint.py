@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from lasgd.errors import ConfigurationError
-from lasgd.lab.emulation.links import ShapedNetwork
+from lasgd.lab.emulation.network_namespaces import ShapedNetwork
 from lasgd.network.secret import Secret
 from lasgd.network.store_client import StoreClient
 from lasgd.network.store_server import StoreServer

@@ -1,0 +1,392 @@
+"""Links of a given speed between ranks on one machine, each of which runs in a network namespace. Linux only, as root.
+
+    parent's namespace       hub                                     rank 0
+    lasgd<pid>n0 ───────── host ─┬─ bridge0                          link0
+    host_address                 ├─ r0  tbf: rank 0's download ───── tbf: rank 0's upload
+                                 ├─ r1  ...
+
+The kernel's token bucket filter (tbf) limits each link in both directions. The bridge has its own namespace, so the
+machine's firewall and forwarding rules do not affect the ranks and need no change. Namespaces are named
+`lasgd-<pid>-<start time>-<number>-<role>`, after the process that made them. If that process was killed, they are
+removed when the next network is made.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import os
+import re
+import shlex
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from ipaddress import IPv4Interface, IPv4Network, ip_network
+from pathlib import Path
+from types import TracebackType
+from typing import NoReturn
+
+from lasgd.errors import ConfigurationError
+from lasgd.lab.cluster.network_model import bucket_bytes, mtu_bytes
+
+MAX_RANKS = 64
+"""The largest number of ranks in one network."""
+
+_DEVICE = "link0"  # the rank's end of its link, with the same name in every namespace
+_COMMAND_TIMEOUT_S = 10.0
+_LOCK = Path("/run/lasgd-network.lock")  # never removed, because another process may just be opening it
+_NAME = re.compile(r"lasgd-(\d+)-(\d+)-(\d+)-\w+")  # pid, start time, number
+# 198.18/15 is reserved for benchmarks (RFC 2544) and hardly ever in use; if it is, private addresses serve instead.
+_BLOCKS = (IPv4Network("198.18.0.0/15"), IPv4Network("10.192.0.0/15"))
+_probes = itertools.count()
+
+
+def namespaces_unavailable_reason(latency_s: float = 0.0, world_size: int = 1) -> str | None:
+    """Tells the user why this machine cannot emulate links by network namespaces; None if it can.
+
+    Tries it out in a namespace that it removes again, which takes some 50 ms.
+    """
+    if sys.platform != "linux":
+        return f"network namespaces exist on Linux only, and this is {sys.platform}"
+    if os.geteuid() != 0:
+        return "network namespaces need root"
+    if world_size > MAX_RANKS:
+        return f"network namespaces are made for {MAX_RANKS} ranks at most"
+    try:
+        for tool in ("ip", "tc"):
+            _path_of(tool)
+        probe = _Names(number=0).namespace(f"probe{next(_probes)}")
+        with _locked():
+            remove_leftovers()
+        try:
+            _ip(f"netns add {probe}")
+            _ip(f"-n {probe} link add name bridge0 type bridge")
+            _ip(f"-n {probe} link add name port0 type veth peer name {_DEVICE}")
+            _shape(probe, _DEVICE, 2.5e6)
+            if latency_s:
+                try:
+                    _shape(probe, device="port0", bandwidth_bytes_per_s=2.5e6, latency_s=latency_s)
+                except ConfigurationError as error:
+                    return f"latency needs the kernel's netem, which does not work here: {error}"
+        finally:
+            _remove([probe])
+    except (ConfigurationError, OSError) as error:
+        return str(error)
+    return None
+
+
+class ShapedNetwork:
+    """One link for each rank, with `bandwidth_bytes_per_s` each way. The network exists within a `with` block.
+
+        with ShapedNetwork(4, 2.5e6) as network:
+            Popen([*network.command_prefix(rank), ...], env={**os.environ, **network.environment(rank)})
+
+    Ranks reach each other at `rank_address`, and the parent process at `host_address`, where its store must listen.
+    They reach nothing else: no name server, no downloads. The parent's own link is not limited. Several networks may
+    exist at the same time, in one process or in many.
+    """
+
+    host_address: str
+    """The parent's IPv4 address on this network, within the `with` block."""
+
+    def __init__(self, world_size: int, bandwidth_bytes_per_s: float, latency_s: float = 0.0) -> None:
+        """`latency_s` is the time from one rank to another, one way; it needs the kernel's netem.
+
+        Raises ConfigurationError if `world_size` is not 1 to 64 or the bandwidth is not positive.
+        """
+        if not 1 <= world_size <= MAX_RANKS:
+            raise ConfigurationError(f"{world_size} ranks on emulated links; expected 1 to {MAX_RANKS}.")
+        if not bandwidth_bytes_per_s > 0 or latency_s < 0:
+            raise ConfigurationError(
+                f"an emulated link of {bandwidth_bytes_per_s} bytes/s and {latency_s} s latency; expected a positive "
+                f"bandwidth and a latency of at least 0."
+            )
+        self.world_size, self.bandwidth_bytes_per_s, self.latency_s = world_size, bandwidth_bytes_per_s, latency_s
+        self._names: _Names | None = None
+        self._subnet = _BLOCKS[0]
+
+    def __enter__(self) -> ShapedNetwork:
+        """Makes the network. If the machine does not allow it, removes all parts and raises ConfigurationError."""
+        if self._names is not None:
+            raise ConfigurationError("this emulated network is in use already; make one ShapedNetwork for each run.")
+        try:
+            with _locked():
+                remove_leftovers()
+                self._names = _Names(_free_number())
+                self._subnet = _free_subnet()
+                self._make(self._names)
+            self._check_reachable()
+        except BaseException:
+            with contextlib.suppress(ConfigurationError):  # the first error explains more
+                self.close()
+            raise
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        """Removes the network. Processes that still run in it lose their links."""
+        try:
+            self.close()
+        except ConfigurationError as not_removed:
+            if error is None:
+                raise
+            error.add_note(f"Besides, {not_removed}")
+
+    def close(self) -> None:
+        """Removes the network; a second call does nothing. Raises ConfigurationError if a part of it remains."""
+        names, self._names = self._names, None
+        if names is not None:
+            names.remove()
+
+    def command_prefix(self, rank: int) -> list[str]:
+        """The words to put before a rank's command, so that it runs in the rank's namespace. Its pid stays the same."""
+        return [_path_of("ip"), "netns", "exec", self._existing.namespace(f"r{self._checked(rank)}")]
+
+    def environment(self, rank: int) -> dict[str, str]:
+        """Environment variables that make the rank's collectives use its link."""
+        self._checked(rank)
+        # Ranks cannot reach a name server, and torch would warn of that whenever a rank opens its store.
+        quiet = os.environ.get("TORCH_CPP_LOG_LEVEL", "ERROR")
+        return {"GLOO_SOCKET_IFNAME": _DEVICE, "NCCL_SOCKET_IFNAME": _DEVICE, "TORCH_CPP_LOG_LEVEL": quiet}
+
+    def rank_address(self, rank: int) -> str:
+        """The rank's IPv4 address on this network."""
+        return str(self._subnet[2 + self._checked(rank)])
+
+    def cut(self, sides: Sequence[Sequence[int]]) -> None:
+        """Separates the sides: ranks reach only their own. The parent and ranks in no side stay with the first one.
+
+        What is on its way arrives when the links are whole again, as TCP repeats it.
+        """
+        for side in sides[1:]:
+            self._hub(f"link add name cut{side[0]} type bridge")
+            self._hub(f"link set cut{side[0]} up")
+            for rank in side:
+                self._hub(f"link set r{self._checked(rank)} master cut{side[0]}")
+
+    def heal(self, sides: Sequence[Sequence[int]]) -> None:
+        """Ends a `cut` into these sides."""
+        for side in sides[1:]:
+            for rank in side:
+                self._hub(f"link set r{rank} master bridge0")
+            self._hub(f"link del cut{side[0]}")
+
+    def _hub(self, command: str) -> None:
+        _ip(f"-n {self._existing.namespace('hub')} {command}")
+
+    @property
+    def _existing(self) -> _Names:
+        if self._names is None:
+            raise ConfigurationError("this emulated network does not exist; use ShapedNetwork in a `with` statement.")
+        return self._names
+
+    def _checked(self, rank: int) -> int:
+        if not 0 <= rank < self.world_size:
+            raise ConfigurationError(f"there is no rank {rank} among {self.world_size} ranks.")
+        return rank
+
+    def _make(self, names: _Names) -> None:
+        hub, bits = names.namespace("hub"), self._subnet.prefixlen
+        mtu = mtu_bytes(self.bandwidth_bytes_per_s)
+        self.host_address = str(self._subnet[1])
+        _ip(f"netns add {hub}")
+        _ip(f"-n {hub} link set lo up")
+        _ip(f"-n {hub} link add name bridge0 type bridge")
+        _ip(f"-n {hub} link set bridge0 up")
+        _ip(f"link add name {names.device} type veth peer name host netns {hub}")
+        _ip(f"-n {hub} link set host master bridge0 up")
+        _ip(f"addr add {self.host_address}/{bits} dev {names.device}")
+        _ip(f"link set {names.device} up")
+        for rank in range(self.world_size):
+            namespace, port = names.namespace(f"r{rank}"), f"r{rank}"
+            _ip(f"netns add {namespace}")
+            _ip(f"-n {namespace} link set lo up")
+            _fill_links(namespace)
+            _ip(f"-n {hub} link add name {port} type veth peer name {_DEVICE} netns {namespace}")
+            _ip(f"-n {hub} link set {port} mtu {mtu} master bridge0 up")
+            _ip(f"-n {namespace} addr add {self.rank_address(rank)}/{bits} dev {_DEVICE}")
+            _ip(f"-n {namespace} link set {_DEVICE} mtu {mtu} up")
+            _shape(hub, port, self.bandwidth_bytes_per_s)
+            _shape(namespace, _DEVICE, self.bandwidth_bytes_per_s, self.latency_s)  # latency at the sender's end only
+
+    def _check_reachable(self) -> None:
+        """Raises ConfigurationError if rank 0 cannot connect to the parent; without this check, ranks would hang."""
+        connect = "import socket, sys; socket.create_connection((sys.argv[1], int(sys.argv[2])), 5)"
+        with socket.create_server((self.host_address, 0)) as server:
+            port = server.getsockname()[1]
+            try:
+                _run(*self.command_prefix(0), sys.executable, "-I", "-S", "-c", connect, self.host_address, str(port))
+            except ConfigurationError as error:
+                raise ConfigurationError(
+                    f"ranks in network namespaces cannot connect to {self.host_address} on this machine. If a firewall "
+                    f"drops what comes in on the devices lasgd*, let it pass; or run without root, and links are "
+                    f"emulated in user space."
+                ) from error
+
+
+def remove_leftovers() -> None:
+    """Removes the networks of processes that have died. Raises ConfigurationError if one cannot be removed."""
+    made = {tuple(map(int, found.groups())) for found in map(_NAME.fullmatch, _namespaces()) if found}
+    for pid, start, number in sorted(made):
+        if _start_time(pid) != start:
+            _Names(number, pid, start).remove()
+
+
+class _Names:
+    """The names in one network. They contain the process's start time, because its pid may be used again later."""
+
+    def __init__(self, number: int, pid: int | None = None, start: int | None = None) -> None:
+        pid = os.getpid() if pid is None else pid
+        start = _start_time(pid) if start is None else start
+        self.prefix = f"lasgd-{pid}-{start}-{number}-"
+        self.device = f"lasgd{pid}n{number}"  # pid < 2**22 and number < 100 stay within the kernel's 15 characters
+
+    def namespace(self, role: str) -> str:
+        return self.prefix + role
+
+    def remove(self) -> None:
+        _remove([name for name in _namespaces() if name.startswith(self.prefix)], self.device)
+
+
+def _start_time(pid: int) -> int | None:
+    """The time at which the process started, in clock ticks since boot; None if it is dead or a zombie."""
+    try:
+        # The file reads `pid (name) state ...`. The start time is field 22; the name may contain brackets and spaces.
+        fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
+    except OSError:
+        return None
+    return None if fields[0] in "ZX" else int(fields[19])
+
+
+def _namespaces() -> set[str]:
+    return {line.split()[0] for line in _ip("netns list").splitlines() if line.strip()}
+
+
+def _devices() -> set[str]:
+    return {device["ifname"] for device in json.loads(_ip("-j link show") or "[]") if device}
+
+
+def _remove(namespaces: Iterable[str], device: str = "") -> None:
+    """Removes the namespaces, with the devices in them, and the parent's `device`, if they exist.
+
+    After an error it goes on with the others. Raises the first error if anything remains.
+    """
+    namespaces = set(namespaces)
+
+    def left() -> list[str]:
+        # The device would disappear with its namespace, but only some time later; deleting it takes effect at once.
+        devices = _devices() & {device} if device else ()
+        return [f"link del {device}" for _ in devices] + [f"netns del {n}" for n in sorted(namespaces & _namespaces())]
+
+    failed: list[ConfigurationError] = []
+    for command in left():
+        try:
+            _ip(command)
+        except ConfigurationError as error:
+            failed.append(error)
+    if failed and left():
+        raise failed[0]
+
+
+def _free_number() -> int:
+    """The first number that none of this process's networks has."""
+    devices, namespaces = _devices(), _namespaces()
+    for number in range(100):
+        names = _Names(number)
+        if names.device not in devices and not any(name.startswith(names.prefix) for name in namespaces):
+            return number
+    raise ConfigurationError("this process has 100 emulated networks already; close some of them.")
+
+
+def _free_subnet() -> IPv4Network:
+    """A subnet that no device and no route of this machine uses."""
+    used = [
+        IPv4Interface(f"{address['local']}/{address['prefixlen']}").network
+        for device in json.loads(_ip("-j -4 addr show") or "[]")
+        for address in device.get("addr_info", [])
+    ]
+    for route in json.loads(_ip("-j -4 route show table all") or "[]"):
+        with contextlib.suppress(ValueError):  # `default` is no network
+            network = ip_network(route.get("dst", ""), strict=False)
+            if isinstance(network, IPv4Network) and network.prefixlen >= 8:  # a tunnel may take half of all addresses
+                used.append(network)
+    for block in _BLOCKS:
+        subnets = list(block.subnets(new_prefix=24))
+        first = os.getpid() % len(subnets)  # containers do not see each other's devices, and so rarely choose the same
+        for subnet in subnets[first:] + subnets[:first]:
+            if not any(subnet.overlaps(network) for network in used):
+                return subnet
+    raise ConfigurationError(f"no free subnet for emulated links in {' and '.join(map(str, _BLOCKS))}.")
+
+
+def _shape(namespace: str, device: str, bandwidth_bytes_per_s: float, latency_s: float = 0.0) -> None:
+    burst, limit = bucket_bytes(bandwidth_bytes_per_s)
+    rate_bits_per_s = round(bandwidth_bytes_per_s * 8)
+    add = f"-n {namespace} qdisc add dev {device}"
+    _run("tc", *f"{add} root handle 1: tbf rate {rate_bits_per_s}bit burst {burst}b limit {limit}b".split())
+    if latency_s:
+        packets = 1000 + round((limit + bandwidth_bytes_per_s * latency_s) / 1000)  # room for all that is delayed
+        delay_us = max(1, round(latency_s * 1e6))
+        _run("tc", *f"{add} parent 1:1 handle 10: netem delay {delay_us}us limit {packets}".split())
+
+
+def _fill_links(namespace: str) -> None:
+    """Makes TCP find its rate by filling the link's queue (Reno), if the system allows this choice.
+
+    BBR, the default of some systems, sends as fast as it has measured the link to be. In a ring, where every link waits
+    for another, it measures too little: all-reduces took longer with BBR, and their times varied.
+    """
+    with contextlib.suppress(ConfigurationError):
+        choose = "echo reno > /proc/sys/net/ipv4/tcp_congestion_control"
+        _run("ip", "netns", "exec", namespace, "sh", "-c", choose)
+
+
+@contextlib.contextmanager
+def _locked() -> Iterator[None]:
+    """Lets only one process at a time look for free names and subnets, and take them."""
+    import fcntl
+
+    with _LOCK.open("w") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)  # the time-outs of its commands limit how long a process holds the lock
+        yield
+
+
+def _path_of(tool: str) -> str:
+    path = shutil.which(tool) or shutil.which(tool, path="/usr/sbin:/sbin:/usr/bin:/bin")
+    if path is None:
+        raise ConfigurationError(f"the command `{tool}` is not installed (on Debian: package iproute2)")
+    return path
+
+
+def _ip(arguments: str) -> str:
+    return _run("ip", *arguments.split())
+
+
+def _run(*command: str) -> str:
+    """Runs `ip` or `tc` and returns its output. Raises a ConfigurationError that shows the command and its message."""
+    path = command[0] if "/" in command[0] else _path_of(command[0])
+    try:
+        done = subprocess.run(
+            [path, *command[1:]],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=_COMMAND_TIMEOUT_S,
+            env={**os.environ, "LC_ALL": "C"},
+        )
+    except subprocess.TimeoutExpired as error:
+        _refuse(command, f"did not end within {_COMMAND_TIMEOUT_S:g} s", error)
+    except OSError as error:
+        _refuse(command, f"could not be started: {error}", error)
+    if done.returncode != 0:
+        said = " ".join((done.stderr or done.stdout).split())
+        _refuse(command, f"failed (exit {done.returncode}): {said or 'no message'}", None)
+    return done.stdout
+
+
+def _refuse(command: tuple[str, ...], why: str, cause: BaseException | None) -> NoReturn:
+    raise ConfigurationError(f"emulated network: `{shlex.join(command)}` {why}") from cause
