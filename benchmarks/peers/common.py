@@ -38,7 +38,7 @@ from lasgd.recipe.evaluation import SavedMean, SavedMeans
 from lasgd.recipe.results import Results
 from lasgd.recipe.resume import StartingPoint
 from lasgd.recipe.settings import Settings
-from lasgd.recipe.setup import budget, images_for, make_model, make_optimizer, seed_of_rank
+from lasgd.recipe.setup import budget, make_model, make_optimizer, open_dataset, rank_seed
 from lasgd.recording.rank_recorder import RankReport, wait_reports
 from lasgd.run_folder.records import LinkEmulation, RankRecord, RunRecord, StalenessSteps
 from lasgd.run_folder.timeline import Timeline
@@ -97,7 +97,7 @@ class Run:
         self.settings, self.out, self.link_emulation = settings, out, link_emulation
         self.group = c10d.connect(settings.start_timeout_s)
         self.rank, self.world_size = self.group.rank, self.group.world_size
-        self.data = images_for(settings)
+        self.data = open_dataset(settings)
         self.model: nn.Module = make_model(settings, self.data)
         self.budget = budget(settings, self.data)
         """Samples of all ranks together."""
@@ -140,7 +140,7 @@ class Run:
 
     def batches(self) -> Iterator[Batch]:
         """This rank's batches, without end. The clock starts when every rank has its first."""
-        torch.manual_seed(seed_of_rank(self.settings, self.rank))
+        torch.manual_seed(rank_seed(self.settings, self.rank))
         source = training_batches(
             self.data,
             seed=self.settings.seed,

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from lasgd.core.momentum import MAX_LOCAL_MOMENTUM, default_outer_momentum, local_hyperparameters
 from lasgd.recipe.settings import Settings
-from lasgd.recipe.setup import algorithm_of
+from lasgd.recipe.setup import make_algorithm
 
 
 @given(st.floats(0.0, 0.99))
@@ -58,7 +58,7 @@ def test_momentum_that_lengthens_no_step_is_left_alone():
 
 
 def of_mean(settings: Settings) -> float:
-    return getattr(algorithm_of(settings).settings, "outer_momentum", 0.0)
+    return getattr(make_algorithm(settings).settings, "outer_momentum", 0.0)
 
 
 @pytest.mark.parametrize(
@@ -80,10 +80,10 @@ def of_mean(settings: Settings) -> float:
 )
 def test_settings_share_momentum_out_for_lasgd_alone_and_only_where_it_is_cut(given_, ranks, mean):
     settings = Settings.model_validate(given_)
-    assert settings.momentum_of_ranks == pytest.approx(ranks)
+    assert settings.local_momentum == pytest.approx(ranks)
     assert of_mean(settings) == pytest.approx(mean)
 
 
 def test_auto_does_not_go_below_the_least_number_of_fragments_with_it():
-    assert algorithm_of(Settings()).min_fragments == 4
-    assert algorithm_of(Settings(outer_momentum=0)).min_fragments == 1
+    assert make_algorithm(Settings()).min_fragments == 4
+    assert make_algorithm(Settings(outer_momentum=0)).min_fragments == 1

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from lasgd.errors import ConfigurationError
-from lasgd.recipe.models import BUILT_IN, StandardisedConv2d, build_model, check_model
+from lasgd.recipe.models import BUILT_IN, WeightStandardizedConv2d, build_model, check_model
 from lasgd.recipe.settings import BUILT_IN_MODELS
 
 
@@ -184,7 +184,7 @@ def test_a_model_that_does_not_fit_the_data_is_told_before_the_first_step():
 
 def test_a_standardised_filter_is_used_with_mean_zero_and_length_one_whatever_its_parameters():
     torch.manual_seed(0)
-    conv = StandardisedConv2d(3, 4, 3, bias=False)
+    conv = WeightStandardizedConv2d(3, 4, 3, bias=False)
     images = torch.randn(2, 3, 8, 8)
     before = conv(images)
     with torch.no_grad():
@@ -196,14 +196,14 @@ def test_a_standardised_filter_is_used_with_mean_zero_and_length_one_whatever_it
 
 
 def test_a_standardised_filter_of_zeros_gives_zeros_and_a_finite_gradient():
-    conv = StandardisedConv2d(3, 4, 3, bias=False)
+    conv = WeightStandardizedConv2d(3, 4, 3, bias=False)
     nn.init.zeros_(conv.weight)
     out = conv(torch.randn(2, 3, 8, 8))
     out.square().sum().backward()
     assert not out.any() and conv.weight.grad.isfinite().all()
 
 
-@pytest.mark.parametrize("norm, kind", [("group", StandardisedConv2d), ("batch", nn.Conv2d)])
+@pytest.mark.parametrize("norm, kind", [("group", WeightStandardizedConv2d), ("batch", nn.Conv2d)])
 def test_residual_networks_standardise_their_convolutions_with_group_norm_only(norm, kind):
     model = build_model("resnet20", num_classes=10, channels=3, norm=norm)
     kinds = {type(module) for module in model.modules() if isinstance(module, nn.Conv2d)}

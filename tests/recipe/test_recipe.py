@@ -84,7 +84,7 @@ def test_a_moving_average_soon_forgets_where_training_began_and_what_was_no_numb
     model[0].weight.data.fill_(torch.nan)
     average.step_done()
     model[0].weight.data.fill_(2.0)
-    average.begin_anew()
+    average.reset_to_model()
     assert weight.item() == 2.0
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from lasgd.lab.simulator.stability_analysis import MeanStabilityModel, ReplicaDriftModel
 from lasgd.recipe.display.live import warnings
-from lasgd.recipe.stability_margin import MIN_ROOM, room, room_of
+from lasgd.recipe.stability_margin import MIN_STABILITY_MARGIN, room, run_stability_margin
 
 
 def run(staleness: float, rounds: int, cut: int, steps: int = 1000, ranks: int = 2, **settings) -> dict:
@@ -40,7 +40,7 @@ def run(staleness: float, rounds: int, cut: int, steps: int = 1000, ranks: int =
 def test_room_is_little_where_learning_was_clearly_worse(
     momentum, outer, fragments, staleness, steps_per_round, is_enough
 ):
-    assert (min(room(momentum, outer, fragments, staleness, steps_per_round)) >= MIN_ROOM) is is_enough
+    assert (min(room(momentum, outer, fragments, staleness, steps_per_round)) >= MIN_STABILITY_MARGIN) is is_enough
 
 
 def test_room_is_either_limit_over_that_of_synchronous_sgd():
@@ -56,28 +56,30 @@ def test_room_can_be_told_of_very_long_cycles():
 
 
 def test_momentum_is_taken_as_it_was_shared_out():
-    assert room_of(run(2.0, 1000, 10)) == room(0.5, 0.8, 10, 2, 1.0)
-    assert room_of(run(2.0, 1000, 10, outer_momentum=0.0)) == room(0.9, 0.0, 10, 2, 1.0)
-    assert room_of(run(11.0, 100, 1, fragments=1)) == room(0.9, 0.0, 1, 11, 10.0)
+    assert run_stability_margin(run(2.0, 1000, 10)) == room(0.5, 0.8, 10, 2, 1.0)
+    assert run_stability_margin(run(2.0, 1000, 10, outer_momentum=0.0)) == room(0.9, 0.0, 10, 2, 1.0)
+    assert run_stability_margin(run(11.0, 100, 1, fragments=1)) == room(0.9, 0.0, 1, 11, 10.0)
 
 
 def test_the_rank_whose_means_came_latest_counts():
-    assert room_of(run(11.0, 100, 1, fragments=1, ranks=4)) == room_of(run(11.0, 100, 1, fragments=1, ranks=2))
+    assert run_stability_margin(run(11.0, 100, 1, fragments=1, ranks=4)) == run_stability_margin(
+        run(11.0, 100, 1, fragments=1, ranks=2)
+    )
 
 
 def test_one_rank_waits_for_nobody_s_average():
-    assert room_of(run(11.0, 100, 1, fragments=1, ranks=1)) is None
+    assert run_stability_margin(run(11.0, 100, 1, fragments=1, ranks=1)) is None
 
 
 @pytest.mark.parametrize(
     "changes", [{"algorithm": "sync_sgd"}, {"settings": {}}, {"settings": None}, {"fragments": None}, {"ranks": []}]
 )
 def test_nothing_is_said_of_what_is_no_run_of_late_averages(changes):
-    assert room_of(run(11.0, 100, 1) | changes) is None
+    assert run_stability_margin(run(11.0, 100, 1) | changes) is None
 
 
 def test_a_run_without_a_round_says_nothing():
-    assert room_of(run(0.0, 0, 1)) is None
+    assert run_stability_margin(run(0.0, 0, 1)) is None
 
 
 BESIDE = {"replicas_identical": True, "padding_overrun": 0.0}

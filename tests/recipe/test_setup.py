@@ -9,7 +9,7 @@ from PIL import Image
 from lasgd.errors import ConfigurationError
 from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.settings import Settings
-from lasgd.recipe.setup import budget, images_for, make_model
+from lasgd.recipe.setup import budget, make_model, open_dataset
 
 DIGITS = open_data("digits")
 
@@ -58,7 +58,7 @@ def test_a_run_trains_on_larger_parts_if_its_budget_is_a_short_one(tmp_path):
 
     def kind(**budget):
         settings = Settings(data=str(tmp_path), image_size=16, ranks=1, batch_size=1, **budget)
-        return images_for(settings).augmentation
+        return open_dataset(settings).augmentation
 
     assert kind(samples=10) == "large crop and flip"
     assert kind(epochs=90) == kind(seconds=5) == "crop and flip"

@@ -37,7 +37,7 @@ def saved(parts: list[Components]) -> list[Components]:
 
 def load(parts: Components, states: list[Components]) -> None:
     """As docs/tutorials/training-loop.md says."""
-    for name, state in parts["averaging"].part_of(states).items():
+    for name, state in parts["averaging"].reshard_checkpoint(states).items():
         parts[name].load_state_dict(state)
 
 
@@ -120,7 +120,7 @@ def test_the_run_goes_on_to_its_end_with_identical_replicas(of_three, ranks):
 def test_as_many_ranks_as_before_get_their_own_parts_as_they_were(of_three):
     everyone = attached(3)
     for r, parts in enumerate(everyone):
-        own = parts["averaging"].part_of(iter(of_three))
+        own = parts["averaging"].reshard_checkpoint(iter(of_three))
         assert all(own[name] is of_three[r][name] for name in own)
     closed(everyone)
 
@@ -131,14 +131,14 @@ def test_a_sick_rank_does_not_spoil_the_mean_and_what_it_had_counted_stays(of_th
     states[1]["averaging"]["is_recovering"] = True
     everyone = attached(2)
     for parts in everyone:
-        own = parts["averaging"].part_of(states)
+        own = parts["averaging"].reshard_checkpoint(states)
         assert torch.allclose(vector(own), learnt(states[2]), atol=1e-6)
         assert own["optimizer"] is states[2]["optimizer"]
         assert not own["averaging"]["is_recovering"]
     for state in states:
         state["averaging"]["is_recovering"] = True
     with pytest.raises(ConfigurationError, match=r"every rank held NaN or Inf .* Take an older checkpoint"):
-        everyone[0]["averaging"].part_of(states)
+        everyone[0]["averaging"].reshard_checkpoint(states)
     closed(everyone)
 
 
@@ -153,7 +153,7 @@ def test_weights_out_of_all_proportion_are_not_believed_whatever_the_number_of_r
     assert [one["averaging"].replica.is_recovering for one in as_many] == [False, True, False]
     healthy = (learnt(states[0]) + learnt(states[2])) / 2
     for one in fewer:
-        assert torch.allclose(vector(one["averaging"].part_of(states)), healthy, atol=1e-3)
+        assert torch.allclose(vector(one["averaging"].reshard_checkpoint(states)), healthy, atol=1e-3)
     closed(as_many + fewer)
 
 
@@ -179,7 +179,7 @@ def test_low_precision_loses_nothing_and_what_is_not_averaged_stays():
         state["averaging"]["residual"] += 2.0**-10  # bf16 cannot add it to 1.5
         state["model"]["running"].fill_(4.0 * r)
         state["model"]["count"].fill_(7 + r)
-    own = only["averaging"].part_of(states)
+    own = only["averaging"].reshard_checkpoint(states)
     assert own["model"]["coarse"].dtype == torch.bfloat16
     assert own["model"]["coarse"].eq(1.5).all()
     layout = only["averaging"].replica.layout
@@ -193,20 +193,20 @@ def test_low_precision_loses_nothing_and_what_is_not_averaged_stays():
 
 def test_parts_that_are_missing_or_do_not_fit_are_refused(of_three):
     (only,) = attached(1)
-    part_of = only["averaging"].part_of
+    reshard_checkpoint = only["averaging"].reshard_checkpoint
     with pytest.raises(ConfigurationError, match="got the parts of 2 ranks, and the run had 3"):
-        part_of(of_three[:2])
+        reshard_checkpoint(of_three[:2])
     with pytest.raises(ConfigurationError, match="part 1 is that of rank 2"):
-        part_of([of_three[0], of_three[2], of_three[1]])
+        reshard_checkpoint([of_three[0], of_three[2], of_three[1]])
     with pytest.raises(ConfigurationError, match="'model' and 'averaging' are the state dicts"):
-        part_of([{"net": {}}])
+        reshard_checkpoint([{"net": {}}])
     with pytest.raises(ConfigurationError, match="got the parts of 0 ranks"):
-        part_of([])
+        reshard_checkpoint([])
     later = copy.deepcopy(of_three)
     later[1]["averaging"]["epochs_done"] = 2
     with pytest.raises(ConfigurationError, match="saved at different moments"):
-        part_of(later)
+        reshard_checkpoint(later)
     (other,) = attached(1, lambda: nn.Linear(4, 2))
     with pytest.raises(ConfigurationError, match="the part of rank 0 is of another model"):
-        other["averaging"].part_of(of_three)
+        other["averaging"].reshard_checkpoint(of_three)
     closed([only, other])

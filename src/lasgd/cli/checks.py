@@ -16,11 +16,11 @@ def check(settings: Settings) -> None:
     settings.faults.check(settings.world_size)
 
     from lasgd.core import merge
-    from lasgd.recipe.setup import algorithm_of, budget
+    from lasgd.recipe.setup import budget, make_algorithm
 
     if settings.samples is not None:
         budget(settings, None)
-    algorithm = algorithm_of(settings)
+    algorithm = make_algorithm(settings)
     merge.check(settings.merge)
     if settings.elastic and not algorithm.supports_elastic:
         raise ConfigurationError(f"--elastic: {algorithm.name} needs the same ranks to its end. Use --algorithm lasgd")

@@ -124,7 +124,7 @@ class Trainer:
         self._fetched: Batch | None = None
         averaging.on_bucket(self._wait_bucket)
         if moving_average is not None:
-            averaging.on_recovery(moving_average.begin_anew)
+            averaging.on_recovery(moving_average.reset_to_model)
 
     def run(self) -> None:
         """Trains until `averaging.finished`, and saves the checkpoints that become due."""

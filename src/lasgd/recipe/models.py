@@ -116,7 +116,7 @@ class ResNet(nn.Module):
 
     def __init__(self, n: int, num_classes: int, channels: int, norm: Norm) -> None:
         super().__init__()
-        conv = StandardisedConv2d if isinstance(norm(16), nn.GroupNorm) else nn.Conv2d
+        conv = WeightStandardizedConv2d if isinstance(norm(16), nn.GroupNorm) else nn.Conv2d
         self.stem = nn.Sequential(_conv3x3(channels, width=16, stride=1, conv=conv), norm(16), nn.ReLU(inplace=True))
         blocks = [_Block(16, width=16, stride=1, norm=norm, conv=conv) for _ in range(n)]
         for before, width in ((16, 32), (32, 64)):
@@ -170,7 +170,7 @@ class ResNet50(nn.Module):
 
     def __init__(self, num_classes: int, channels: int, norm: Norm) -> None:
         super().__init__()
-        conv = StandardisedConv2d if isinstance(norm(64), nn.GroupNorm) else nn.Conv2d
+        conv = WeightStandardizedConv2d if isinstance(norm(64), nn.GroupNorm) else nn.Conv2d
         self.stem = nn.Sequential(
             conv(channels, 64, 7, stride=2, padding=3, bias=False),
             norm(64),
@@ -216,7 +216,7 @@ class _Bottleneck(nn.Module):
         return functional.relu(self.change(x) + self.shortcut(x))
 
 
-class StandardisedConv2d(nn.Conv2d):
+class WeightStandardizedConv2d(nn.Conv2d):
     """A convolution that scales and shifts its filters to mean 0 and length 1 before it uses them.
 
     Source: S. Qiao et al., "Micro-Batch Training with Batch-Channel Normalization and Weight Standardization" (2019),

@@ -42,7 +42,7 @@ class MovingAverage:
             get_ema_multi_avg_fn(kept)(averages, values, None)
         self._steps += 1
 
-    def begin_anew(self) -> None:
+    def reset_to_model(self) -> None:
         """Forgets everything, because the replica held NaN or had run away, and starts from its present values."""
         self._steps = 0
         self.step_done()

@@ -106,7 +106,7 @@ def part() -> None:
             dist.destroy_process_group()
 
 
-class MeansOfNode:
+class NodeMeanGatherer:
     """Puts the mean together for every evaluation, because each rank of a node has a share of it.
 
     For the training threads of the first node's ranks, which wait for each other.

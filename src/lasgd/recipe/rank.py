@@ -41,17 +41,17 @@ from lasgd.recipe.display.live import Display, print_summary
 from lasgd.recipe.eval_snapshots import KeptModels
 from lasgd.recipe.loop import Notes, Saver, Trainer
 from lasgd.recipe.moving_average import MovingAverage
-from lasgd.recipe.nodes import MeansOfNode
+from lasgd.recipe.nodes import NodeMeanGatherer
 from lasgd.recipe.results import Results
 from lasgd.recipe.resume import StartingPoint, wait_resumed
 from lasgd.recipe.settings import Settings
 from lasgd.recipe.setup import (
     budget,
-    images_for,
     make_model,
     make_optimizer,
+    open_dataset,
     pick_device,
-    seed_of_rank,
+    rank_seed,
     wait_attached,
     wait_connected,
 )
@@ -120,7 +120,7 @@ class _Run:
         self.link_emulation: LinkEmulation = link_emulation
         self.begin_s, self.display = begin_s, display
         self.device = pick_device(settings.device)
-        self.data = images_for(settings)
+        self.data = open_dataset(settings)
         self.model = make_model(settings, self.data).to(self.device)
         self.optimizer = make_optimizer(settings, self.model)
         self.budget = budget(settings, self.data)
@@ -141,7 +141,7 @@ class _Run:
             self.notes.add("the machines have different numbers of ranks or GPUs, so every rank trains by itself")
         if (self.rank or machines_differ) and os.environ.get("LOCAL_RANK") == "0" and not settings.elastic:
             self._keep_settings()
-        torch.manual_seed(seed_of_rank(settings, self.rank))
+        torch.manual_seed(rank_seed(settings, self.rank))
         has_joined = self.averaging.has_joined
         self.before = StartingPoint(wall_s=self.averaging.run_state.elapsed_s if has_joined else 0.0)
         if resume is not None and not has_joined:
@@ -255,7 +255,7 @@ class _Run:
         """What this rank does after each local step, beside training."""
         calls: list[Callable[[], None]] = []
         if self.settings.nodes is not None and self.rank < self.settings.world_size // self.settings.nodes:
-            calls.append(MeansOfNode(self.averaging, self.model, self.kept.save_mean).save_if_due)
+            calls.append(NodeMeanGatherer(self.averaging, self.model, self.kept.save_mean).save_if_due)
         if self.settings.faults:
             tried = RankFaultInjector(self.settings.faults, self.rank, self.out)
             calls.append(lambda: tried.at_boundary(self.model, self.averaging.run_state.round, self.averaging.counters))

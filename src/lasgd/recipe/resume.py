@@ -14,7 +14,7 @@ from torch import nn
 from lasgd.errors import ConfigurationError, counted
 from lasgd.recipe.checkpoint import Checkpoints, check_same_run, common_checkpoints
 from lasgd.recipe.settings import Settings
-from lasgd.recipe.setup import algorithm_of
+from lasgd.recipe.setup import make_algorithm
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.resharding import is_healthy
 from lasgd.transport.base import Transport
@@ -62,7 +62,7 @@ def wait_resumed(
     stored = Checkpoints(folder, group.members.index(group.rank), group.world_size)
     texts = group.wait_exchange("checkpoints", json.dumps(stored.usable()).encode(), settings.start_timeout_s)
     common = common_checkpoints([json.loads(text) for text in texts], stored.folder)
-    if not algorithm_of(settings).shares_run_state or settings.nodes is not None:
+    if not make_algorithm(settings).shares_run_state or settings.nodes is not None:
         common = [(number, ranks) for number, ranks in common if ranks == group.world_size]
         if not common:
             who = f"the ranks of {settings.algorithm} have no model" if settings.nodes is None else "nodes have no part"

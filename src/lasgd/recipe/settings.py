@@ -167,15 +167,17 @@ class Settings(BaseModel):
     start_timeout_s: Timeout = 120.0
     """Seconds to wait for all ranks to start."""
 
-    def given_to_algorithm(self) -> dict[str, Any]:
+    def explicit_algorithm_settings(self) -> dict[str, Any]:
         """The settings that only this algorithm has, by name, as far as they are given."""
         return {name: value for name in _OF_SOME if (value := getattr(self, name)) is not None}
 
     def algorithm_settings(self) -> dict[str, Any]:
         """The same with the mean's momentum and boost, which `lasgd.attach` works out for itself."""
         if not self.supports_outer_momentum:
-            return self.given_to_algorithm()
-        return default_outer_settings([self._sgd], self._most_ranks, self.fragments, given=self.given_to_algorithm())
+            return self.explicit_algorithm_settings()
+        return default_outer_settings(
+            [self._sgd], self._most_ranks, self.fragments, given=self.explicit_algorithm_settings()
+        )
 
     @property
     def supports_outer_momentum(self) -> bool:
@@ -183,7 +185,7 @@ class Settings(BaseModel):
         return self.algorithm == "lasgd" and self.outer_momentum is None
 
     @property
-    def momentum_of_ranks(self) -> float:
+    def local_momentum(self) -> float:
         """Momentum with which each rank's own SGD steps."""
         if not self.supports_outer_momentum:
             return self.momentum

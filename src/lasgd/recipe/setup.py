@@ -64,20 +64,20 @@ def make_optimizer(settings: Settings, model: nn.Module) -> torch.optim.Optimize
     )
 
 
-def seed_of_rank(settings: Settings, rank: int) -> int:
+def rank_seed(settings: Settings, rank: int) -> int:
     """The seed of torch's generator on a rank, so that dropout differs between ranks."""
     return settings.seed * 1_000_003 + rank
 
 
-def algorithm_of(settings: Settings) -> Algorithm:
+def make_algorithm(settings: Settings) -> Algorithm:
     """The algorithm and its settings. Raises ConfigurationError for settings that do not suit the algorithm."""
     algorithm = registry.find(settings.algorithm, settings.algorithm_settings())
     algorithm.wire(settings.wire)
-    algorithm.check_momentum(settings.momentum_of_ranks)
+    algorithm.check_momentum(settings.local_momentum)
     return algorithm
 
 
-def images_for(settings: Settings) -> ImageData:
+def open_dataset(settings: Settings) -> ImageData:
     """The training and validation images of a run. Raises ConfigurationError, DataError."""
     data = open_data(settings.data, settings.image_size, settings.augmentation)
     samples = budget(settings, data)
@@ -161,7 +161,7 @@ def wait_attached(
         seconds=settings.seconds,
         batch_size=settings.batch_size,
         algorithm=settings.algorithm,
-        algorithm_settings=settings.given_to_algorithm(),
+        algorithm_settings=settings.explicit_algorithm_settings(),
         adapt_steps=settings.supports_outer_momentum,
         merge=settings.merge,
         wire=settings.wire,
@@ -175,7 +175,7 @@ def wait_attached(
         start_timeout_s=timeout_s,
         keep_mean=settings.nodes is not None,
         must_match={k: v for k, v in settings.model_dump(mode="json").items() if k not in MAY_DIFFER},
-        ddp=algorithm_of(settings).averages_gradients,
+        ddp=make_algorithm(settings).averages_gradients,
         group=own_group,
         min_ranks=settings.min_ranks,
         wait_for_ranks=settings.wait_for_ranks,

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from lasgd.recipe.settings import SimulationSettings
 
-MIN_ROOM = 0.1
+MIN_STABILITY_MARGIN = 0.1
 """A run with less room gets a warning. If the whole vector comes ten steps late, the room is 1/60, and the model learns
 clearly less (docs/experiments.md). With ten fragments it is 1/3."""
 
@@ -40,7 +40,7 @@ def room(
     return StabilityMargin(min(1.0, of_ranks / alone), min(1.0, of_mean / alone))
 
 
-def room_of(run: Mapping[str, Any]) -> StabilityMargin | None:
+def run_stability_margin(run: Mapping[str, Any]) -> StabilityMargin | None:
     """The room of the rank with the latest means, from the object in run.json; None if the run had no late averages."""
     needed = ("momentum", "outer_momentum", "boost", "fragments", "nodes")
     asked = {name: value for name, value in (run.get("settings") or {}).items() if name in needed}
@@ -52,7 +52,7 @@ def room_of(run: Mapping[str, Any]) -> StabilityMargin | None:
         return None
     latest = max(ranks, key=lambda rank: rank["staleness_steps"]["mean"] or 0.0)
     return room(
-        settings.momentum_of_ranks,
+        settings.local_momentum,
         settings.algorithm_settings().get("outer_momentum", 0.0),
         run["fragments"],
         staleness=round(latest["staleness_steps"]["mean"] or 0.0),

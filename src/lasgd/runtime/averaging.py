@@ -36,9 +36,9 @@ from lasgd.runtime.membership.intra_node_sync import NodeRunState
 from lasgd.runtime.membership.min_ranks import MinRanksGuard
 from lasgd.runtime.monitoring.duplicate_batches import DuplicateBatchDetector
 from lasgd.runtime.monitoring.stats import Stats
-from lasgd.runtime.resharding import part_of_rank
+from lasgd.runtime.resharding import reshard
 from lasgd.runtime.seeding import restore_common_seed
-from lasgd.runtime.state_dict import SavedState
+from lasgd.runtime.state_dict import AveragingState
 
 CLOSE_S = 2.0
 """Longest wait of `close` for each background thread, which has been told to leave."""
@@ -114,12 +114,12 @@ class Averaging:
         self._first_batch = DuplicateBatchDetector(model, self.counters, self._begin)
         self._end = Finalizer(algorithm, replica, run_state, parts, connections)
         place = self.group.members.index(self.rank)
-        self._part_of = functools.partial(
-            part_of_rank, rank=place, world_size=self.world_size, model=model, layout=replica.layout
+        self._reshard = functools.partial(
+            reshard, rank=place, world_size=self.world_size, model=model, layout=replica.layout
         )
         self._loop = Loop(parts.agreed, self.counters, self._batch_is_there, self.wait_end)
         self._mean = MeanModelProvider(model, replica, algorithm, run_state, parts, self._end, connections.timeout_s)
-        self._saved = SavedState(replica, run_state, self._loop, parts.averager, connections)
+        self._saved = AveragingState(replica, run_state, self._loop, parts.averager, connections)
         self._forgetters: list[Callable[[], None]] = []
         for optimizer in optimizers:
             _latest[optimizer] = weakref.ref(self)
@@ -493,13 +493,13 @@ class Averaging:
         """
         return self._saved.taken()
 
-    def part_of(self, saved: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
+    def reshard_checkpoint(self, saved: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
         """What this rank loads where more or fewer ranks go on than there were: a dict of state dicts, like theirs.
 
         `saved` has the dicts of all old ranks in their order, with `model`, `averaging` and whatever else they stored.
         lasgd.runtime.resharding says what becomes of them. With as many ranks as before it is this rank's own dict.
         """
-        return self._part_of(saved)
+        return self._reshard(saved)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Goes on where `state_dict` was taken; on all ranks, each with its own, before the first local step.

@@ -91,7 +91,7 @@ def _is_finite(state: Any) -> bool:
 
 
 @torch.no_grad()
-def part_of_rank(
+def reshard(
     saved: Iterable[Mapping[str, Any]], rank: int, world_size: int, model: nn.Module, layout: Layout
 ) -> dict[str, Any]:
     """The part with which `rank` of `world_size` goes on from those of n ranks, which come in the order of their ranks.

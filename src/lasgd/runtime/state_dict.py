@@ -17,7 +17,7 @@ from lasgd.runtime.resharding import check_saved_together, is_out_of_proportion
 VERSION = 1
 
 
-class SavedState:
+class AveragingState:
     """One rank's part of checkpoints. Used by the training thread."""
 
     def __init__(self, replica: Replica, run_state: RunState, loop: Loop, averager: Averager, connections: Connections):
@@ -93,7 +93,9 @@ class SavedState:
             ("layout", self._replica.layout.digest()),
         ):
             if state.get(key) != now:
-                remedy = ". averaging.part_of(...) makes one that can" if key in ("world_size", "rank") else ""
+                remedy = (
+                    ". averaging.reshard_checkpoint(...) makes one that can" if key in ("world_size", "rank") else ""
+                )
                 return (
                     f"rank {group.rank}: this state cannot be resumed: its {key} is {state.get(key)!r}, "
                     f"here it is {now!r}{remedy}"

@@ -47,7 +47,7 @@ from lasgd.recipe.loop import Notes
 from lasgd.recipe.results import Results
 from lasgd.recipe.resume import StartingPoint
 from lasgd.recipe.settings import SimulationSettings
-from lasgd.recipe.setup import make_optimizer, pick_device, seed_of_rank
+from lasgd.recipe.setup import make_optimizer, pick_device, rank_seed
 from lasgd.recording.rank_recorder import RankReport, rank_record
 from lasgd.run_folder.records import write_json_atomically, write_unfinished
 from lasgd.run_folder.timeline import Timeline
@@ -86,7 +86,7 @@ class RecipeWork:
         self._device = next(model.parameters()).device
         self._pool = pool
         self._computing: Future[Tensor] | None = None
-        self._randomness = torch.Generator().manual_seed(seed_of_rank(settings, rank)).get_state()
+        self._randomness = torch.Generator().manual_seed(rank_seed(settings, rank)).get_state()
 
     def begin(self) -> None:
         """Starts to compute the next gradient in the pool, if there is one."""

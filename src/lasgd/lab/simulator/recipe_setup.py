@@ -26,7 +26,7 @@ from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import TrainingBatchDataset
 from lasgd.recipe.data.dataset import ImageData
 from lasgd.recipe.settings import SimulationSettings
-from lasgd.recipe.setup import algorithm_of, budget, images_for, make_model, make_optimizer, pick_device
+from lasgd.recipe.setup import budget, make_algorithm, make_model, make_optimizer, open_dataset, pick_device
 
 DEFAULT_STEP_S = 0.1
 BYTES_A_RANK = 20_000
@@ -52,7 +52,7 @@ def load_workload(settings: SimulationSettings) -> Subject:
         if n_bytes < 4:
             _READ.refuse(text, "a vector needs at least one element of 4 bytes", "102MB")
         return Subject(VectorSize(int(n_bytes) // 4))
-    data = images_for(settings)
+    data = open_dataset(settings)
     model = make_model(settings, data).to(pick_device(settings.device))
     layout = Layout(model)
     return Subject(VectorSize(layout.size, torch.finfo(layout.dtype).bits // 8), data, model)
@@ -159,7 +159,7 @@ def build_simulation(settings: SimulationSettings, subject: Subject, own_step_s:
     """The simulation that the settings describe. Raises ConfigurationError, DataError."""
     compute, network = build_cluster_models(settings, own_step_s)
     return SimulationConfig(
-        algorithm_of(settings),
+        make_algorithm(settings),
         ranks=settings.world_size,
         compute=compute,
         network=network,

@@ -20,7 +20,7 @@ from rich.text import Text
 from lasgd.core.health import Health
 from lasgd.processes.console import EscapingConsole
 from lasgd.recipe.display.progress_view import NOTES_SHOWN, Picture, Snapshot, duration, number, plain_line
-from lasgd.recipe.stability_margin import MIN_ROOM, StabilityMargin, room_of
+from lasgd.recipe.stability_margin import MIN_STABILITY_MARGIN, StabilityMargin, run_stability_margin
 
 OVERRUN_LIMIT = 0.02
 """The largest share of padded steps that may take longer than their padding, if rates are to mean anything."""
@@ -192,8 +192,8 @@ def warnings(run: Mapping[str, Any]) -> list[str]:
             f"{overrun:.1%} of the steps took longer than the condition says (limit {OVERRUN_LIMIT:.0%}), so the rates "
             "of this run mean nothing. Use a longer step=, a smaller model or fewer ranks."
         )
-    room = room_of(run)
-    if room is not None and min(room) < MIN_ROOM:
+    room = run_stability_margin(run)
+    if room is not None and min(room) < MIN_STABILITY_MARGIN:
         found.append(_little_room(room, run["settings"]))
     if run.get("replicas_identical") is False and run["algorithm"] != "independent":
         found.append("the replicas differ at the end. This is a bug in lasgd, please report it.")

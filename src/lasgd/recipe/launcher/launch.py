@@ -24,9 +24,9 @@ from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.supervisor import RankExit, Supervisor
 from lasgd.recipe.display.live import Display, print_summary
 from lasgd.recipe.display.run_watcher import RunWatcher
-from lasgd.recipe.launcher.local_ranks import LocalRanks, log_of
+from lasgd.recipe.launcher.local_ranks import RankCommandBuilder, log_of
 from lasgd.recipe.launcher.rendezvous_endpoint import open_rendezvous_endpoint
-from lasgd.recipe.launcher.restarts import Replacements
+from lasgd.recipe.launcher.restarts import RankRestarter
 from lasgd.recipe.settings import Settings
 from lasgd.recording.shared_folder import LEFT, SharedFolder
 from lasgd.run_folder.records import (
@@ -74,13 +74,13 @@ def launch(
         argv = (sys.executable, *command, str(out), *resuming, "--link-emulation", emulation, *tracking)
         shows = None if settings.elastic else 0
         per_link = world_size // settings.replicas
-        local = LocalRanks(out, argv, world_size, network, point.environment, shows, ranks_per_link=per_link)
+        local = RankCommandBuilder(out, argv, world_size, network, point.environment, shows, ranks_per_link=per_link)
         places = {rank: place for place, rank in enumerate(point.numbers(world_size))}
         commands = {rank: local.command(rank, place) for rank, place in places.items()}
         with Supervisor(commands, grace_s=grace_s) as ranks:
             replacements = None
             if point.lighthouse is not None:
-                replacements = Replacements(ranks, point.lighthouse, local.command, places, settings.restarts)
+                replacements = RankRestarter(ranks, point.lighthouse, local.command, places, settings.restarts)
                 ranks.tolerate_failure, ranks.forwards_sigterm = replacements.tolerate_failure, join is not None
                 display = stack.enter_context(Display(str(out)))
                 ranks.poll_callbacks.append(RunWatcher(out, display, replacements.notes).look)

@@ -11,7 +11,7 @@ from lasgd.processes.cores import usable_cores
 from lasgd.processes.supervisor import RankCommand
 
 
-class LocalRanks:
+class RankCommandBuilder:
     """Makes the command of each rank.
 
     A rank has a number in the run, and a place on this machine: its GPU, its cores and its emulated link. Where ranks

@@ -26,7 +26,7 @@ OF_A_MACHINE = frozenset(
 """Errors that tell of one machine or its network. Any other would meet a new rank too, and ends the run."""
 
 
-class Replacements:
+class RankRestarter:
     """Starts ranks while the run goes on."""
 
     def __init__(
