@@ -34,7 +34,7 @@ from lasgd.lab.emulation.step_padding import StepPadding
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import Batch, training_batches
 from lasgd.recipe.display.live import print_summary
-from lasgd.recipe.evaluation import SavedMean, SavedMeans
+from lasgd.recipe.evaluation import EvalSnapshot, EvalSnapshotStore
 from lasgd.recipe.results import Results
 from lasgd.recipe.resume import StartingPoint
 from lasgd.recipe.settings import Settings
@@ -249,10 +249,10 @@ class Run:
             return None
         begin_s, by_evaluation = _read_replicas(self.out, self.world_size)
         final = by_evaluation.pop(self.settings.evaluations)
-        means = SavedMeans(self.out)
+        means = EvalSnapshotStore(self.out)
         for same in by_evaluation.values():
             wall_s = max(r.at_s for r in same) - begin_s
-            means.save(SavedMean(mean_of(same), sum(r.samples for r in same), wall_s))
+            means.save(EvalSnapshot(mean_of(same), sum(r.samples for r in same), wall_s))
         self.model.load_state_dict(self.layout.state_dict(self.model, mean_of(final)))
         end_s = max(replica.at_s for replica in final)
         record = Results(

@@ -36,7 +36,7 @@ from lasgd.processes.signals import raise_on_sigint  # noqa: E402
 from lasgd.recipe.launcher.launch import launch  # noqa: E402
 from lasgd.recipe.settings import Settings  # noqa: E402
 from lasgd.recipe.setup import budget  # noqa: E402
-from lasgd.run_folder.lock import prepared_folder  # noqa: E402
+from lasgd.run_folder.lock import prepare_run_folder  # noqa: E402
 from lasgd.run_folder.records import read_run  # noqa: E402
 from peers import named  # noqa: E402
 
@@ -109,7 +109,7 @@ def run(argv: Sequence[str]) -> int:
     check_condition(settings, ranks)
     check_data_and_model(settings)
     out = arguments["out"]
-    with prepared_folder(out, None):
+    with prepare_run_folder(out, None):
         print(
             f"training {settings.model} on {settings.data} with {settings.algorithm}: {ranks} ranks, condition "
             f"{settings.condition}; results go to {out}",

@@ -8,7 +8,7 @@ import pytest
 
 from lasgd.cli import watch as module
 from lasgd.cli.app import main
-from lasgd.run_folder.progress import ProgressFile
+from lasgd.run_folder.progress import ProgressWriter
 from lasgd.run_folder.records import RunRecord, write_run
 
 
@@ -46,7 +46,7 @@ def record(**changes) -> RunRecord:
 
 
 def test_json_is_one_object_with_a_row_for_each_rank(tmp_path, capsys):
-    ProgressFile(tmp_path).write(line(10.0))
+    ProgressWriter(tmp_path).write(line(10.0))
     assert main(["watch", str(tmp_path), "--json"]) == 0
     state = json.loads(capsys.readouterr().out)
     assert (state["status"], state["samples"], state["error"]) == ("running", 960, None)
@@ -56,13 +56,13 @@ def test_json_is_one_object_with_a_row_for_each_rank(tmp_path, capsys):
 def test_without_a_folder_the_newest_run_is_watched(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "runs" / "one").mkdir(parents=True)
-    ProgressFile(tmp_path / "runs" / "one").write(line(10.0))
+    ProgressWriter(tmp_path / "runs" / "one").write(line(10.0))
     assert main(["watch", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["folder"] == "runs/one"
 
 
 def test_a_pipe_gets_plain_lines_and_at_the_end_the_summary(tmp_path, capsys, monkeypatch):
-    file = ProgressFile(tmp_path)
+    file = ProgressWriter(tmp_path)
     file.write(line(10.0))
 
     def next_second(_):

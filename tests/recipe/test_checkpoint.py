@@ -14,7 +14,7 @@ import torch
 
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.recipe.checkpoint import Checkpoints, check_same_run, common_checkpoints, copied
-from lasgd.run_folder.records import complete_checkpoints, has_checkpoint, holds_nothing_to_lose
+from lasgd.run_folder.records import complete_checkpoints, has_checkpoint, is_safe_to_overwrite
 from lasgd.runtime.resharding import is_healthy
 
 STATE = {"model": {"weight": torch.arange(100_000.0)}}
@@ -225,7 +225,7 @@ def test_only_a_cut_of_all_ranks_counts_as_a_checkpoint(tmp_path):
     assert not has_checkpoint(tmp_path)
     Checkpoints(tmp_path, 1, 2).save(1, {})
     assert has_checkpoint(tmp_path)
-    assert not holds_nothing_to_lose(tmp_path)
+    assert not is_safe_to_overwrite(tmp_path)
 
 
 def test_a_resumed_run_may_differ_in_what_is_a_rank_s_own_and_in_nothing_else(tmp_path):

@@ -12,11 +12,11 @@ from rich.console import Console
 from helpers import alone, small_model
 from lasgd.core.run_state import HealthIncident
 from lasgd.recipe.display.display_sink import Shown
-from lasgd.recipe.display.live import Display, print_summary, warnings
-from lasgd.recipe.display.progress_view import Snapshot, duration, plain_line
+from lasgd.recipe.display.live import ProgressDisplay, print_summary, run_warnings
+from lasgd.recipe.display.progress_view import ProgressState, format_duration, format_log_line
 from lasgd.runtime.monitoring.metrics_logger import LogEntry
 
-HALF = Snapshot(
+HALF = ProgressState(
     samples=26_500,
     budget=50_000,
     samples_per_s=1234.4,
@@ -46,7 +46,7 @@ def console(terminal: bool, width: int = 80) -> Console:
     return Console(file=io.StringIO(), force_terminal=terminal, width=width, color_system=None, legacy_windows=False)
 
 
-def text_of(display: Display, width: int) -> str:
+def text_of(display: ProgressDisplay, width: int) -> str:
     paper = console(terminal=False, width=width)
     paper.print(display.render())
     return paper.file.getvalue()  # type: ignore[attr-defined]
@@ -88,7 +88,7 @@ def summary(width: int = 80, **changes) -> str:
 
 @pytest.mark.parametrize("width", [80, 120])
 def test_the_display_shows_every_figure_within_the_width(width):
-    display = Display("lasgd on digits, 4 ranks")
+    display = ProgressDisplay("lasgd on digits, 4 ranks")
     display.update(replace(HALF, notes=("rank 2 held NaN at round 17 and took the mean instead",)))
     text = text_of(display, width)
     for figure in ("53%", "26,500 of 50,000", "0:00:19 left", "1,234", "0.4123", "512", "fragments 5", "1.2 steps"):
@@ -105,7 +105,7 @@ def test_the_closing_table_keeps_its_figures_in_a_narrow_terminal():
 
 
 def test_what_is_not_known_yet_is_a_dash_and_not_an_error():
-    display = Display("a run")
+    display = ProgressDisplay("a run")
     assert "starting" in text_of(display, 80)
     display.update(NOTHING_YET)
     assert "loss -" in text_of(display, 80)
@@ -113,7 +113,7 @@ def test_what_is_not_known_yet_is_a_dash_and_not_an_error():
 
 
 def test_only_the_latest_notes_are_shown_and_the_rest_counted():
-    display = Display("a run")
+    display = ProgressDisplay("a run")
     display.update(replace(HALF, notes=tuple(f"note {i}" for i in range(10))))
     text = text_of(display, 80)
     assert "6 earlier notes" in text
@@ -122,7 +122,7 @@ def test_only_the_latest_notes_are_shown_and_the_rest_counted():
 
 
 def test_a_status_is_shown_until_it_is_taken_back():
-    display = Display("a run")
+    display = ProgressDisplay("a run")
     display.update(HALF)
     display.status("evaluating")
     assert "evaluating ..." in text_of(display, 80)
@@ -132,7 +132,7 @@ def test_a_status_is_shown_until_it_is_taken_back():
 
 def test_a_terminal_gets_the_latest_state_when_the_display_closes():
     paper = console(terminal=True)
-    with Display("a run", paper) as display:
+    with ProgressDisplay("a run", paper) as display:
         display.update(replace(HALF, samples=1))
         display.update(HALF)
     assert "26,500 of 50,000" in paper.file.getvalue()  # type: ignore[attr-defined]
@@ -141,7 +141,7 @@ def test_a_terminal_gets_the_latest_state_when_the_display_closes():
 
 def test_a_log_gets_plain_lines_and_each_note_once():
     paper = console(terminal=False)
-    with Display("a run", paper, plain_every_s=1000.0) as display:
+    with ProgressDisplay("a run", paper, plain_every_s=1000.0) as display:
         display.update(replace(HALF, notes=("one",)))
         display._print_line()
         display.update(replace(HALF, notes=("one",)))
@@ -151,12 +151,12 @@ def test_a_log_gets_plain_lines_and_each_note_once():
         display.update(replace(HALF, notes=("one", "two")))
     display.close()
     lines = paper.file.getvalue().splitlines()  # type: ignore[attr-defined]
-    assert lines == ["! one", plain_line(HALF), "evaluating", "! two", plain_line(HALF)]
+    assert lines == ["! one", format_log_line(HALF), "evaluating", "! two", format_log_line(HALF)]
     assert "\x1b" not in "".join(lines)
 
 
 def test_a_log_line_holds_every_figure():
-    assert plain_line(HALF) == (
+    assert format_log_line(HALF) == (
         "26,500 of 50,000 samples (53%), 0:00:19 left, samples/s 1,234, loss 0.4123, rounds 512, fragments 5, "
         "ranks 4, staleness 1.2 steps, waited 0.05 s (0.2%), elapsed 0:00:20"
     )
@@ -185,17 +185,17 @@ def test_the_summary_of_a_failed_run_shows_its_error():
 
 
 def test_warnings_name_sick_ranks_skipped_images_and_differing_replicas():
-    found = warnings(
+    found = run_warnings(
         run(health=[{"rank": 2, "round": 17}], skipped_images=["a.jpg", "b", "c", "d"], replicas_identical=False)
     )
     assert any("rank 2" in line and "round 17" in line for line in found)
     assert any("4 images" in line and "a.jpg, b, c, ..." in line for line in found)
     assert any("replicas differ" in line for line in found)
-    assert warnings(run(algorithm="independent", replicas_identical=False)) == []
+    assert run_warnings(run(algorithm="independent", replicas_identical=False)) == []
 
 
 def test_warnings_tell_a_rank_that_ran_away_from_one_that_held_nan():
-    found = warnings(run(health=[{"rank": 2, "round": 17, "found": "diverged"}, {"rank": 1, "round": 3}]))
+    found = run_warnings(run(health=[{"rank": 2, "round": 17, "found": "diverged"}, {"rank": 1, "round": 3}]))
     assert found == [
         "rank 2 ran away from the mean at round 17 and took the mean instead",
         "rank 1 held NaN or Inf at round 3 and took the mean instead",
@@ -210,7 +210,7 @@ def test_the_summary_of_a_simulated_run_tells_its_network_and_its_steps():
 
 
 def test_ranks_that_were_sick_again_and_again_are_counted_not_listed():
-    found = warnings(run(health=[{"rank": i % 2, "round": i} for i in range(1000)]))
+    found = run_warnings(run(health=[{"rank": i % 2, "round": i} for i in range(1000)]))
     assert len(found) == 5
     assert found[-1] == "and 996 more, in run.json under `health`"
 
@@ -230,14 +230,14 @@ def test_samples_of_an_earlier_run_do_not_count_as_speed():
 
 
 def test_durations_read_as_hours_minutes_seconds():
-    assert [duration(s) for s in (0.4, 65, 3600 * 30 + 1, -1)] == ["0:00:00", "0:01:05", "30:00:01", "0:00:00"]
+    assert [format_duration(s) for s in (0.4, 65, 3600 * 30 + 1, -1)] == ["0:00:00", "0:01:05", "30:00:01", "0:00:00"]
 
 
 def test_entries_of_the_logbook_are_shown_with_the_ranks_that_sit_out(monkeypatch):
     model = small_model()
     averaging = alone(model, torch.optim.SGD(model.parameters(), lr=0.1))
     monkeypatch.setattr("lasgd.recipe.display.display_sink.MAX_LOSSES", 10)
-    display, notes = Display("a run"), []
+    display, notes = ProgressDisplay("a run"), []
     shown = Shown(display, averaging.run_state, notes)
     for loss in range(1, 30):
         averaging.counters.loss = float(loss)

@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 from test_display import HALF
 
-from lasgd.recipe.display.progress_view import Picture, curve
+from lasgd.recipe.display.progress_view import ProgressView, curve
 
 
 def ranks(n: int) -> dict:
@@ -28,7 +28,7 @@ def ranks(n: int) -> dict:
 def drawn(n: int, width: int, height: int) -> list[str]:
     paper = Console(file=io.StringIO(), force_terminal=True, width=width, height=height, color_system=None)
     losses = tuple((100 * at, 2.0 / (1 + at)) for at in range(50))
-    paper.print(Picture("a run", replace(HALF, ranks=ranks(n), losses=losses)))
+    paper.print(ProgressView("a run", replace(HALF, ranks=ranks(n), losses=losses)))
     return paper.file.getvalue().splitlines()  # type: ignore[attr-defined]
 
 

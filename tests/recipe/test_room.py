@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lasgd.lab.simulator.stability_analysis import MeanStabilityModel, ReplicaDriftModel
-from lasgd.recipe.display.live import warnings
+from lasgd.recipe.display.live import run_warnings
 from lasgd.recipe.stability_margin import MIN_STABILITY_MARGIN, room, run_stability_margin
 
 
@@ -86,16 +86,16 @@ BESIDE = {"replicas_identical": True, "padding_overrun": 0.0}
 
 
 def test_the_summary_warns_below_a_tenth_and_only_there():
-    (said,) = warnings(run(11.0, 100, 1, fragments=1) | BESIDE)
+    (said,) = run_warnings(run(11.0, 100, 1, fragments=1) | BESIDE)
     assert "only 2% of the learning rate" in said and "the ranks can swing ever further apart" in said
     assert said.endswith("Use --fragments auto or --wire int8 or a lower --lr.")
-    assert warnings(run(2.0, 1000, 10) | BESIDE) == []
+    assert run_warnings(run(2.0, 1000, 10) | BESIDE) == []
 
 
 def test_the_summary_advises_against_what_is_the_matter_and_nothing_that_is_so_already():
-    (said,) = warnings(run(2.0, 1000, 1, outer_momentum=0.8, momentum=0.5) | BESIDE)
+    (said,) = run_warnings(run(2.0, 1000, 1, outer_momentum=0.8, momentum=0.5) | BESIDE)
     assert "the mean can swing ever further" in said
     assert "--outer-momentum 0" in said and "int8" not in said
-    (said,) = warnings(run(51.0, 20, 1, outer_momentum=0.0, wire="int8") | BESIDE)
+    (said,) = run_warnings(run(51.0, 20, 1, outer_momentum=0.0, wire="int8") | BESIDE)
     assert "less than 1% of the learning rate" in said
     assert said.endswith("Use a lower --lr.")

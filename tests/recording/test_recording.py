@@ -12,7 +12,7 @@ import torch
 import lasgd
 from helpers import alone, raise_any, run_attached, small_model, train_step, until_finished
 from lasgd.errors import ConfigurationError
-from lasgd.run_folder.progress import FILE, read_progress
+from lasgd.run_folder.progress import PROGRESS_FILE, read_progress
 from lasgd.run_folder.records import read_metrics, read_run
 from lasgd.run_folder.timeline import read_chrome_trace
 
@@ -109,7 +109,7 @@ def test_a_folder_is_free_again_for_the_same_script_when_its_run_has_failed(tmp_
         raise ValueError("oh")
     (tmp_path / "checkpoint.pt").touch()
     attach(tmp_path).close()
-    assert (tmp_path / FILE).exists() and (tmp_path / "checkpoint.pt").exists()
+    assert (tmp_path / PROGRESS_FILE).exists() and (tmp_path / "checkpoint.pt").exists()
 
 
 def test_a_resumed_run_keeps_the_evaluations_from_before_its_checkpoint(tmp_path):

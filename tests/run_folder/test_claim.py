@@ -10,14 +10,14 @@ import sys
 import pytest
 
 from lasgd.errors import ConfigurationError
-from lasgd.run_folder.lock import claimed, prepared_folder
+from lasgd.run_folder.lock import lock_folder, prepare_run_folder
 
 
 def test_a_folder_that_is_claimed_is_refused_to_others_until_it_is_given_back(tmp_path):
     at_work = pytest.raises(ConfigurationError, match="another lasgd process is at work in")
-    with claimed(tmp_path), at_work, claimed(tmp_path):
+    with lock_folder(tmp_path), at_work, lock_folder(tmp_path):
         pass
-    with claimed(tmp_path):
+    with lock_folder(tmp_path):
         pass
     assert not list(tmp_path.iterdir())
 
@@ -26,8 +26,8 @@ def test_a_claim_ends_with_its_process_and_its_children_do_not_keep_it(tmp_path)
     program = (
         "import subprocess, sys\n"
         "from pathlib import Path\n"
-        "from lasgd.run_folder.lock import claimed\n"
-        "claim = claimed(Path(sys.argv[1]))\n"
+        "from lasgd.run_folder.lock import lock_folder\n"
+        "claim = lock_folder(Path(sys.argv[1]))\n"
         "claim.__enter__()\n"
         "child = subprocess.Popen(['sleep', '30'], stdout=subprocess.DEVNULL)\n"
         "print(child.pid, flush=True)\n"
@@ -39,11 +39,11 @@ def test_a_claim_ends_with_its_process_and_its_children_do_not_keep_it(tmp_path)
     assert process.stdout is not None
     child = int(process.stdout.readline())
     try:
-        with pytest.raises(ConfigurationError), claimed(tmp_path):
+        with pytest.raises(ConfigurationError), lock_folder(tmp_path):
             pass
         process.kill()
         process.wait(30)
-        with claimed(tmp_path):
+        with lock_folder(tmp_path):
             pass
     finally:
         subprocess.run(["kill", str(child)], check=False)
@@ -52,9 +52,9 @@ def test_a_claim_ends_with_its_process_and_its_children_do_not_keep_it(tmp_path)
 
 def test_two_runs_that_start_together_do_not_both_take_an_empty_folder(tmp_path):
     at_work = pytest.raises(ConfigurationError, match="at work")
-    with prepared_folder(tmp_path / "run", None), at_work, prepared_folder(tmp_path / "run", None):
+    with prepare_run_folder(tmp_path / "run", None), at_work, prepare_run_folder(tmp_path / "run", None):
         pass
-    with prepared_folder(tmp_path / "run", None):
+    with prepare_run_folder(tmp_path / "run", None):
         pass
 
 
@@ -63,5 +63,5 @@ def test_where_a_file_system_has_no_locks_nobody_is_kept_out(tmp_path, monkeypat
         raise OSError(errno.ENOTSUP, "not supported")
 
     monkeypatch.setattr(fcntl, "flock", refuse)
-    with claimed(tmp_path), claimed(tmp_path):
+    with lock_folder(tmp_path), lock_folder(tmp_path):
         pass

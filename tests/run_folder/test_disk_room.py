@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from lasgd.errors import LasgdError
-from lasgd.run_folder.disk_space import DiskRoom, ResultFolder
+from lasgd.run_folder.disk_space import DiskSpaceMonitor, FallbackWriter
 
 MB = 10**6
 PLANNED = {"the model": 100 * MB, "checkpoints": 800 * MB, "evaluations": 0}
@@ -25,14 +25,14 @@ def disk(monkeypatch):
 
 def test_a_disk_with_room_for_everything_is_worth_no_word(disk, tmp_path):
     notes: list[str] = []
-    DiskRoom(tmp_path, PLANNED, notes.append).add(None)
+    DiskSpaceMonitor(tmp_path, PLANNED, notes.append).add(None)
     assert notes == []
 
 
 def test_too_little_room_is_said_before_the_run_and_once_when_it_gets_dangerous(disk, tmp_path):
     notes: list[str] = []
     disk.free = 500 * MB
-    room = DiskRoom(tmp_path, PLANNED, notes.append)
+    room = DiskSpaceMonitor(tmp_path, PLANNED, notes.append)
     assert len(notes) == 1
     assert "has 500 MB left, and this run may need 100 MB for the model, 800 MB for checkpoints. Make room" in notes[0]
     room.add(None)
@@ -46,7 +46,7 @@ def test_too_little_room_is_said_before_the_run_and_once_when_it_gets_dangerous(
 
 def test_a_file_system_that_does_not_say_is_left_alone(tmp_path):
     notes: list[str] = []
-    DiskRoom(tmp_path / "missing", PLANNED, notes.append).add(None)
+    DiskSpaceMonitor(tmp_path / "missing", PLANNED, notes.append).add(None)
     assert notes == []
 
 
@@ -67,7 +67,7 @@ def test_what_the_run_folder_cannot_take_goes_home_and_so_does_the_rest(tmp_path
     home.mkdir(), out.mkdir()
     monkeypatch.setenv("HOME", str(home))
     notes: list[str] = []
-    folder = ResultFolder(out, notes.append)
+    folder = FallbackWriter(out, notes.append)
     folder.write(full())
     assert (out / "result").exists()
     folder.write(full(out))
@@ -88,11 +88,11 @@ def test_if_home_is_full_too_the_temporary_folder_takes_it_and_then_nobody(tmp_p
     monkeypatch.setenv("HOME", str(home))
     monkeypatch.setattr("tempfile.tempdir", str(temporary))
     notes: list[str] = []
-    ResultFolder(out, notes.append).write(full(out, home))
+    FallbackWriter(out, notes.append).write(full(out, home))
     assert len(list(temporary.glob("lasgd-run-*/result"))) == 1
     assert not any(home.iterdir())
     with pytest.raises(LasgdError, match="No space left"):
-        ResultFolder(out, notes.append).write(full(tmp_path))
+        FallbackWriter(out, notes.append).write(full(tmp_path))
     assert len(notes) == 1
 
 
@@ -105,7 +105,7 @@ def test_no_place_for_temporary_files_is_no_reason_to_leave_out_the_home_folder(
         raise FileNotFoundError("No usable temporary directory found")
 
     monkeypatch.setattr("tempfile.gettempdir", refuse)
-    ResultFolder(out, lambda note: None).write(full(out))
+    FallbackWriter(out, lambda note: None).write(full(out))
     assert len(list(home.glob("lasgd-run-*/result"))) == 1
 
 
@@ -113,7 +113,7 @@ def test_a_small_last_file_is_in_the_run_folder_too_where_that_had_no_room_for_t
     home, out = tmp_path / "home", tmp_path / "run"
     home.mkdir(), out.mkdir()
     monkeypatch.setenv("HOME", str(home))
-    folder = ResultFolder(out, lambda note: None)
+    folder = FallbackWriter(out, lambda note: None)
     folder.write_last(full())
     assert (out / "result").read_text() == "x" and not any(home.iterdir())
     folder.write(full(out))

@@ -16,17 +16,17 @@ import pytest
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.recipe.settings import Settings
 from lasgd.run_folder.records import (
-    Final,
+    EvalResult,
     HealthEvent,
     RankRecord,
     RunRecord,
     StalenessSteps,
     append_metrics,
+    atomic_write,
     environment,
-    holds_nothing_to_lose,
+    is_safe_to_overwrite,
     read_metrics,
     read_run,
-    replacing,
     write_json_atomically,
     write_run,
     write_unfinished,
@@ -53,7 +53,7 @@ def record(**changes) -> RunRecord:
         "world_size": 1,
         "samples": 320,
         "wall_s": 2.0,
-        "final": Final(top1=0.9, top5=1.0, loss=0.3),
+        "final": EvalResult(top1=0.9, top5=1.0, loss=0.3),
         "replicas_identical": True,
         "ranks": [rank],
         "health": [HealthEvent(rank=0, round=3)],
@@ -93,7 +93,7 @@ def test_run_json_has_the_fields_that_others_rely_on(tmp_path):
 
 
 def test_a_loss_that_is_not_a_number_becomes_null(tmp_path):
-    write_run(tmp_path, record(final=Final(top1=0.1, top5=0.5, loss=math.nan)))
+    write_run(tmp_path, record(final=EvalResult(top1=0.1, top5=0.5, loss=math.nan)))
     assert json.loads((tmp_path / "run.json").read_text())["final"]["loss"] is None
     write_json_atomically(tmp_path / "any.json", {"a": [math.inf, 1.0]})
     assert json.loads((tmp_path / "any.json").read_text()) == {"a": [None, 1.0]}
@@ -139,7 +139,7 @@ def test_a_folder_that_cannot_be_synchronised_is_used_all_the_same(tmp_path, mon
 
 
 def test_any_error_while_replacing_leaves_no_temporary_file(tmp_path):
-    with pytest.raises(ValueError, match="stop"), replacing(tmp_path / "model.safetensors") as temporary:
+    with pytest.raises(ValueError, match="stop"), atomic_write(tmp_path / "model.safetensors") as temporary:
         temporary.write_bytes(b"half")
         raise ValueError("stop")
     assert list(tmp_path.iterdir()) == []
@@ -187,11 +187,11 @@ def test_reading_what_is_no_run_says_so(tmp_path):
 @pytest.mark.parametrize("content", ['{"theme": "dark"}', "[]", "// comments\n{}"])
 def test_a_settings_file_of_somebody_elses_is_something_to_lose(tmp_path, content):
     (tmp_path / "logs").mkdir()
-    assert holds_nothing_to_lose(tmp_path)
+    assert is_safe_to_overwrite(tmp_path)
     (tmp_path / "settings.json").write_text(Settings().model_dump_json())
-    assert holds_nothing_to_lose(tmp_path)
+    assert is_safe_to_overwrite(tmp_path)
     (tmp_path / "settings.json").write_text(content)
-    assert not holds_nothing_to_lose(tmp_path)
+    assert not is_safe_to_overwrite(tmp_path)
 
 
 def unfinished(out, error: str) -> RunRecord:

@@ -12,13 +12,13 @@ import time
 import pytest
 
 from lasgd.errors import ConfigurationError
-from lasgd.run_folder.lock import claimed
-from lasgd.run_folder.progress import FILE, ProgressFile
-from lasgd.run_folder.status import HEARTBEAT_TIMEOUT_S, look, newest_run
+from lasgd.run_folder.lock import lock_folder
+from lasgd.run_folder.progress import PROGRESS_FILE, ProgressWriter
+from lasgd.run_folder.status import HEARTBEAT_TIMEOUT_S, newest_run, read_status
 
 
 def write_line(out, started_at: float = 0.0) -> None:
-    ProgressFile(out).write({"elapsed_s": 1.0, "samples": 10, "started_at": started_at})
+    ProgressWriter(out).write({"elapsed_s": 1.0, "samples": 10, "started_at": started_at})
 
 
 def age(path, seconds: float) -> None:
@@ -28,53 +28,55 @@ def age(path, seconds: float) -> None:
 
 def test_a_run_that_writes_is_running_and_one_that_has_ended_says_how(tmp_path):
     write_line(tmp_path)
-    assert look(tmp_path).status == "running" and look(tmp_path).silent_s < HEARTBEAT_TIMEOUT_S
+    assert read_status(tmp_path).status == "running" and read_status(tmp_path).silent_s < HEARTBEAT_TIMEOUT_S
     (tmp_path / "run.json").write_text(json.dumps({"status": "failed"}))
-    assert look(tmp_path).status == "failed"
+    assert read_status(tmp_path).status == "failed"
 
 
 def test_how_the_part_before_a_resumed_one_has_ended_is_no_longer_true(tmp_path):
     (tmp_path / "run.json").write_text(json.dumps({"status": "interrupted"}))
     age(tmp_path / "run.json", 60)
     write_line(tmp_path, started_at=time.time())
-    assert look(tmp_path).status == "running"
+    assert read_status(tmp_path).status == "running"
 
 
 def test_the_settings_of_a_resumed_run_are_newer_than_its_record(tmp_path):
     (tmp_path / "run.json").write_text(json.dumps({"status": "interrupted"}))
     age(tmp_path / "run.json", 60)
     (tmp_path / "settings.json").write_text("{}")
-    assert look(tmp_path).status == "running"
+    assert read_status(tmp_path).status == "running"
 
 
 def test_a_silent_run_has_vanished_unless_a_process_is_at_work_in_its_folder(tmp_path, monkeypatch):
     write_line(tmp_path)
-    age(tmp_path / FILE, 100)
-    with claimed(tmp_path):
-        seen = look(tmp_path)
+    age(tmp_path / PROGRESS_FILE, 100)
+    with lock_folder(tmp_path):
+        seen = read_status(tmp_path)
         assert seen.status == "running" and seen.silent_s > 99
-    assert look(tmp_path).status == "vanished"
+    assert read_status(tmp_path).status == "vanished"
 
     def refuse(*_):
         raise OSError(errno.ENOLCK, "no locks available")
 
     monkeypatch.setattr(fcntl, "flock", refuse)
-    assert look(tmp_path).status == "running", "a network disk may not tell that another machine is at work there"
+    assert read_status(tmp_path).status == "running", (
+        "a network disk may not tell that another machine is at work there"
+    )
 
 
 def test_a_silent_run_of_another_host_may_still_be_at_work(tmp_path, monkeypatch):
     write_line(tmp_path)
-    age(tmp_path / FILE, 100)
-    assert look(tmp_path).status == "vanished"
+    age(tmp_path / PROGRESS_FILE, 100)
+    assert read_status(tmp_path).status == "vanished"
     monkeypatch.setattr(socket, "gethostname", lambda: "another")
-    assert look(tmp_path).status == "running"
+    assert read_status(tmp_path).status == "running"
 
 
 def test_what_is_no_run_folder_is_an_error(tmp_path):
     with pytest.raises(ConfigurationError, match="is not a run folder"):
-        look(tmp_path)
+        read_status(tmp_path)
     with pytest.raises(ConfigurationError, match="does not exist"):
-        look(tmp_path / "gone")
+        read_status(tmp_path / "gone")
     with pytest.raises(ConfigurationError, match="there is no run in"):
         newest_run(tmp_path)
 
@@ -83,7 +85,7 @@ def test_the_newest_run_is_the_one_that_has_changed_last(tmp_path):
     for name, seconds in (("one", 50), ("two", 10), ("three", 30)):
         (tmp_path / name).mkdir()
         write_line(tmp_path / name)
-        age(tmp_path / name / FILE, seconds)
+        age(tmp_path / name / PROGRESS_FILE, seconds)
     (tmp_path / "two" / "run.json").touch()
     age(tmp_path / "two" / "run.json", 100)
     assert newest_run(tmp_path) == tmp_path / "two"

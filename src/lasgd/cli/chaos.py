@@ -24,7 +24,7 @@ from lasgd.processes.output import print_line
 from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.signals import raise_on_sigint
 from lasgd.recipe.settings import Positive, Settings, WrittenCondition
-from lasgd.run_folder.lock import new_folder
+from lasgd.run_folder.lock import new_run_path
 
 HELP = (
     "Train while ranks die, hang and join, and judge what that has cost.\n\n"
@@ -84,7 +84,7 @@ def chaos(
     check(merged)
     check_faults(merged)
     check_data_and_model(merged)
-    out = out or new_folder("chaos")
+    out = out or new_run_path("chaos")
     if out.exists() and any(out.iterdir()):
         raise ConfigurationError(f"--out: {out} is not empty. Name another folder or remove it.")
     prepare(out)

@@ -30,7 +30,7 @@ from lasgd.processes.console import EscapingConsole
 from lasgd.processes.output import escape_controls, fail_safe_output
 from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.recipe.settings import Positive, Settings, WrittenCondition
-from lasgd.run_folder.lock import new_folder
+from lasgd.run_folder.lock import new_run_path
 
 DEFAULT_ALGORITHMS = "lasgd,sync_sgd"
 DEFAULT_REFERENCE = "sync_sgd"
@@ -107,7 +107,7 @@ def compare(
     """Compares, as `HELP` describes, and returns the exit code. Raises LasgdError."""
     if "RANK" in os.environ and "WORLD_SIZE" in os.environ:
         raise ConfigurationError("lasgd compare starts its own local ranks; it does not run under torchrun.")
-    out, scope = out or new_folder("compare"), scope or Scope()
+    out, scope = out or new_run_path("compare"), scope or Scope()
     plan = planned(out, scope, config, settings, preset)
     console = EscapingConsole()
     with report_unexpected_errors(out), fail_safe_output():

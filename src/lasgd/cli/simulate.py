@@ -18,7 +18,7 @@ from lasgd.processes.output import escape_controls, fail_safe_output, print_line
 from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.signals import raise_on_sigint
 from lasgd.recipe.settings import SimulationSettings, run_name
-from lasgd.run_folder.lock import new_folder, prepared_folder
+from lasgd.run_folder.lock import new_run_path, prepare_run_folder
 
 HELP = (
     "Simulate a training run on a cluster that you do not have, in one process on this machine.\n\n"
@@ -57,8 +57,8 @@ def simulate(
     if run is not None:
         raise ConfigurationError("--run works only with --advise, which reads the figures of that run.")
     check_simulation(merged)
-    out = out or new_folder(run_name(merged))
-    with prepared_folder(out, None):
+    out = out or new_run_path(run_name(merged))
+    with prepare_run_folder(out, None):
         print_line(
             f"simulating {merged.algorithm} on {counted(merged.world_size, 'virtual rank')}: {described(merged)}; "
             f"results go to {out}"

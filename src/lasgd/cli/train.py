@@ -22,7 +22,7 @@ from lasgd.processes.output import escape_controls, fail_safe_output, print_line
 from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.signals import raise_on_sigint
 from lasgd.recipe.settings import Settings, run_name
-from lasgd.run_folder.lock import new_folder, prepared_folder
+from lasgd.run_folder.lock import new_run_path, prepare_run_folder
 from lasgd.run_folder.records import LinkEmulation, has_checkpoint, is_finished, write_json_atomically, write_unfinished
 
 HELP = (
@@ -80,12 +80,12 @@ def train(
         raise ConfigurationError("--faults works only where lasgd train starts the ranks itself, without torchrun.")
     elif out is None and resume is None:
         raise ConfigurationError("under torchrun all ranks need the same run folder: give --out DIR.")
-    out = out or resume or new_folder(run_name(merged))
+    out = out or resume or new_run_path(run_name(merged))
     on_several_hosts = started is not None and int(os.environ.get("LOCAL_WORLD_SIZE") or started) < started
 
     with contextlib.ExitStack() as stack:
         if rank in (None, 0):
-            stack.enter_context(prepared_folder(out, resume, on_several_hosts))
+            stack.enter_context(prepare_run_folder(out, resume, on_several_hosts))
             print_line(
                 f"training {merged.model} on {merged.data} with {merged.algorithm}: "
                 f"{counted(merged.world_size, 'rank')}{_on_nodes(merged)}, condition {merged.condition}; "

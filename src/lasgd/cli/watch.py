@@ -12,10 +12,10 @@ from cyclopts import Parameter
 
 from lasgd.processes.output import print_line
 from lasgd.processes.signals import raise_on_sigint
-from lasgd.recipe.display.live import Display, print_summary
+from lasgd.recipe.display.live import ProgressDisplay, print_summary
 from lasgd.recipe.display.run_watcher import LOOK_EVERY_S, show
 from lasgd.run_folder.records import as_json
-from lasgd.run_folder.status import RunStatus, look, newest_run
+from lasgd.run_folder.status import RunStatus, newest_run, read_status
 
 HELP = (
     "Show a running training: its progress, its loss and a line for each rank.\n\n"
@@ -37,7 +37,7 @@ def watch(
     """Watches the run until it ends; returns the exit code. Raises ConfigurationError."""
     folder = newest_run(Path("runs")) if run is None else run
     if json:
-        print_line(_as_text(folder, look(folder)))
+        print_line(_as_text(folder, read_status(folder)))
         return 0
     with raise_on_sigint():  # so that Ctrl-C shows the cursor again
         seen = _wait_end(folder)
@@ -50,14 +50,14 @@ def watch(
 
 def _wait_end(folder: Path) -> RunStatus:
     """Shows the run until there is nothing more to come."""
-    seen = look(folder)
+    seen = read_status(folder)
     if seen.status != "running":
         return seen
-    with Display(str(folder)) as display:
+    with ProgressDisplay(str(folder)) as display:
         while seen.status == "running":
             show(display, seen)
             time.sleep(LOOK_EVERY_S)
-            seen = look(folder)
+            seen = read_status(folder)
     return seen
 
 

@@ -17,7 +17,7 @@ import torch
 
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.recipe.settings import MAY_DIFFER
-from lasgd.run_folder.records import complete_checkpoints, replacing
+from lasgd.run_folder.records import atomic_write, complete_checkpoints
 
 VERSION = 3
 _ATTEMPTS = 100
@@ -43,7 +43,7 @@ class Checkpoints:
         """Saves this rank's part, completely or not at all. Raises LasgdError, naming the file."""
         path = self.part(number)
         try:
-            with replacing(path) as temporary, _created(temporary) as file:
+            with atomic_write(path) as temporary, _created(temporary) as file:
                 # torch gets an open file, because on a full disk its own only reports that an assertion failed.
                 torch.save({"version": VERSION, "number": number, **state}, file)
         except (LasgdError, OSError, RuntimeError) as error:

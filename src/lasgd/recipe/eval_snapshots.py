@@ -6,7 +6,7 @@ import functools
 from collections.abc import Callable
 from pathlib import Path
 
-from lasgd.recipe.evaluation import SavedMean, SavedMeans
+from lasgd.recipe.evaluation import EvalSnapshot, EvalSnapshotStore
 from lasgd.recipe.loop import Notes
 from lasgd.recipe.replicas import SavedReplicas
 from lasgd.run_folder.background_writer import BackgroundWriter
@@ -30,7 +30,7 @@ class KeptModels:
     ):
         """`group`: all ranks. `earlier_wall_s`: how long the run had lasted when this rank went on with it. `is_first`:
         whether this rank saves the means for all."""
-        self.means = SavedMeans(out)
+        self.means = EvalSnapshotStore(out)
         self._out, self._group, self._earlier_wall_s = out, group, earlier_wall_s
         self._averaging, self._writer, self._notes, self._is_first = averaging, writer, notes, is_first
         self._samples_at: dict[int, int] = {}  # for each evaluation, those of the mean that was saved for it
@@ -49,7 +49,7 @@ class KeptModels:
         if not self._is_first():
             return
         wall_s = self._wall_s(mean)
-        if not self._writer.submit(lambda: self.means.save(SavedMean(mean.vector, mean.samples, wall_s))):
+        if not self._writer.submit(lambda: self.means.save(EvalSnapshot(mean.vector, mean.samples, wall_s))):
             self._notes.add(f"no evaluation at {mean.samples:,} samples: the disk was busy")
         self._samples_at[mean.evaluation] = mean.samples
 

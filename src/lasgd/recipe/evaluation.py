@@ -1,6 +1,6 @@
 """Evaluates averaged models on the validation images, after the run, so that no rank spends training time on it.
 
-During the run the means of the replicas are only saved (`SavedMeans`). Rank 0 evaluates them when all ranks are done.
+During the run the means of the replicas are only saved (`EvalSnapshotStore`). Rank 0 evaluates them when all ranks are done.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from torch.nn import functional
 
 from lasgd.recipe.data.batches import validation_batches
 from lasgd.recipe.data.dataset import DEFAULT_IMAGE_SIZE, ImageData
-from lasgd.run_folder.records import Final, replacing
+from lasgd.run_folder.records import EvalResult, atomic_write
 
 BATCH = 250
 """Images of up to 224 x 224 pixels that are evaluated at once; of larger ones fewer, with as many pixels."""
 
 
 @dataclass(frozen=True)
-class SavedMean:
+class EvalSnapshot:
     """One mean of the replicas, and when it was taken."""
 
     vector: Tensor  # (D,)
@@ -37,29 +37,29 @@ class SavedMean:
     consensus: float | None = None  # how far the replicas were apart then: sqrt(mean_i |x_i - mean|^2)
 
 
-class SavedMeans:
+class EvalSnapshotStore:
     """Means of the replicas that are still to be evaluated, each in a file means/<samples>.safetensors."""
 
     def __init__(self, out: Path):
         self.folder = out / "means"
 
-    def save(self, mean: SavedMean) -> None:
+    def save(self, mean: EvalSnapshot) -> None:
         """Writes one mean. Raises LasgdError, naming the file."""
         self.folder.mkdir(parents=True, exist_ok=True)
         figures = {name: getattr(mean, name) for name in ("samples", "wall_s", "virtual_s", "consensus")}
         metadata = {name: json.dumps(value) for name, value in figures.items()}
-        with replacing(self.folder / f"{mean.samples:012d}.safetensors") as temporary:
+        with atomic_write(self.folder / f"{mean.samples:012d}.safetensors") as temporary:
             temporary.write_bytes(safetensors.torch.save({"mean": mean.vector}, metadata=metadata))
 
     def __len__(self) -> int:
         return len(list(self.folder.glob("*.safetensors")))
 
-    def __iter__(self) -> Iterator[SavedMean]:
+    def __iter__(self) -> Iterator[EvalSnapshot]:
         """Reads the means one by one, in the order of samples."""
         for path in sorted(self.folder.glob("*.safetensors")):
             with safetensors.safe_open(path, framework="pt") as file:
                 figures = {name: json.loads(text) for name, text in file.metadata().items()}
-                yield SavedMean(file.get_tensor("mean"), **figures)
+                yield EvalSnapshot(file.get_tensor("mean"), **figures)
 
     def note_consensus(self, at_samples: Mapping[int, float | None]) -> None:
         """Adds the distance between the replicas to the means whose samples are a key. Raises LasgdError."""
@@ -83,7 +83,7 @@ def evaluate(
     device: torch.device,
     workers: int,
     asked_to_stop: Callable[[], bool] = lambda: False,
-) -> tuple[list[Final], tuple[str, ...]]:
+) -> tuple[list[EvalResult], tuple[str, ...]]:
     """Each model's results on the validation images, and the names of the images that could not be read.
 
     Reads each image once for all models, and leaves them in the modes they had. Returns no results if `asked_to_stop`
@@ -124,6 +124,6 @@ class _Tally:
         self.five += int(best.sum())
         self.loss += float(functional.cross_entropy(logits, labels, reduction="sum"))
 
-    def final(self) -> Final:
+    def final(self) -> EvalResult:
         share = 1.0 / self.seen if self.seen else math.nan
-        return Final(top1=self.first * share, top5=self.five * share, loss=self.loss * share)
+        return EvalResult(top1=self.first * share, top5=self.five * share, loss=self.loss * share)

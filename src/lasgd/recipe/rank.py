@@ -37,7 +37,7 @@ from lasgd.recipe.checkpoint import Checkpoints
 from lasgd.recipe.data.batches import training_batches
 from lasgd.recipe.data.pinned import PinnedBatches
 from lasgd.recipe.display.display_sink import Shown
-from lasgd.recipe.display.live import Display, print_summary
+from lasgd.recipe.display.live import ProgressDisplay, print_summary
 from lasgd.recipe.eval_snapshots import KeptModels
 from lasgd.recipe.loop import Notes, Saver, Trainer
 from lasgd.recipe.moving_average import MovingAverage
@@ -60,10 +60,10 @@ from lasgd.recording.rank_recorder import GatheredReports, ProgressOutput, RankR
 from lasgd.recording.shared_folder import SharedFolder
 from lasgd.recording.trackers import Tracked
 from lasgd.run_folder.background_writer import BackgroundWriter
-from lasgd.run_folder.disk_space import DiskRoom
+from lasgd.run_folder.disk_space import DiskSpaceMonitor
 from lasgd.run_folder.model_file import save_model
 from lasgd.run_folder.records import LinkEmulation, RunRecord, read_json, write_json_atomically
-from lasgd.run_folder.status import look
+from lasgd.run_folder.status import read_status
 
 WRITE_TIMEOUT_S = 600.0
 
@@ -80,7 +80,7 @@ def run_rank(
     with ExitStack() as stack:
         output = stack.enter_context(fail_safe_output())
         shows = rank == 0 and not settings.elastic
-        display = stack.enter_context(Display(_title(settings))) if shows else None
+        display = stack.enter_context(ProgressDisplay(_title(settings))) if shows else None
         if display:
             display.status("opening data and model")
         # Opened before the ranks meet: one that does not work ends the run before it begins.
@@ -113,7 +113,7 @@ class _Run:
         resume: Path | None,
         link_emulation: LinkEmulation,
         begin_s: float,
-        display: Display | None,
+        display: ProgressDisplay | None,
         output: FailSafeStream | None,
     ):
         self.out, self.output = out, output
@@ -177,7 +177,7 @@ class _Run:
         if os.environ.get("LOCAL_RANK", "0") == "0":
             local_ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
             planned = planned_bytes(settings, self.model, local_ranks)
-            self.averaging.metrics_logger.add_sink(DiskRoom(out, planned, self.notes.add))
+            self.averaging.metrics_logger.add_sink(DiskSpaceMonitor(out, planned, self.notes.add))
         self.asked_to_stop = False
         if settings.nodes is None:
             self.averaging.on_replica(self.kept.save_replica)
@@ -278,9 +278,9 @@ class _Run:
         self.close()
         if self.shared is not None:
             self.shared.wait_written(
-                lambda: look(self.out).run is not None, lambda: self._write_results(told, was_interrupted)
+                lambda: read_status(self.out).run is not None, lambda: self._write_results(told, was_interrupted)
             )
-            was_interrupted = (look(self.out).run or {}).get("status") == "interrupted"
+            was_interrupted = (read_status(self.out).run or {}).get("status") == "interrupted"
         elif self.rank == 0:
             record = self._write_results(told, was_interrupted)
             if self.display:

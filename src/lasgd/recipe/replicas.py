@@ -18,8 +18,8 @@ import safetensors.torch
 from torch import Tensor
 
 from lasgd.lab.simulator.replica_means import consensus_distance, mean_replica
-from lasgd.recipe.evaluation import SavedMean
-from lasgd.run_folder.records import replacing
+from lasgd.recipe.evaluation import EvalSnapshot
+from lasgd.run_folder.records import atomic_write
 
 
 class SavedReplicas:
@@ -33,11 +33,11 @@ class SavedReplicas:
         """Writes one rank's replica, (D,). Raises LasgdError."""
         folder = self.folder / str(evaluation)
         folder.mkdir(parents=True, exist_ok=True)
-        with replacing(folder / f"rank-{rank}-of-{self._world_size}.safetensors") as temporary:
+        with atomic_write(folder / f"rank-{rank}-of-{self._world_size}.safetensors") as temporary:
             metadata = {"samples": str(samples), "wall_s": repr(wall_s)}
             temporary.write_bytes(safetensors.torch.save({"replica": vector}, metadata=metadata))
 
-    def compared(self) -> Iterator[tuple[int, SavedMean]]:
+    def compared(self) -> Iterator[tuple[int, EvalSnapshot]]:
         """Yields each evaluation with the mean of its replicas, and skips those that lack a rank's replica.
 
         Samples and time are those that rank 0 knew. The run may have had another number of ranks earlier.
@@ -51,7 +51,7 @@ class SavedReplicas:
                 metadata = file.metadata()
             mean, consensus = compare(replicas)
             when = int(metadata["samples"]), float(metadata["wall_s"])
-            yield int(folder.name), SavedMean(mean, *when, consensus=consensus)
+            yield int(folder.name), EvalSnapshot(mean, *when, consensus=consensus)
 
     def remove(self, above_evaluation: int = 0) -> None:
         """Removes what was saved after evaluation `above_evaluation`, and the folder if it is empty then."""

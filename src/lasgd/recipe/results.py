@@ -21,17 +21,17 @@ from lasgd.core.run_state import RunState
 from lasgd.errors import LasgdError
 from lasgd.processes.cores import usable_cores
 from lasgd.recipe.data.dataset import ImageData
-from lasgd.recipe.display.live import Display
-from lasgd.recipe.evaluation import SavedMeans, evaluate
+from lasgd.recipe.display.live import ProgressDisplay
+from lasgd.recipe.evaluation import EvalSnapshotStore, evaluate
 from lasgd.recipe.resume import StartingPoint
 from lasgd.recipe.settings import Settings
 from lasgd.recipe.setup import make_model
 from lasgd.recording.rank_recorder import RankReport, health_events, member_events
-from lasgd.run_folder.disk_space import ResultFolder
+from lasgd.run_folder.disk_space import FallbackWriter
 from lasgd.run_folder.model_file import MOVING_AVERAGE, save_model
 from lasgd.run_folder.records import (
+    EvalResult,
     FaultRecord,
-    Final,
     LinkEmulation,
     RunRecord,
     append_metrics,
@@ -60,13 +60,13 @@ class Results:
     layout: Layout | None
     run_state: RunState
     fragments: int
-    means: SavedMeans
+    means: EvalSnapshotStore
     before: StartingPoint
     start_s: float  # seconds from the start of this process to the first local step
     wall_s: float  # seconds from the first local step to the agreed end
     end_s: float  # time.monotonic() of the agreed end
     average_s: float  # seconds from then until the last exact average had arrived; virtual ones in a simulated run
-    display: Display | None
+    display: ProgressDisplay | None
     asked_to_stop: Callable[[], bool]
     moving_average: nn.Module | None = None
     """Another model to save and evaluate."""
@@ -92,7 +92,7 @@ class Results:
         """
         skipped = dict.fromkeys(name for report in reports for name in report.skipped_images)
         notes = [f"rank {report.record.rank}: {note}" for report in reports for note in report.notes]
-        folder = ResultFolder(self.out, lambda note: notes.insert(0, note))  # first, because the first ones are shown
+        folder = FallbackWriter(self.out, lambda note: notes.insert(0, note))  # first, because the first ones are shown
         samples, final, of_average = self._samples(reports), None, None
         if not was_interrupted and self.model is not None:
             self._save(self.model, folder, notes)
@@ -138,7 +138,7 @@ class Results:
         folder.write_last(lambda out: write_run(out, record))
         return record.model_copy(update={"notes": notes})
 
-    def _save(self, model: nn.Module, folder: ResultFolder, notes: list[str]) -> None:
+    def _save(self, model: nn.Module, folder: FallbackWriter, notes: list[str]) -> None:
         try:
             save_model(self.out, model.state_dict())
         except LasgdError:
@@ -147,7 +147,7 @@ class Results:
                 notes.insert(0, "the disk was full: the saved means were removed to make room for model.safetensors")
             folder.write(lambda out: save_model(out, model.state_dict()))
 
-    def _save_moving_average(self, folder: ResultFolder) -> None:
+    def _save_moving_average(self, folder: FallbackWriter) -> None:
         if (average := self.moving_average) is not None:
             folder.write(lambda out: save_model(out, average.state_dict(), MOVING_AVERAGE))
 
@@ -157,8 +157,8 @@ class Results:
         return self.run_state.samples
 
     def _evaluate(
-        self, model: nn.Module, end_samples: int, folder: ResultFolder
-    ) -> tuple[Final | None, Final | None, tuple[str, ...]]:
+        self, model: nn.Module, end_samples: int, folder: FallbackWriter
+    ) -> tuple[EvalResult | None, EvalResult | None, tuple[str, ...]]:
         """Evaluates the final model, with its moving average, then the saved means, so that the user may interrupt
         these."""
         torch.set_num_threads(usable_cores())  # the other ranks are done
@@ -207,8 +207,8 @@ class Results:
 
 
 def _append(
-    folder: ResultFolder,
-    result: Final,
+    folder: FallbackWriter,
+    result: EvalResult,
     samples: int,
     wall_s: float,
     virtual_s: float | None,

@@ -14,7 +14,7 @@ from lasgd.core.layout import Layout
 from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import PeerError
 from lasgd.rendezvous.lighthouse import ElasticGroup
-from lasgd.run_folder.progress import ProgressFile
+from lasgd.run_folder.progress import ProgressWriter
 from lasgd.run_folder.records import HealthEvent, MemberEvent, RankRecord, StalenessSteps
 from lasgd.run_folder.timeline import Timeline
 from lasgd.runtime.averaging import Averaging
@@ -150,7 +150,7 @@ class ProgressOutput:
     def __init__(self, out: Path, title: str, averaging: Averaging, continues: bool = False):
         """`continues`: other ranks of this run may have written the file before this one."""
         self._out, self._title, self._averaging, self._continues = out, title, averaging, continues
-        self._file: ProgressFile | None = None
+        self._file: ProgressWriter | None = None
         self._started_at = time.time()
 
     def add(self, entry: LogEntry) -> None:
@@ -159,7 +159,7 @@ class ProgressOutput:
             return
         if self._file is None:
             run_state = self._averaging.run_state
-            self._file = ProgressFile(self._out, run_state.samples if self._continues else run_state.resumed_samples)
+            self._file = ProgressWriter(self._out, run_state.samples if self._continues else run_state.resumed_samples)
         said = {"title": self._title, "started_at": self._started_at, "logged": entry.logged}
         self._file.write(line_of(entry.stats) | said)
 

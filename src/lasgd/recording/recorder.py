@@ -29,7 +29,7 @@ from lasgd.recording.rank_recorder import (
 )
 from lasgd.run_folder.model_file import save_model
 from lasgd.run_folder.records import (
-    Final,
+    EvalResult,
     RankRecord,
     RunRecord,
     StalenessSteps,
@@ -96,7 +96,7 @@ class Recording(Component):
                 )
             latest = entry.evaluations[-1]
             if self._record is not None and latest.samples >= self._record.samples:
-                final = Final(top1=latest.top1, top5=None, loss=latest.val_loss)
+                final = EvalResult(top1=latest.top1, top5=None, loss=latest.val_loss)
                 self._record = self._record.model_copy(update={"final": final})
                 write_run(self._out, self._record)
 

@@ -19,7 +19,7 @@ from pydantic import ValidationError
 from lasgd.errors import ConfigurationError
 from lasgd.recording.leader_only import LeaderOnlySink, who_is_in
 from lasgd.recording.rank_recorder import ProgressOutput, RankReport
-from lasgd.run_folder.lock import claimed
+from lasgd.run_folder.lock import lock_folder
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.monitoring.metrics_logger import LogEntry
 
@@ -93,7 +93,7 @@ class SharedFolder:
         while not is_there():
             with contextlib.ExitStack() as claim:
                 try:
-                    claim.enter_context(claimed(self._ranks))
+                    claim.enter_context(lock_folder(self._ranks))
                 except ConfigurationError:  # another rank is writing
                     time.sleep(POLL_INTERVAL_S)
                     continue

@@ -14,7 +14,7 @@ SPARE_BYTES = 5 * 10**6
 """For run.json, the timeline and the logs, beside the model."""
 
 
-class DiskRoom:
+class DiskSpaceMonitor:
     """Looks at the disk of a run folder before and during the run, and calls `note` at most once for each.
 
     It is an output of the logbook, whose thread looks once a second.
@@ -52,7 +52,7 @@ class DiskRoom:
         return None
 
 
-class ResultFolder:
+class FallbackWriter:
     """Takes the results of a run. What the run folder cannot take goes to a new one elsewhere, and a note says so."""
 
     def __init__(self, out: Path, note: Callable[[str], None]):

@@ -14,8 +14,8 @@ from pathlib import Path
 from shlex import quote
 
 from lasgd.errors import ConfigurationError
-from lasgd.run_folder.progress import FILE as PROGRESS
-from lasgd.run_folder.records import has_checkpoint, holds_nothing_to_lose, is_finished
+from lasgd.run_folder.progress import PROGRESS_FILE as PROGRESS
+from lasgd.run_folder.records import has_checkpoint, is_finished, is_safe_to_overwrite
 
 RUN = "run"
 """The file in ranks/ that names the run whose ranks share the folder."""
@@ -24,7 +24,7 @@ PREPARED_S = 5.0
 
 
 @contextlib.contextmanager
-def claimed(folder: Path) -> Iterator[int]:
+def lock_folder(folder: Path) -> Iterator[int]:
     """Within the block, other processes that call this function with the existing `folder` get a ConfigurationError.
 
     The folder itself is locked, so no lock file is left behind. Yields the descriptor that holds the lock. The lock
@@ -59,7 +59,7 @@ def is_deserted(folder: Path) -> bool:
 
 
 @contextlib.contextmanager
-def prepared_folder(out: Path, resume: Path | None, on_several_hosts: bool = False) -> Iterator[None]:
+def prepare_run_folder(out: Path, resume: Path | None, on_several_hosts: bool = False) -> Iterator[None]:
     """Creates the run folder `out`; within the block, no other run can use it.
 
     `resume` is the folder of the run to continue, if any. Raises ConfigurationError if this run would write over the
@@ -78,8 +78,8 @@ def prepared_folder(out: Path, resume: Path | None, on_several_hosts: bool = Fal
     with contextlib.ExitStack() as stack:
         try:
             out.mkdir(parents=True, exist_ok=True)
-            stack.enter_context(claimed(out))
-            if not continues and not holds_nothing_to_lose(out):
+            stack.enter_context(lock_folder(out))
+            if not continues and not is_safe_to_overwrite(out):
                 can_go_on = has_checkpoint(out) and not is_finished(out)
                 or_go_on = f", or continue its run with lasgd train --resume {quote(str(out))}" if can_go_on else ""
                 raise ConfigurationError(f"--out: {out} is not empty. Name another folder or remove it{or_go_on}.")
@@ -101,7 +101,7 @@ def claimed_for_loop(out: Path) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         try:
             out.mkdir(parents=True, exist_ok=True)
-            stack.enter_context(claimed(out))
+            stack.enter_context(lock_folder(out))
             _begin_loop(out)
         except OSError as error:
             raise ConfigurationError(f"run: {out} cannot be used as a folder: {error.strerror or error}.") from error
@@ -182,7 +182,7 @@ class SharedClaim:
             self._descriptor = -1
 
 
-def new_folder(name: str) -> Path:
+def new_run_path(name: str) -> Path:
     """An unused path runs/NAME-TIME, with a number behind it if needed. Does not create the folder."""
     first = Path("runs") / f"{name}-{time.strftime('%Y%m%d-%H%M%S')}"
     others = (first.with_name(f"{first.name}-{number}") for number in itertools.count(2))

@@ -9,14 +9,14 @@ from typing import Any
 import safetensors.torch
 from torch import Tensor
 
-from lasgd.run_folder.records import replacing
+from lasgd.run_folder.records import atomic_write
 
 FILE, MOVING_AVERAGE = "model.safetensors", "moving-average.safetensors"
 
 
 def save_model(out: Path, state: Mapping[str, Any], name: str = FILE) -> None:
     """Writes the tensors of a model's state dict into the run folder `out`. Raises LasgdError."""
-    with replacing(out / name) as temporary:
+    with atomic_write(out / name) as temporary:
         # Not save_file, whose files only their owner may read, whatever the umask says.
         temporary.write_bytes(safetensors.torch.save(_untied(state), metadata={"format": "pt"}))
 

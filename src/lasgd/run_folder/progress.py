@@ -17,19 +17,19 @@ from typing import Any
 from lasgd.errors import LasgdError
 from lasgd.run_folder.records import as_json
 
-FILE = "progress.jsonl"
+PROGRESS_FILE = "progress.jsonl"
 
 MIN_APART_S = 1.0
 MIN_SHARE = 1 / 400
 """Lines that stay are apart by at least this share of the time so far: 400 (1 + ln(T / 400 s)) lines in T seconds."""
 
 
-class ProgressFile:
+class ProgressWriter:
     """Writes the file. Used by one thread."""
 
     def __init__(self, out: Path, resumed_samples: int = 0):
         """A run that continues from `resumed_samples` keeps the lines up to there; any others are lost."""
-        self.path = out / FILE
+        self.path = out / PROGRESS_FILE
         self._begin(resumed_samples)
 
     def _begin(self, samples: int) -> None:
@@ -72,7 +72,7 @@ def this_host() -> str:
 def read_progress(out: Path) -> list[dict[str, Any]]:
     """The lines of a run folder's progress.jsonl; none without the file. Leaves out a line that is being written."""
     try:
-        text = (out / FILE).read_text(encoding="utf-8", errors="replace")
+        text = (out / PROGRESS_FILE).read_text(encoding="utf-8", errors="replace")
     except OSError:
         return []
     lines = []

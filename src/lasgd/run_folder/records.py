@@ -44,7 +44,7 @@ class _Record(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
 
-class Final(_Record):
+class EvalResult(_Record):
     """Accuracy (0 to 1) and mean cross-entropy of the averaged model on the validation images."""
 
     top1: FiniteOrNone
@@ -125,9 +125,9 @@ class RunRecord(_Record):
     """Seconds from the start of rank 0 to the first local step."""
     finish_s: float = 0.0
     """Seconds from the agreed end until the results were written, evaluation included."""
-    final: Final | None = None
+    final: EvalResult | None = None
     """None if the run has no averaged model to evaluate."""
-    moving_average: Final | None = None
+    moving_average: EvalResult | None = None
     """The same of the moving average that `--ema` asks for."""
     replicas_identical: bool | None = None
     """None if the replicas were not compared."""
@@ -156,7 +156,7 @@ class RunRecord(_Record):
 
 
 @contextlib.contextmanager
-def replacing(path: Path) -> Iterator[Path]:
+def atomic_write(path: Path) -> Iterator[Path]:
     """Yields a temporary path beside `path`. If the block ends without an error, that file replaces `path`.
 
     The new file is on the disk before it gets its name, so `path` is always a complete file, the old or the new one.
@@ -214,7 +214,7 @@ def has_checkpoint(out: Path, on_several_hosts: bool = False) -> bool:
     return bool(complete_checkpoints(out)) or (on_several_hosts and any(out.glob("checkpoints/*/rank-*-of-*.pt")))
 
 
-def holds_nothing_to_lose(out: Path) -> bool:
+def is_safe_to_overwrite(out: Path) -> bool:
     """Whether the folder is empty, or holds only the traces of a run that ended before it had any results."""
     found = {entry.name for entry in out.iterdir() if not entry.name.endswith(".tmp")}
     if not found <= {"settings.json", "logs", "ranks", "run.json", "progress.jsonl"}:
@@ -237,9 +237,9 @@ def _holds_settings(path: Path) -> bool:
 
 
 def write_json_atomically(path: Path, obj: Any) -> None:
-    """Writes `obj` as JSON, by `replacing` the file. NaN and infinities become null. Raises LasgdError."""
+    """Writes `obj` as JSON, by `atomic_write` the file. NaN and infinities become null. Raises LasgdError."""
     text = json.dumps(as_json(obj), indent=2, allow_nan=False, ensure_ascii=False) + "\n"
-    with replacing(path) as temporary:
+    with atomic_write(path) as temporary:
         temporary.write_text(text, encoding="utf-8")
 
 

@@ -11,13 +11,13 @@ from typing import Any, Literal
 
 from lasgd.errors import ConfigurationError
 from lasgd.run_folder.lock import is_deserted
-from lasgd.run_folder.progress import FILE, read_progress, this_host
+from lasgd.run_folder.progress import PROGRESS_FILE, read_progress, this_host
 from lasgd.run_folder.records import Status, read_json
 
 HEARTBEAT_TIMEOUT_S = 15.0
 """A running training writes a line every second; a longer silence than this is worth a word."""
 
-_TRACES = (FILE, "run.json", "settings.json")
+_TRACES = (PROGRESS_FILE, "run.json", "settings.json")
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ class RunStatus:
     """Seconds since the last sign of life."""
 
 
-def look(folder: Path) -> RunStatus:
+def read_status(folder: Path) -> RunStatus:
     """Looks at a run. Raises ConfigurationError if `folder` is no run folder."""
     if not any((folder / name).exists() for name in _TRACES):
         what = "is not a run folder" if folder.is_dir() else "does not exist"

@@ -20,7 +20,7 @@ _ENTRY = struct.Struct("<dqqd")
 _NAME = re.compile(r"steps-(\d+)\.bin")
 
 
-class Step(NamedTuple):
+class StepRecord(NamedTuple):
     """One local step, as the rank saw it at the step boundary."""
 
     at: float
@@ -29,7 +29,7 @@ class Step(NamedTuple):
     """Samples that the rank has processed by then."""
     round: int
     """Rounds that were finished by then."""
-    no_core_s: float = 0.0
+    cpu_wait_s: float = 0.0
     """Seconds for which its threads could have gone on by then, but had no core, added up. 0 where no Linux tells.
 
     All that run Python count, because the training thread also waits for those that hold the interpreter's lock."""
@@ -67,18 +67,18 @@ class StepLog:
         return self._files[thread]
 
 
-def read_steps(out: Path) -> dict[int, list[Step]]:
+def read_steps(out: Path) -> dict[int, list[StepRecord]]:
     """The steps of every rank that has taken any, by rank."""
     found = {}
     for path in (out / "logs").glob("steps-*.bin"):
         name, data = _NAME.fullmatch(path.name), path.read_bytes()
         whole = len(data) // _ENTRY.size * _ENTRY.size
         if name is not None and whole:
-            found[int(name[1])] = [Step(*entry) for entry in _ENTRY.iter_unpack(data[:whole])]
+            found[int(name[1])] = [StepRecord(*entry) for entry in _ENTRY.iter_unpack(data[:whole])]
     return dict(sorted(found.items()))
 
 
-def forget_steps(out: Path) -> None:
+def remove_step_logs(out: Path) -> None:
     """Removes the logs of an earlier run in this folder."""
     for path in (out / "logs").glob("steps-*.bin"):
         path.unlink(missing_ok=True)

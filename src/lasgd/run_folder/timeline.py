@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from lasgd.errors import DataError, ProtocolError
-from lasgd.run_folder.records import replacing
+from lasgd.run_folder.records import atomic_write
 
 COMMUNICATE_KINDS = frozenset({"snapshot", "round", "correction", "exchange"})
 """The kinds of intervals that the communicator adds; the training thread adds all others."""
@@ -99,7 +99,7 @@ def write_chrome_trace(path: Path, timelines: Iterable[Timeline]) -> None:
         "otherData": {"dropped": {f"rank {t.rank}": t.dropped for t in timelines if t.dropped}},
     }
     data = gzip.compress(json.dumps(trace, separators=(",", ":")).encode(), compresslevel=6)
-    with replacing(path) as temporary:
+    with atomic_write(path) as temporary:
         temporary.write_bytes(data)
 
 

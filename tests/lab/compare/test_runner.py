@@ -19,7 +19,7 @@ from lasgd.lab.compare.figures import LOG
 from lasgd.lab.compare.plan import ComparisonPlan, PlannedRun
 from lasgd.lab.compare.progress import ComparisonProgress
 from lasgd.lab.compare.runner import ComparisonResult, ComparisonRunner
-from lasgd.run_folder.lock import claimed
+from lasgd.run_folder.lock import lock_folder
 
 
 class Runs:
@@ -252,7 +252,7 @@ def test_a_folder_of_somebody_else_is_left_alone(runs, tmp_path):
 
 
 def test_two_comparisons_do_not_work_in_one_folder(runs, tmp_path):
-    with claimed(tmp_path), pytest.raises(ConfigurationError, match="is at work in"):
+    with lock_folder(tmp_path), pytest.raises(ConfigurationError, match="is at work in"):
         compared(runs, tmp_path)
     assert runs.started == []
     compared(runs, tmp_path)

@@ -97,8 +97,8 @@ def test_a_log_says_how_long_its_threads_had_no_core(tmp_path):
     for round_ in (1, 2):
         log.add(32, round_)
     earlier, later = read_steps(tmp_path)[0]
-    assert 0 <= earlier.no_core_s <= later.no_core_s
-    assert later.no_core_s - earlier.no_core_s <= threading.active_count() * (later.at - earlier.at) + 0.01
+    assert 0 <= earlier.cpu_wait_s <= later.cpu_wait_s
+    assert later.cpu_wait_s - earlier.cpu_wait_s <= threading.active_count() * (later.at - earlier.at) + 0.01
 
 
 def test_whoever_was_not_killed_must_be_there_at_the_end(trial):

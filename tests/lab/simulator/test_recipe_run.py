@@ -25,7 +25,7 @@ from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import training_batches
 from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.data.shared_batches import MultiRankBatchLoader
-from lasgd.recipe.display.live import Display
+from lasgd.recipe.display.live import ProgressDisplay
 from lasgd.recipe.settings import SimulationSettings
 from lasgd.recipe.setup import make_model, make_optimizer
 from lasgd.run_folder.records import read_metrics, read_run
@@ -187,7 +187,7 @@ def test_a_run_that_is_asked_to_stop_ends_at_that_moment_however_far_the_next_ro
     tmp_path, monkeypatch, algorithm
 ):
     chosen = settings(samples=10**6, algorithm=algorithm, condition="round=3000s", steps_per_round=30_000)
-    with Display("a test") as display:
+    with ProgressDisplay("a test") as display:
         stopped = SimulatedRun(chosen, tmp_path, display)
         update, updates = local_step.update, []
 
@@ -212,7 +212,7 @@ def test_a_run_that_is_asked_to_stop_ends_at_that_moment_however_far_the_next_ro
 def test_more_replicas_than_memory_holds_are_refused_before_they_are_made(tmp_path, monkeypatch):
     monkeypatch.setattr(virtual_setup, "available_bytes", lambda: 10_000_000)
     with (
-        Display("a test") as display,
+        ProgressDisplay("a test") as display,
         pytest.raises(ConfigurationError, match=r"5,000 replicas of 7 times 1\.23 MB .* about 43 GB .* 0\.01 GB"),
     ):
         SimulatedRun(settings(ranks=5000, samples=8 * 5000), tmp_path, display)

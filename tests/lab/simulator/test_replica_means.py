@@ -11,7 +11,7 @@ from torch import Tensor
 
 from lasgd.algorithms import registry
 from lasgd.lab.simulator.replica_means import consensus_distance, mean_replica
-from lasgd.recipe.evaluation import SavedMean, SavedMeans
+from lasgd.recipe.evaluation import EvalSnapshot, EvalSnapshotStore
 from lasgd.runtime.engine.mean_collector import MeanCollector, MeanSnapshot
 from quadratics import Run
 
@@ -98,7 +98,7 @@ def test_the_distance_is_the_root_of_the_mean_square_and_leaves_out_what_is_not_
 
 
 def test_a_saved_mean_is_read_back_with_numbers_of_numpy_too(tmp_path):
-    saved = SavedMeans(tmp_path)
-    saved.save(SavedMean(torch.ones(3), 40, 1.5, np.float64(2.5), np.float64(0.25)))
-    saved.save(SavedMean(torch.ones(3), 80, 3.0))
+    saved = EvalSnapshotStore(tmp_path)
+    saved.save(EvalSnapshot(torch.ones(3), 40, 1.5, np.float64(2.5), np.float64(0.25)))
+    saved.save(EvalSnapshot(torch.ones(3), 80, 3.0))
     assert [(mean.samples, mean.virtual_s, mean.consensus) for mean in saved] == [(40, 2.5, 0.25), (80, None, None)]

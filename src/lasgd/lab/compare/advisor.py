@@ -30,7 +30,7 @@ from lasgd.lab.compare.cluster_profile import ClusterProfile, with_unit
 from lasgd.lab.compare.figures import n_bytes
 from lasgd.lab.compare.throughput_estimator import ABOUT_EQUAL, Estimate, Estimator, Waits
 from lasgd.lab.compare.worth import worth_of_a_sample
-from lasgd.recipe.display.live import whole
+from lasgd.recipe.display.live import widen_table
 
 STEPS_PER_ROUND = (1, 4, 16, 64)
 """Steps per round that are tried where the user chooses them, besides the fewest that hide the network."""
@@ -165,7 +165,7 @@ def advice_table(advices: Sequence[Advice], ranks: int = 1) -> Group:
         )
         reasons.add_row(str(place), Text(f"{advice.algorithm}: {advice.reason}"))
     closing = [Text(line) for line in _closing(advices, ranks)]
-    return Group(whole(table), Text(), reasons, Text(), *closing)
+    return Group(widen_table(table), Text(), reasons, Text(), *closing)
 
 
 def _closing(advices: Sequence[Advice], ranks: int) -> list[str]:

@@ -20,7 +20,7 @@ from lasgd.lab.compare.figures import LOG, read_run_output
 from lasgd.lab.compare.verdict import ChaosLimits, Check, verdict
 from lasgd.processes.child import InterruptCounter, last_line, run_child
 from lasgd.recipe.settings import Settings
-from lasgd.run_folder.lock import claimed
+from lasgd.run_folder.lock import lock_folder
 from lasgd.run_folder.records import environment, read_json, write_json_atomically
 
 FILE = "chaos.json"
@@ -49,7 +49,7 @@ def run_chaos_test(settings: Settings, bars: ChaosLimits, out: Path) -> ChaosRes
     """
     assert settings.seconds is not None
     interrupts, limit_s = InterruptCounter(), settings.seconds + MAX_S
-    with claimed(out), interrupts.install():
+    with lock_folder(out), interrupts.install():
         run = _run(settings, out / "faulty", interrupts, limit_s)
         if run is None:
             return ChaosResult([], interrupted=True)

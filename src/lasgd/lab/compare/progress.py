@@ -17,7 +17,7 @@ from rich.text import Text
 from lasgd.lab.compare.figures import RunOutput, percent, seconds
 from lasgd.lab.compare.plan import PlannedRun
 from lasgd.processes.console import EscapingConsole
-from lasgd.recipe.display.progress_view import duration
+from lasgd.recipe.display.progress_view import format_duration
 
 ROWS = 12  # of the table while the comparison runs; the report has all runs
 
@@ -83,7 +83,7 @@ class ComparisonProgress:
             self.say(f"! {named(cell)}: {found.status}: {found.error or 'no reason given'}", "yellow")
         elif self._live is None:
             final = (found.run or {}).get("final") or {}
-            self.say(f"{named(cell)}: top-1 {percent(final.get('top1'))} after {duration(found.took_s or 0)}")
+            self.say(f"{named(cell)}: top-1 {percent(final.get('top1'))} after {format_duration(found.took_s or 0)}")
 
     def finished(self, results: Mapping[str, Any]) -> None:
         """Sets the new content of results.json, for the table."""
@@ -115,7 +115,7 @@ class ComparisonProgress:
         lines.append(bar)
         if self._present is not None:
             heading = Text(named(self._present), style="bold", no_wrap=True, overflow="ellipsis")
-            heading.append(f"  {duration(time.monotonic() - self._since_s)}", style="dim")
+            heading.append(f"  {format_duration(time.monotonic() - self._since_s)}", style="dim")
             said = Text(self._said_last or "starting ...", style="dim", no_wrap=True, overflow="ellipsis")
             lines += [heading, said]
         return Group(*lines)
@@ -134,7 +134,7 @@ class ComparisonProgress:
         seconds = sum(map(self._expected_s, self._left))
         if self._present is not None:
             seconds -= min(time.monotonic() - self._since_s, self._expected_s(self._present))
-        return f"about {duration(seconds)} left"
+        return f"about {format_duration(seconds)} left"
 
     def _expected_s(self, cell: PlannedRun) -> float:
         """The mean duration of runs with the same entry and condition, else with the same condition, else of all."""

@@ -21,7 +21,7 @@ from lasgd.lab.compare.progress import ComparisonProgress
 from lasgd.lab.compare.results import FILE as RESULTS
 from lasgd.lab.compare.results import RunOutputCache, best, results, trials
 from lasgd.processes.child import InterruptCounter, last_line, run_child
-from lasgd.run_folder.lock import claimed
+from lasgd.run_folder.lock import lock_folder
 from lasgd.run_folder.records import write_json_atomically
 
 
@@ -57,7 +57,7 @@ class ComparisonRunner:
 
     def run(self) -> ComparisonResult:
         """Does all runs that have not finished. Raises LasgdError where files cannot be written."""
-        with claimed(self.out) as claim, self.interrupts.install(), self.progress:
+        with lock_folder(self.out) as claim, self.interrupts.install(), self.progress:
             store(self.plan, self.out)
             self._write()
             self.progress.before(len(self._planned()) - len(self._left()))

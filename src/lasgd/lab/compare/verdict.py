@@ -11,7 +11,7 @@ from typing import Any
 
 from lasgd.lab.cluster.faults import Fault, parse_faults
 from lasgd.run_folder.progress import read_progress
-from lasgd.run_folder.step_log import Step, read_steps
+from lasgd.run_folder.step_log import StepRecord, read_steps
 
 
 @dataclass(frozen=True)
@@ -81,7 +81,7 @@ def _listed(ranks: Sequence[int]) -> str:
     return ", ".join(map(str, ranks)) or "none"
 
 
-def longest_round_gap_s(steps: Mapping[int, Sequence[Step]]) -> float:
+def longest_round_gap_s(steps: Mapping[int, Sequence[StepRecord]]) -> float:
     """The longest time in which no rank has seen a new round, from the first one on.
 
     Time in which the machine had no core for a rank does not count.
@@ -99,13 +99,13 @@ def longest_round_gap_s(steps: Mapping[int, Sequence[Step]]) -> float:
     return longest_s
 
 
-def _no_core_s(steps: Mapping[int, Sequence[Step]], begin_s: float, end_s: float) -> float:
+def _no_core_s(steps: Mapping[int, Sequence[StepRecord]], begin_s: float, end_s: float) -> float:
     """For how long the rank that fared worst had no core meanwhile."""
-    within = [[step.no_core_s for step in log if begin_s <= step.at <= end_s] for log in steps.values()]
+    within = [[step.cpu_wait_s for step in log if begin_s <= step.at <= end_s] for log in steps.values()]
     return max((found[-1] - found[0] for found in within if found), default=0.0)
 
 
-def _accounted(run: Mapping[str, Any], steps: Mapping[int, Sequence[Step]]) -> Check:
+def _accounted(run: Mapping[str, Any], steps: Mapping[int, Sequence[StepRecord]]) -> Check:
     """Whether the run's samples are those that the ranks had processed when they last took part in a round.
 
     What a rank is counted with must be a number that its own log has, and the steps after that must be newer than its
@@ -118,7 +118,7 @@ def _accounted(run: Mapping[str, Any], steps: Mapping[int, Sequence[Step]]) -> C
     return Check("samples by the ranks' own logs", what, f"{run['samples']:,}", holds)
 
 
-def _is_accounted(samples: int, log: Sequence[Step]) -> bool:
+def _is_accounted(samples: int, log: Sequence[StepRecord]) -> bool:
     latest = log[-1].round if log else 0
     is_known = samples == 0 or any(step.samples == samples for step in log)
     # A step that ends while a round is under way may be in it or not, and the rank may read the round's end later.
@@ -142,7 +142,7 @@ def _windows(faults: Sequence[Mapping[str, Any]], folder: Path) -> list[tuple[in
 
 
 def _gaps(
-    steps: Mapping[int, Sequence[Step]], windows: Sequence[tuple[int, float, float]]
+    steps: Mapping[int, Sequence[StepRecord]], windows: Sequence[tuple[int, float, float]]
 ) -> Iterator[tuple[float, int]]:
     """Seconds between two steps of a rank, and the rank; without those in which it stood still on purpose.
 
@@ -151,4 +151,4 @@ def _gaps(
     for rank, log in steps.items():
         for earlier, later in pairwise(log):
             if not any(who == rank and earlier.at < to and later.at > begin for who, begin, to in windows):
-                yield later.at - earlier.at - (later.no_core_s - earlier.no_core_s), rank
+                yield later.at - earlier.at - (later.cpu_wait_s - earlier.cpu_wait_s), rank

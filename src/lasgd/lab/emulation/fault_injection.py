@@ -24,9 +24,9 @@ from lasgd.core.counters import RankCounters
 from lasgd.errors import ConfigurationError, LasgdError, counted
 from lasgd.lab.cluster.faults import Fault, FaultPlan
 from lasgd.lab.emulation.network_namespaces import ShapedNetwork
-from lasgd.run_folder.progress import FILE, read_progress
+from lasgd.run_folder.progress import PROGRESS_FILE, read_progress
 from lasgd.run_folder.records import FaultRecord
-from lasgd.run_folder.step_log import StepLog, forget_steps
+from lasgd.run_folder.step_log import StepLog, remove_step_logs
 
 LOG = Path("logs") / "faults.jsonl"
 
@@ -73,7 +73,7 @@ def missed_faults_error(records: Iterable[FaultRecord]) -> LasgdError | None:
 def clear_fault_logs(out: Path) -> None:
     """Removes what an earlier run in this folder has noted."""
     (out / LOG).unlink(missing_ok=True)
-    forget_steps(out)
+    remove_step_logs(out)
 
 
 @dataclass(frozen=True)
@@ -136,7 +136,7 @@ class FaultInjector:
 
     def _read_progress(self) -> None:
         try:
-            changed = (self._out / FILE).stat().st_mtime_ns
+            changed = (self._out / PROGRESS_FILE).stat().st_mtime_ns
         except FileNotFoundError:
             return
         if changed == self._read_at:

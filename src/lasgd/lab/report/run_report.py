@@ -12,7 +12,7 @@ from lasgd.lab.report.comparison_data import Run
 from lasgd.lab.report.looks import DARK, LIGHT, css_variables, figure, looks, svg
 from lasgd.lab.report.tables import Table, number
 from lasgd.lab.report.timeline_chart import strip
-from lasgd.recipe.display.live import warnings
+from lasgd.recipe.display.live import run_warnings
 from lasgd.run_folder.progress import read_progress
 
 Points = Sequence[tuple[float, float]]
@@ -123,7 +123,7 @@ class RunPage:
             says=self.says,
             light=css_variables(LIGHT),
             dark=css_variables(DARK),
-            warnings=warnings(self.run),
+            warnings=run_warnings(self.run),
             results=self.results(),
             curves=self.curves(),
             ranks=self.ranks(),
@@ -134,7 +134,7 @@ class RunPage:
 
     def markdown(self) -> str:
         """The same tables in Markdown."""
-        parts = [f"# {self.title}", self.says, "\n".join(f"- {line}" for line in warnings(self.run))]
+        parts = [f"# {self.title}", self.says, "\n".join(f"- {line}" for line in run_warnings(self.run))]
         parts += [self.results().markdown(), "## The ranks", self.ranks().markdown(), "## Settings and machine"]
         parts += [_pairs(name, self.run[key]).markdown() for name, key in _PAIRS]
         return "\n\n".join(part for part in parts if part) + "\n"

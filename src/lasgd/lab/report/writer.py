@@ -19,7 +19,7 @@ from lasgd.lab.report.looks import DARK, LIGHT, Look, css_variables, looks
 from lasgd.lab.report.run_report import RunPage
 from lasgd.lab.report.timeline_chart import strip
 from lasgd.processes.output import escape_controls
-from lasgd.run_folder.records import replacing
+from lasgd.run_folder.records import atomic_write
 
 HTML, MARKDOWN = "report.html", "report.md"
 
@@ -47,7 +47,7 @@ def _written(out: Path, page: str, text: str) -> list[Path]:
         raise ConfigurationError(f"--out: {out} cannot be used as a folder: {error.strerror or error}.") from error
     paths = []
     for name, content in ((HTML, page), (MARKDOWN, text)):
-        with replacing(out / name) as temporary:
+        with atomic_write(out / name) as temporary:
             temporary.write_text(escape_controls(content), encoding="utf-8")
         paths.append(out / name)
     return paths

@@ -40,9 +40,9 @@ from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import Batch
 from lasgd.recipe.data.dataset import ImageData
 from lasgd.recipe.data.shared_batches import MultiRankBatchLoader
-from lasgd.recipe.display.live import Display, print_summary
-from lasgd.recipe.display.progress_view import Snapshot
-from lasgd.recipe.evaluation import SavedMean, SavedMeans
+from lasgd.recipe.display.live import ProgressDisplay, print_summary
+from lasgd.recipe.display.progress_view import ProgressState
+from lasgd.recipe.evaluation import EvalSnapshot, EvalSnapshotStore
 from lasgd.recipe.loop import Notes
 from lasgd.recipe.results import Results
 from lasgd.recipe.resume import StartingPoint
@@ -133,7 +133,7 @@ def may_compute_ahead(model: nn.Module, data: ImageData) -> bool:
 class SimulatedRun:
     """One simulated run. Raises LasgdError; a ConfigurationError comes before large memory is allocated."""
 
-    def __init__(self, settings: SimulationSettings, out: Path, display: Display):
+    def __init__(self, settings: SimulationSettings, out: Path, display: ProgressDisplay):
         self.begin_s = time.monotonic()
         self.settings, self.out, self.display = settings, out, display
         self.device = pick_device(settings.device)
@@ -154,7 +154,7 @@ class SimulatedRun:
             Timeline(rank, INTERVALS_IN_TIMELINE // min(self.ranks, RANKS_IN_TIMELINE))
             for rank in range(min(self.ranks, RANKS_IN_TIMELINE))
         ]
-        self.saved_means = SavedMeans(out)
+        self.saved_means = EvalSnapshotStore(out)
         self.asked_to_stop = False
         self._works: list[RecipeWork] = []
         self._pool: ThreadPoolExecutor | None = None
@@ -300,7 +300,9 @@ class SimulatedRun:
         try:
             wall_s = mean.at_s - self._first_step_s
             self.saved_means.save(
-                SavedMean(mean.vector, mean.samples, wall_s, virtual_s=self.cluster.now_s, consensus=self._consensus())
+                EvalSnapshot(
+                    mean.vector, mean.samples, wall_s, virtual_s=self.cluster.now_s, consensus=self._consensus()
+                )
             )
         except LasgdError as error:
             self.notes.add(str(error))
@@ -325,14 +327,14 @@ class SimulatedRun:
             is_over.set()
             watching.join()
 
-    def _snapshot(self) -> Snapshot:
+    def _snapshot(self) -> ProgressState:
         run_state, first = self.run_states[0], self.cluster.ranks[0]
         virtual_s = self.cluster.now_s if self.cluster.ended_s is None else self.cluster.ended_s
         wall_s = (self._end_s if self._end_s > self._first_step_s else time.monotonic()) - self._first_step_s
         loss = self._works[0].loss if self._works else None
         # Before the first round the ranks have not agreed on a number, so their own counts show that they are at work.
         samples = run_state.samples or sum(rank.counters.samples for rank in self.cluster.ranks)
-        return Snapshot(
+        return ProgressState(
             samples=samples,
             budget=run_state.expected_samples,
             samples_per_s=samples / virtual_s if virtual_s and samples else None,
@@ -369,7 +371,7 @@ def run_simulation(settings: SimulationSettings, out: Path) -> int:
     stored = settings.model_dump(mode="json")
     write_json_atomically(out / "settings.json", stored)
     try:
-        with Display(_title(settings)) as display:
+        with ProgressDisplay(_title(settings)) as display:
             run = SimulatedRun(settings, out, display)
             with graceful_stop(run.stop, STOP_SIGNALS):
                 return run.finish(run.run())

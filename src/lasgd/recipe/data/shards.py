@@ -22,7 +22,7 @@ import numpy as np
 from lasgd.errors import DataError, LasgdError
 from lasgd.recipe.data.archive import StrictTarInfo
 from lasgd.recipe.data.images import EXTENSIONS, ImageFiles, some
-from lasgd.run_folder.records import replacing
+from lasgd.run_folder.records import atomic_write
 
 SPLITS = ("train", "val")
 INDEX = 2
@@ -159,5 +159,5 @@ def _keep(arrays: Index, kept: Path) -> None:
     """Writes the index, or leaves it if there is no room: then the next rank makes it again."""
     with contextlib.suppress(OSError, LasgdError):
         kept.parent.mkdir(parents=True, exist_ok=True)
-        with replacing(kept) as path, open(path, "wb") as file:
+        with atomic_write(kept) as path, open(path, "wb") as file:
             np.savez(file, allow_pickle=False, **arrays)

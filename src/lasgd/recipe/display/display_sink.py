@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lasgd.core.run_state import RunState
-from lasgd.recipe.display.live import Display
+from lasgd.recipe.display.live import ProgressDisplay
 from lasgd.recipe.display.progress_view import snapshot_of
 from lasgd.recording.rank_recorder import line_of
 from lasgd.runtime.monitoring.metrics_logger import LogEntry
@@ -15,7 +15,7 @@ MAX_LOSSES = 1000
 class Shown:
     """Shows the entries of a rank's logbook, for which it is an output."""
 
-    def __init__(self, display: Display, run_state: RunState, notes: list[str]):
+    def __init__(self, display: ProgressDisplay, run_state: RunState, notes: list[str]):
         """`notes`: problems that did not end the run. Ranks that sit out are added to them."""
         self._display, self._run_state, self._notes = display, run_state, notes
         self._sicknesses = 0

@@ -1,6 +1,6 @@
 """Shows the progress of a run on rank 0, and the tables at its end.
 
-The training thread only hands over the latest `Snapshot`. Another thread shows it: on a terminal four times a second,
+The training thread only hands over the latest `ProgressState`. Another thread shows it: on a terminal four times a second,
 in a log as one plain line every ten seconds.
 """
 
@@ -19,7 +19,14 @@ from rich.text import Text
 
 from lasgd.core.health import Health
 from lasgd.processes.console import EscapingConsole
-from lasgd.recipe.display.progress_view import NOTES_SHOWN, Picture, Snapshot, duration, number, plain_line
+from lasgd.recipe.display.progress_view import (
+    NOTES_SHOWN,
+    ProgressState,
+    ProgressView,
+    format_duration,
+    format_log_line,
+    number,
+)
 from lasgd.recipe.stability_margin import MIN_STABILITY_MARGIN, StabilityMargin, run_stability_margin
 
 OVERRUN_LIMIT = 0.02
@@ -28,14 +35,14 @@ OVERRUN_LIMIT = 0.02
 _RANKS_SHOWN = 12
 
 
-class Display:
+class ProgressDisplay:
     """Shows the progress of one run, within a `with` statement. May be closed twice, and prints nothing after that."""
 
     def __init__(self, title: str, console: Console | None = None, plain_every_s: float = 10.0) -> None:
         self.title = title
         self._console = console or EscapingConsole()
         self._plain_every_s = plain_every_s
-        self._latest: Snapshot | None = None
+        self._latest: ProgressState | None = None
         self._status = ""
         self._text = ""
         self._live: Live | None = None
@@ -45,7 +52,7 @@ class Display:
         self._printed: tuple[str, Sequence[str]] = ("", ())
         self._notes_printed = 0
 
-    def __enter__(self) -> Display:
+    def __enter__(self) -> ProgressDisplay:
         if self._console.is_terminal:
             self._live = Live(console=self._console, get_renderable=self.render, refresh_per_second=4)
             self._live.start()
@@ -57,7 +64,7 @@ class Display:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def update(self, snapshot: Snapshot) -> None:
+    def update(self, snapshot: ProgressState) -> None:
         """Replaces the state that is shown, which takes the caller no time."""
         self._latest = snapshot
 
@@ -83,9 +90,9 @@ class Display:
             plain.join()
             self._print_line()
 
-    def render(self) -> Picture:
+    def render(self) -> ProgressView:
         """The latest state."""
-        return Picture(self.title, self._latest, self._status)
+        return ProgressView(self.title, self._latest, self._status)
 
     def _print_lines(self) -> None:
         while not self._closing.wait(self._plain_every_s):
@@ -94,7 +101,7 @@ class Display:
     def _print_line(self) -> None:
         with self._printing:
             now = self._latest
-            if now is None or self._printed == (line := plain_line(now), now.notes):
+            if now is None or self._printed == (line := format_log_line(now), now.notes):
                 return
             self._printed = line, now.notes
             for note in now.notes[self._notes_printed :]:
@@ -123,8 +130,8 @@ def print_summary(run: Mapping[str, Any], console: Console | None = None, out: s
         rows.append(("top-1 of the moving average", number(average.get("top1"), ".2%")))
     rows += [
         ("samples", f"{run['samples']:,}"),
-        *([] if virtual_s is None else [("virtual time", f"{duration(virtual_s)} ({virtual_s:,.1f} s)")]),
-        ("wall time", f"{duration(run['wall_s'])} ({run['wall_s']:,.1f} s)"),
+        *([] if virtual_s is None else [("virtual time", f"{format_duration(virtual_s)} ({virtual_s:,.1f} s)")]),
+        ("wall time", f"{format_duration(run['wall_s'])} ({run['wall_s']:,.1f} s)"),
         (
             "samples/s" if virtual_s is None else "samples/virtual s",
             number((run["samples"] - (run.get("resumed_from_samples") or 0)) / clock_s if clock_s else None, ",.0f"),
@@ -144,10 +151,10 @@ def print_summary(run: Mapping[str, Any], console: Console | None = None, out: s
     console.print(facts)
     if run["ranks"]:
         console.print()
-        console.print(whole(_rank_table(run["ranks"], clock_s)), crop=False)
+        console.print(widen_table(_rank_table(run["ranks"], clock_s)), crop=False)
         if len(run["ranks"]) > _RANKS_SHOWN:
             console.print(Text(f"and {len(run['ranks']) - _RANKS_SHOWN:,} more ranks, in run.json", style="dim"))
-    for warning in warnings(run):
+    for warning in run_warnings(run):
         console.print(Text(f"! {warning}", style="yellow"), soft_wrap=not console.is_terminal)
     if run.get("error"):
         console.print(Text(f"error: {run['error']}", style="red"), soft_wrap=not console.is_terminal)
@@ -176,14 +183,14 @@ def _rank_table(ranks: Sequence[Mapping[str, Any]], clock_s: float) -> Table:
     return table
 
 
-def whole(table: Table) -> Table:
+def widen_table(table: Table) -> Table:
     """Widens the table so that a narrow terminal cuts no column; print it with crop=False, so that lines wrap."""
     wide = Console(width=1_000)
     table.width = Measurement.get(wide, wide.options, table).maximum
     return table
 
 
-def warnings(run: Mapping[str, Any]) -> list[str]:
+def run_warnings(run: Mapping[str, Any]) -> list[str]:
     """What a reader must know before trusting the figures of `run`."""
     found = []
     overrun = run.get("padding_overrun") or 0.0

@@ -18,7 +18,7 @@ MAX_RANKS, MIN_RANKS = 32, 4
 
 
 @dataclass(frozen=True)
-class Snapshot:
+class ProgressState:
     """The present state of a run. None stands for a figure that is not known yet."""
 
     samples: int
@@ -43,10 +43,12 @@ class Snapshot:
     """Whether `world_size` counts nodes, whose ranks train together."""
 
 
-def snapshot_of(line: Mapping[str, Any], losses: Sequence[tuple[float, float]], notes: Sequence[str] = ()) -> Snapshot:
+def snapshot_of(
+    line: Mapping[str, Any], losses: Sequence[tuple[float, float]], notes: Sequence[str] = ()
+) -> ProgressState:
     """The state that a line of progress.jsonl describes."""
     waited_s = line["ranks"]["waited_s"]
-    return Snapshot(
+    return ProgressState(
         samples=line["samples"],
         budget=line["budget"],
         samples_per_s=line["samples_per_s"],
@@ -66,11 +68,11 @@ def snapshot_of(line: Mapping[str, Any], losses: Sequence[tuple[float, float]], 
 
 
 @dataclass(frozen=True)
-class Picture:
+class ProgressView:
     """The state of a run, as large as the terminal allows. `now` is None before there is any."""
 
     title: str
-    now: Snapshot | None
+    now: ProgressState | None
     status: str = ""
     """What the run does outside its local steps, such as `evaluating`."""
 
@@ -98,7 +100,7 @@ class Picture:
             yield Text(f"{self.status} ...", style="dim")
 
 
-def plain_line(now: Snapshot) -> str:
+def format_log_line(now: ProgressState) -> str:
     """One line without colours or motion, for logs."""
     figures = ", ".join(f"{name} {value}" for row in _figures(now) for name, value in row)
     return f"{now.samples:,} of {now.budget:,} samples ({_progress(now):.0%}), {_left(now)}, {figures}"
@@ -134,7 +136,7 @@ def _binned(points: Sequence[tuple[float, float]], bins: int) -> list[float]:
     return means
 
 
-def _bar(now: Snapshot) -> RenderableType:
+def _bar(now: ProgressState) -> RenderableType:
     share = _progress(now)
     bar = Table.grid(padding=(0, 1), expand=True)
     bar.add_column(ratio=1)
@@ -158,7 +160,7 @@ def _ranks(ranks: Mapping[str, Sequence[Any]], wall_s: float, most: int) -> list
         row = {name: values[at] for name, values in ranks.items()}
         state = row["state"]
         if state == "standing still":
-            state = f"no step for {duration(row['stalled_s'])}"
+            state = f"no step for {format_duration(row['stalled_s'])}"
         table.add_row(
             str(row["rank"]),
             number(row["steps_per_s"], ".1f"),
@@ -179,21 +181,21 @@ def _notes(notes: Sequence[str]) -> list[Text]:
     return lines + [Text(f"! {note}", style="yellow") for note in notes[-NOTES_SHOWN:]]
 
 
-def _progress(now: Snapshot) -> float:
+def _progress(now: ProgressState) -> float:
     return min(1.0, now.samples / max(1, now.budget))
 
 
-def _left(now: Snapshot) -> str:
-    return "time left unknown" if now.left_s is None else f"{duration(now.left_s)} left"
+def _left(now: ProgressState) -> str:
+    return "time left unknown" if now.left_s is None else f"{format_duration(now.left_s)} left"
 
 
-def _figures(now: Snapshot) -> list[list[tuple[str, str]]]:
+def _figures(now: ProgressState) -> list[list[tuple[str, str]]]:
     """Rows of figures, each a name and a value with its unit."""
     clock_s = now.wall_s if now.virtual_s is None else now.virtual_s
     share = now.waited_s / clock_s if clock_s > 0 else 0.0
-    elapsed = [("elapsed", duration(now.wall_s))]
+    elapsed = [("elapsed", format_duration(now.wall_s))]
     if now.virtual_s is not None:
-        elapsed.insert(0, ("virtual time", duration(now.virtual_s)))
+        elapsed.insert(0, ("virtual time", format_duration(now.virtual_s)))
     return [
         [
             ("samples/s", number(now.samples_per_s, ",.0f")),
@@ -210,7 +212,7 @@ def _figures(now: Snapshot) -> list[list[tuple[str, str]]]:
     ]
 
 
-def duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """The duration as h:mm:ss, such as `0:01:05`. Hours may exceed 24."""
     whole = max(0, round(seconds))
     return f"{whole // 3600}:{whole // 60 % 60:02d}:{whole % 60:02d}"

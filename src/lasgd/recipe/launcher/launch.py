@@ -22,7 +22,7 @@ from lasgd.lab.emulation.fault_injection import FaultInjector, clear_fault_logs,
 from lasgd.processes.output import escape_controls, print_line
 from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.supervisor import RankExit, Supervisor
-from lasgd.recipe.display.live import Display, print_summary
+from lasgd.recipe.display.live import ProgressDisplay, print_summary
 from lasgd.recipe.display.run_watcher import RunWatcher
 from lasgd.recipe.launcher.local_ranks import RankCommandBuilder, log_of
 from lasgd.recipe.launcher.rendezvous_endpoint import open_rendezvous_endpoint
@@ -82,7 +82,7 @@ def launch(
             if point.lighthouse is not None:
                 replacements = RankRestarter(ranks, point.lighthouse, local.command, places, settings.restarts)
                 ranks.tolerate_failure, ranks.forwards_sigterm = replacements.tolerate_failure, join is not None
-                display = stack.enter_context(Display(str(out)))
+                display = stack.enter_context(ProgressDisplay(str(out)))
                 ranks.poll_callbacks.append(RunWatcher(out, display, replacements.notes).look)
             if settings.faults:
                 start_rank = None if replacements is None else replacements.start
