@@ -8,12 +8,14 @@ from lasgd.errors import ConfigurationError, DataError, DivergenceError, LasgdEr
 
 if TYPE_CHECKING:
     from lasgd.api import attach
+    from lasgd.checkpoint.checkpointer import Checkpointer
     from lasgd.runtime.averaging import Averaging
 
 __version__ = "0.1.0"
 
 __all__ = [
     "Averaging",
+    "Checkpointer",
     "ConfigurationError",
     "DataError",
     "DivergenceError",
@@ -35,4 +37,8 @@ def __getattr__(name: str) -> Any:
         from lasgd.runtime.averaging import Averaging
 
         return Averaging
+    if name == "Checkpointer":
+        from lasgd.checkpoint.checkpointer import Checkpointer
+
+        return Checkpointer
     raise AttributeError(f"module 'lasgd' has no attribute {name!r}")

@@ -88,7 +88,7 @@ def test_a_killed_run_goes_on_with_the_next_batch_and_the_state_of_the_newest_co
         drawn = positions(tmp_path, rank)
         assert drawn == list(range(0, BATCH * len(drawn), BATCH))
         averaging = parts[rank]["averaging"]
-        assert parts[rank]["position"] == averaging["samples"] == BATCH * averaging["local_steps"]
+        assert parts[rank]["recipe"]["position"] == averaging["samples"] == BATCH * averaging["local_steps"]
         os.rename(tmp_path / f"positions-{rank}.txt", tmp_path / f"positions-{rank}.before.txt")
 
     with running(Ranks("--resume", "run", cwd=tmp_path, before=HOOK)) as ranks:
@@ -103,10 +103,12 @@ def test_a_killed_run_goes_on_with_the_next_batch_and_the_state_of_the_newest_co
         assert start["optimizer"]["state"]
         for key in ("residual", "local_steps", "samples"):
             assert same(start["averaging"][key], stored["averaging"][key])
-        assert same(start["rng"], stored["torch_rng"])
+        assert same(start["rng"], stored["rng"]["cpu"])
         # ... and it draws exactly the batches that come next.
         drawn = positions(tmp_path, rank)
-        assert drawn == list(range(stored["position"], stored["position"] + BATCH * len(drawn), BATCH))
+        assert drawn == list(
+            range(stored["recipe"]["position"], stored["recipe"]["position"] + BATCH * len(drawn), BATCH)
+        )
         assert record.ranks[rank].samples == BATCH * record.ranks[rank].local_steps == drawn[-1] + BATCH
 
     assert record.resumed_from_samples == sum(stored["averaging"]["samples"] for stored in parts)
@@ -116,7 +118,7 @@ def test_a_killed_run_goes_on_with_the_next_batch_and_the_state_of_the_newest_co
     assert not unfinished.exists()
     metrics = read_metrics(out / "metrics.jsonl")
     assert [line["samples"] for line in metrics] == sorted({line["samples"] for line in metrics})
-    assert metrics[-1]["wall_s"] > parts[0]["wall_s"]
+    assert metrics[-1]["wall_s"] > parts[0]["recipe"]["wall_s"]
     assert record.final is not None
     assert record.final.top1 is not None
     # Uninterrupted runs of this length end at 0.94 and 0.95.
@@ -148,7 +150,7 @@ def test_ranks_die_with_the_command_and_the_run_goes_on_where_it_was(tmp_path):
     assert "Traceback" not in command.out + command.err
     # The interruption cut one more checkpoint, where the ranks agreed to stop.
     newest = max(complete_cuts(out, 2))
-    drawn = sum(part(out, newest, rank)["position"] for rank in range(2))
+    drawn = sum(part(out, newest, rank)["recipe"]["position"] for rank in range(2))
     assert record.samples <= drawn
 
     shutil.copytree(out, tmp_path / "copy")
@@ -186,7 +188,7 @@ def test_a_killed_run_goes_on_with_more_ranks_and_then_with_fewer(tmp_path):
     assert record.resumed_from_samples == sum(counted)
     assert record.world_size == len(record.ranks) == 1
     assert record.ranks[0].samples >= 10_000
-    assert f"4 ranks had saved checkpoint {second}" in " ".join(record.notes)
+    assert f"checkpoint {second} was saved by 4 ranks" in " ".join(record.notes)
     assert record.final is not None and record.final.top1 is not None
     assert record.final.top1 > 0.8  # as in the test above
 
@@ -199,16 +201,16 @@ def fill_the_disk_after_the_second_checkpoint(rank: int) -> None:
     """In a rank: on rank 1 files larger than a megabyte no longer fit."""
     import resource
 
-    from lasgd.recipe.checkpoint import Checkpoints
+    from lasgd.checkpoint.storage import ShardStorage
 
-    save = Checkpoints.save
+    save = ShardStorage.save
 
-    def until_full(self: Checkpoints, number: int, state) -> None:
-        if rank == 1 and len(self.numbers()) >= 2:
+    def until_full(self: ShardStorage, number: int, state) -> None:
+        if rank == 1 and len(self.available()) >= 2:
             resource.setrlimit(resource.RLIMIT_FSIZE, (2**20, 2**20))
         save(self, number, state)
 
-    Checkpoints.save = until_full  # type: ignore[method-assign]
+    ShardStorage.save = until_full  # type: ignore[method-assign]
 
 
 def test_a_full_disk_costs_the_newer_checkpoints_and_neither_the_older_ones_nor_the_run(tmp_path):
@@ -227,7 +229,7 @@ def test_a_full_disk_costs_the_newer_checkpoints_and_neither_the_older_ones_nor_
     assert "could not be written: File too large" in ranks.said(0)  # and in the summary
     kept = complete_cuts(out, 2)
     assert kept
-    assert all(part(out, kept[-1], rank)["number"] == kept[-1] for rank in range(2))
+    assert all(part(out, kept[-1], rank)["averaging"]["checkpoint"] == kept[-1] for rank in range(2))
     assert not list(out.rglob("*.tmp"))
 
 
@@ -250,6 +252,6 @@ def test_another_model_or_setting_is_refused_and_nothing_is_lost(tmp_path):
     (out / "settings.json").write_text(settings.replace('"momentum": 0.9', '"momentum": 0.5'))
     with running(Ranks("--resume", "run", cwd=tmp_path)) as ranks:
         assert ranks.wait() == [2, 2]
-        assert "is of a run with momentum=0.9, this one has momentum=0.5" in ranks.said(0)
+        assert "was saved with momentum=0.9, but this run has momentum=0.5" in ranks.said(0)
     (out / "settings.json").write_text(settings)
     assert set(out.rglob("*")) >= before

@@ -20,7 +20,8 @@ from torch.nn import functional
 
 from lasgd.recipe.data.batches import validation_batches
 from lasgd.recipe.data.dataset import DEFAULT_IMAGE_SIZE, ImageData
-from lasgd.run_folder.records import EvalResult, atomic_write
+from lasgd.run_folder.files import atomic_write
+from lasgd.run_folder.records import EvalResult
 
 BATCH = 250
 """Images of up to 224 x 224 pixels that are evaluated at once; of larger ones fewer, with as many pixels."""

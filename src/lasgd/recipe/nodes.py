@@ -99,7 +99,7 @@ def _wait_own_gpus(everyone: Transport, own: str, timeout_s: float) -> None:
             )
 
 
-def part() -> None:
+def destroy_process_groups() -> None:
     """Ends torch's process groups, if there are any."""
     with suppress(RuntimeError):  # the others may be gone
         if dist.is_initialized():

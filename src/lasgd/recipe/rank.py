@@ -24,6 +24,7 @@ from typing import cast
 import torch
 from torch import nn
 
+from lasgd import Checkpointer
 from lasgd.core.layout import Layout
 from lasgd.core.run_state import EndReason
 from lasgd.errors import LasgdError, PeerError
@@ -33,17 +34,16 @@ from lasgd.processes.output import FailSafeStream, escape_controls, fail_safe_ou
 from lasgd.processes.rank_process import INTERRUPTED, SUPERVISOR_PID_VARIABLE
 from lasgd.processes.signals import STOP_SIGNALS, graceful_stop
 from lasgd.recipe import nodes
-from lasgd.recipe.checkpoint import Checkpoints
 from lasgd.recipe.data.batches import training_batches
 from lasgd.recipe.data.pinned import PinnedBatches
 from lasgd.recipe.display.display_sink import Shown
 from lasgd.recipe.display.live import ProgressDisplay, print_summary
 from lasgd.recipe.eval_snapshots import KeptModels
-from lasgd.recipe.loop import Notes, Saver, Trainer
+from lasgd.recipe.loop import Notes, Trainer
 from lasgd.recipe.moving_average import MovingAverage
 from lasgd.recipe.nodes import NodeMeanGatherer
 from lasgd.recipe.results import Results
-from lasgd.recipe.resume import StartingPoint, wait_resumed
+from lasgd.recipe.resume import RecipeState
 from lasgd.recipe.settings import Settings
 from lasgd.recipe.setup import (
     budget,
@@ -142,19 +142,24 @@ class _Run:
         if (self.rank or machines_differ) and os.environ.get("LOCAL_RANK") == "0" and not settings.elastic:
             self._keep_settings()
         torch.manual_seed(rank_seed(settings, self.rank))
-        has_joined = self.averaging.has_joined
-        self.before = StartingPoint(wall_s=self.averaging.run_state.elapsed_s if has_joined else 0.0)
-        if resume is not None and not has_joined:
-            try:
-                self.before = wait_resumed(
-                    resume, out, settings, self.averaging, self.everyone, self.model, self.optimizer
-                )
-            except BaseException as error:
-                self.close(str(error))  # the others are still asking rank 0's store
-                raise
+        self.state = RecipeState(settings, self.averaging)
+        objects = {"recipe": self.state, "model": self.model, "optimizer": self.optimizer}
         self.moving_average = None if settings.ema is None else MovingAverage(self.model, settings.ema)
-        if self.moving_average is not None and self.before.moving_average is not None:
-            self.moving_average.load_state_dict(self.before.moving_average)
+        if self.moving_average is not None:
+            objects["moving_average"] = self.moving_average
+        self.checkpointer = Checkpointer(
+            out / "checkpoints",
+            self.averaging,
+            objects,
+            group=self.everyone,
+            is_leader=self.is_first,
+            warn=self.notes.add,
+        )
+        try:
+            self.before = self.state.wait_restore(self.checkpointer, resume)
+        except BaseException as error:
+            self.close(str(error))  # the other ranks may still be using rank 0's store
+            raise
         self.writer = BackgroundWriter(self.notes.add)
         self.kept = KeptModels(
             out,
@@ -165,9 +170,7 @@ class _Run:
             earlier_wall_s=self.before.wall_s,
             is_first=self.is_first,
         )
-        if resume is not None and not has_joined and self.rank == self.everyone.members[0]:
-            for note in self.before.notes:
-                self.notes.add(note)
+        if self.before.samples is not None and self.rank == self.everyone.members[0]:
             self.kept.forget_later()
         self.rank_recorder = RankRecorder(self.averaging, self.everyone, Layout(self.model))
         self.averaging.metrics_logger.note = self.notes.add
@@ -214,7 +217,7 @@ class _Run:
             seed=self.settings.seed,
             rank=self.rank,
             batch_size=self.settings.batch_size,
-            position=self.before.position,
+            position=self.state.position,
             workers=self.settings.workers,
             note=self.notes.add,
         )
@@ -227,9 +230,9 @@ class _Run:
             batches,
             self.averaging,
             padding=self.padding,
-            saver=Saver(self._checkpoints(), self.writer, self.averaging, self.notes, saves=self.is_first),
+            checkpointer=self.checkpointer,
             notes=self.notes,
-            before=self.before,
+            state=self.state,
             moving_average=self.moving_average,
             at_boundary=self._at_boundary(),
         )
@@ -248,8 +251,9 @@ class _Run:
             except BaseException as error:
                 self.close(f"{type(error).__name__}: {error}")
                 raise
+        self.checkpointer.close()
         if not self.writer.wait_written(WRITE_TIMEOUT_S):
-            self.notes.add(f"a checkpoint was not written within {WRITE_TIMEOUT_S:g} s")
+            self.notes.add(f"an evaluation snapshot was not written within {WRITE_TIMEOUT_S:g} s")
 
     def _at_boundary(self) -> list[Callable[[], None]]:
         """What this rank does after each local step, beside training."""
@@ -266,7 +270,7 @@ class _Run:
         self.averaging.close(reason)
         self.everyone.leave(reason)
         if self.settings.nodes is not None and reason is None:  # else the others may be waiting in a collective
-            nodes.part()
+            nodes.destroy_process_groups()
 
     def finish(self) -> int:
         """Collects the reports of all ranks, which one of them turns into the results. Returns the exit code."""
@@ -338,10 +342,6 @@ class _Run:
             display=self.display,
             asked_to_stop=lambda: self.asked_to_stop,
         ).write(told.reports, told.timelines, told.identical, was_interrupted)
-
-    def _checkpoints(self) -> Checkpoints:
-        """The checkpoints of this rank. In an elastic run, one rank's part is enough for all."""
-        return Checkpoints(self.out, *((0, 1) if self.shared else (self.rank, self.everyone.world_size)))
 
     def is_first(self) -> bool:
         """Whether this rank saves what one rank saves for all; where all ranks stay, each has a part of it."""

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from lasgd.lab.simulator.replica_means import consensus_distance, mean_replica
 from lasgd.recipe.evaluation import EvalSnapshot
-from lasgd.run_folder.records import atomic_write
+from lasgd.run_folder.files import atomic_write
 
 
 class SavedReplicas:

@@ -9,7 +9,7 @@ from typing import Any
 import safetensors.torch
 from torch import Tensor
 
-from lasgd.run_folder.records import atomic_write
+from lasgd.run_folder.files import atomic_write
 
 FILE, MOVING_AVERAGE = "model.safetensors", "moving-average.safetensors"
 

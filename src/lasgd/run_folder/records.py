@@ -14,19 +14,19 @@ means/, replicas/  models that are still to be evaluated; removed when the run h
 from __future__ import annotations
 
 import contextlib
-import errno
 import importlib.metadata
 import json
 import math
 import os
 import platform
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, ValidationError
 
 from lasgd.errors import ConfigurationError, LasgdError
+from lasgd.run_folder.files import atomic_write, complete_checkpoints
 
 Status = Literal["finished", "failed", "interrupted"]
 LinkEmulation = Literal["none", "namespaces", "user space", "virtual"]
@@ -155,63 +155,13 @@ class RunRecord(_Record):
     """The number of samples at which this run continued from a checkpoint."""
 
 
-@contextlib.contextmanager
-def atomic_write(path: Path) -> Iterator[Path]:
-    """Yields a temporary path beside `path`. If the block ends without an error, that file replaces `path`.
-
-    The new file is on the disk before it gets its name, so `path` is always a complete file, the old or the new one.
-    After an error the temporary file is removed. Raises a LasgdError that names `path` if the file cannot be written.
-    """
-    temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
-    try:
-        yield temporary
-        with open(temporary, "rb+") as file:
-            os.fsync(file.fileno())
-        os.replace(temporary, path)
-        _sync_folder(path.parent)
-    except BaseException as error:
-        with contextlib.suppress(OSError):
-            temporary.unlink(missing_ok=True)
-        if isinstance(error, OSError):
-            kept = "the earlier file is untouched" if path.exists() else "no file was left behind"
-            raise LasgdError(f"{path} could not be written: {error.strerror or error}; {kept}.") from error
-        raise
-
-
-def _sync_folder(path: Path) -> None:
-    folder = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(folder)
-    except OSError as error:
-        if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # as folders shared with a virtual machine say
-            raise
-    finally:
-        os.close(folder)
-
-
-def complete_checkpoints(out: Path) -> list[tuple[int, int]]:
-    """The checkpoints with the parts of all ranks, in ascending order: the number of each, and how many ranks it has.
-
-    Their files are checkpoints/NUMBER/rank-RANK-of-RANKS.pt.
-    """
-    parts: dict[tuple[int, int], set[str]] = {}
-    for path in (out / "checkpoints").glob("*/rank-*-of-*.pt"):
-        number, ranks = path.parent.name, path.stem.rpartition("-")[2]
-        if number.isdigit() and ranks.isdigit():
-            parts.setdefault((int(number), int(ranks)), set()).add(path.name)
-    return sorted(
-        (number, ranks)
-        for (number, ranks), found in parts.items()
-        if found >= {f"rank-{rank}-of-{ranks}.pt" for rank in range(ranks)}
-    )
-
-
 def has_checkpoint(out: Path, on_several_hosts: bool = False) -> bool:
     """Whether the folder holds a checkpoint with the parts of all ranks, so that the run can be resumed.
 
     `on_several_hosts`: some parts are enough, because the others may be on other hosts' disks.
     """
-    return bool(complete_checkpoints(out)) or (on_several_hosts and any(out.glob("checkpoints/*/rank-*-of-*.pt")))
+    folder = out / "checkpoints"
+    return bool(complete_checkpoints(folder)) or (on_several_hosts and any(folder.glob("*/rank-*-of-*.pt")))
 
 
 def is_safe_to_overwrite(out: Path) -> bool:

@@ -19,7 +19,7 @@ from lasgd.lab.report.looks import DARK, LIGHT, Look, css_variables, looks
 from lasgd.lab.report.run_report import RunPage
 from lasgd.lab.report.timeline_chart import strip
 from lasgd.processes.output import escape_controls
-from lasgd.run_folder.records import atomic_write
+from lasgd.run_folder.files import atomic_write
 
 HTML, MARKDOWN = "report.html", "report.md"
 

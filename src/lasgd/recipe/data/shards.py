@@ -22,7 +22,7 @@ import numpy as np
 from lasgd.errors import DataError, LasgdError
 from lasgd.recipe.data.archive import StrictTarInfo
 from lasgd.recipe.data.images import EXTENSIONS, ImageFiles, some
-from lasgd.run_folder.records import atomic_write
+from lasgd.run_folder.files import atomic_write
 
 SPLITS = ("train", "val")
 INDEX = 2

@@ -1,4 +1,4 @@
-"""Checkpoints: whole or not at all, the newest common one, and what may differ on resume."""
+"""Checkpoint shards on disk: atomic writes, detection of damage, and pruning."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from pathlib import Path
 import pytest
 import torch
 
+from lasgd.checkpoint.storage import ShardStorage
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.recipe.checkpoint import Checkpoints, check_same_run, common_checkpoints, copied
-from lasgd.run_folder.records import complete_checkpoints, has_checkpoint, is_safe_to_overwrite
+from lasgd.run_folder.files import complete_checkpoints
+from lasgd.run_folder.records import has_checkpoint, is_safe_to_overwrite
 from lasgd.runtime.resharding import is_healthy
 
 STATE = {"model": {"weight": torch.arange(100_000.0)}}
@@ -32,17 +33,16 @@ def files_of_at_most(n_bytes: int):
 
 
 def test_what_is_written_is_read_back(tmp_path):
-    checkpoints = Checkpoints(tmp_path, rank=1, world_size=3)
+    checkpoints = ShardStorage(tmp_path / "checkpoints", index=1, num_shards=3)
     checkpoints.save(4, STATE)
     state = checkpoints.load(4)
     assert torch.equal(state["model"]["weight"], STATE["model"]["weight"])
-    assert state["number"] == 4
-    assert checkpoints.numbers() == [4]
-    assert Checkpoints(tmp_path, rank=0, world_size=3).numbers() == []
+    assert checkpoints.available() == [(4, 3)]
+    assert ShardStorage(tmp_path / "checkpoints", index=0, num_shards=3).available() == []
 
 
 def test_a_full_disk_leaves_the_earlier_checkpoint_and_no_trace_of_the_new_one(tmp_path):
-    checkpoints = Checkpoints(tmp_path, rank=0, world_size=3)
+    checkpoints = ShardStorage(tmp_path / "checkpoints", index=0, num_shards=3)
     checkpoints.save(1, STATE)
     with files_of_at_most(50_000), pytest.raises(LasgdError) as caught:
         checkpoints.save(2, STATE)
@@ -52,8 +52,11 @@ def test_a_full_disk_leaves_the_earlier_checkpoint_and_no_trace_of_the_new_one(t
     assert torch.equal(checkpoints.load(1)["model"]["weight"], STATE["model"]["weight"])
 
 
-def test_a_rank_that_removes_the_folder_it_could_not_fill_costs_no_other_rank_its_part(tmp_path, monkeypatch):
-    full, other = Checkpoints(tmp_path, rank=1, world_size=3), Checkpoints(tmp_path, rank=0, world_size=3)
+def test_a_rank_that_removes_the_folder_it_could_not_fill_costs_no_other_rank_its_shard(tmp_path, monkeypatch):
+    full, other = (
+        ShardStorage(tmp_path / "checkpoints", index=1, num_shards=3),
+        ShardStorage(tmp_path / "checkpoints", index=0, num_shards=3),
+    )
     mkdir, disturbed = Path.mkdir, []
 
     def mkdir_just_before_the_other_gives_up(path, *arguments, **keywords):
@@ -70,9 +73,9 @@ def test_a_rank_that_removes_the_folder_it_could_not_fill_costs_no_other_rank_it
     assert torch.equal(other.load(2)["model"]["weight"], STATE["model"]["weight"])
 
 
-def test_a_folder_that_is_gone_between_two_looks_at_it_is_made_again(tmp_path, monkeypatch):
-    checkpoints, is_dir, asked = Checkpoints(tmp_path, rank=0, world_size=3), Path.is_dir, []
-    checkpoints.part(2).parent.mkdir(parents=True)
+def test_a_folder_that_disappears_during_mkdir_is_created_again(tmp_path, monkeypatch):
+    checkpoints, is_dir, asked = ShardStorage(tmp_path / "checkpoints", index=0, num_shards=3), Path.is_dir, []
+    checkpoints.path(2).parent.mkdir(parents=True)
 
     def gone_by_now(path):  # mkdir asks where the folder exists
         if path.name == "000002" and not asked:
@@ -87,16 +90,16 @@ def test_a_folder_that_is_gone_between_two_looks_at_it_is_made_again(tmp_path, m
 
 
 def test_a_file_where_the_folder_should_be_is_named_as_that(tmp_path):
-    checkpoints = Checkpoints(tmp_path, rank=0, world_size=3)
-    checkpoints.part(2).parent.parent.mkdir(parents=True)
-    checkpoints.part(2).parent.write_text("in the way")
+    checkpoints = ShardStorage(tmp_path / "checkpoints", index=0, num_shards=3)
+    checkpoints.path(2).parent.parent.mkdir(parents=True)
+    checkpoints.path(2).parent.write_text("in the way")
     with pytest.raises(LasgdError, match="File exists"):
         checkpoints.save(2, STATE)
 
 
 @pytest.mark.parametrize("refused", ["fsync", "replace"])
 def test_a_disk_that_refuses_at_the_last_moment_leaves_no_half_file(tmp_path, monkeypatch, refused):
-    checkpoints = Checkpoints(tmp_path, rank=0, world_size=3)
+    checkpoints = ShardStorage(tmp_path / "checkpoints", index=0, num_shards=3)
     checkpoints.save(1, STATE)
 
     def refuse(*_):
@@ -108,14 +111,14 @@ def test_a_disk_that_refuses_at_the_last_moment_leaves_no_half_file(tmp_path, mo
             checkpoints.save(number, STATE)
     monkeypatch.undo()
     assert [path.name for path in checkpoints.folder.rglob("*")] == ["000001", "rank-0-of-3.pt"]
-    assert checkpoints.load(1)["number"] == 1
+    assert torch.equal(checkpoints.load(1)["model"]["weight"], STATE["model"]["weight"])
 
 
 def test_a_checkpoint_of_another_version_is_named(tmp_path):
-    checkpoints = Checkpoints(tmp_path, rank=2, world_size=3)
-    checkpoints.part(3).parent.mkdir(parents=True)
-    torch.save({"version": 99}, checkpoints.part(3))
-    with pytest.raises(ConfigurationError, match="no checkpoint of this version"):
+    checkpoints = ShardStorage(tmp_path / "checkpoints", index=2, num_shards=3)
+    checkpoints.path(3).parent.mkdir(parents=True)
+    torch.save({"version": 99}, checkpoints.path(3))
+    with pytest.raises(ConfigurationError, match="not a checkpoint of this version"):
         checkpoints.load(3)
 
 
@@ -138,11 +141,11 @@ def flipped(content: bytes, at: int) -> bytes:
     ],
 )
 def test_whatever_is_in_a_damaged_checkpoint_the_error_names_the_file(tmp_path, damage):
-    checkpoints = Checkpoints(tmp_path, rank=2, world_size=3)
+    checkpoints = ShardStorage(tmp_path / "checkpoints", index=2, num_shards=3)
     checkpoints.save(3, STATE)
-    path = checkpoints.part(3)
+    path = checkpoints.path(3)
     path.write_bytes(damage(path.read_bytes()))
-    with pytest.raises(ConfigurationError, match=r"rank 2: the checkpoint .*000003/rank-2-of-3\.pt cannot be read: "):
+    with pytest.raises(ConfigurationError, match=r"000003/rank-2-of-3\.pt cannot be read: "):
         checkpoints.load(3)
 
 
@@ -151,100 +154,80 @@ def test_nothing_in_a_checkpoint_is_executed(tmp_path):
         def __reduce__(self):
             return os.mkdir, (str(tmp_path / "sprung"),)
 
-    checkpoints = Checkpoints(tmp_path, rank=0, world_size=3)
+    checkpoints = ShardStorage(tmp_path / "checkpoints", index=0, num_shards=3)
     checkpoints.save(1, {"trap": Trap()})
     with pytest.raises(ConfigurationError, match="cannot be read"):
         checkpoints.load(1)
     assert not (tmp_path / "sprung").exists()
 
 
-def test_old_new_and_unfinished_parts_of_one_rank_are_removed_and_the_others_stay(tmp_path):
-    mine, theirs = Checkpoints(tmp_path, 0, 3), Checkpoints(tmp_path, 1, 3)
+def test_old_new_and_unfinished_shards_of_one_rank_are_removed_and_the_others_stay(tmp_path):
+    mine, theirs = ShardStorage(tmp_path / "checkpoints", 0, 3), ShardStorage(tmp_path / "checkpoints", 1, 3)
     for number in (1, 2, 3):
         mine.save(number, {})
     theirs.save(3, {})
-    mine.remove_before(2)
-    assert mine.numbers() == [2, 3]
-    mine.remove_after(2)
-    assert mine.numbers() == [2]
-    assert theirs.numbers() == [3]
+    mine.prune(keep=range(2, 99))
+    assert mine.available() == [(2, 3), (3, 3)]
+    mine.prune(keep=range(3))
+    assert mine.available() == [(2, 3)]
+    assert theirs.available() == [(3, 3)]
     unfinished = [mine.folder / "000004" / f".rank-{rank}-of-3.pt.77.tmp" for rank in (0, 1)]
     unfinished[0].parent.mkdir()
     for path in unfinished:
         path.touch()
-    mine.remove_unfinished()
+    mine.prune(keep=range(3))
     assert [path.exists() for path in unfinished] == [False, True]
 
 
 def test_a_copy_of_a_checkpoint_under_another_name_is_left_alone(tmp_path):
-    one = Checkpoints(tmp_path, 0, 1)
+    storage = ShardStorage(tmp_path / "checkpoints", 0, 1)
     for number in (1, 2, 3):
-        one.save(number, {})
-    shutil.copytree(one.folder / "000002", one.folder / "000002-good")
-    one.remove_before(2)
-    one.remove_after(2)
-    assert sorted(path.name for path in one.folder.iterdir()) == ["000002", "000002-good"]
+        storage.save(number, {})
+    shutil.copytree(storage.folder / "000002", storage.folder / "000002-good")
+    storage.prune(keep=range(2, 99))
+    storage.prune(keep=range(3))
+    assert sorted(path.name for path in storage.folder.iterdir()) == ["000002", "000002-good"]
 
 
-def test_parts_of_ranks_that_are_no_more_are_removed_with_the_others(tmp_path):
+def test_shards_of_ranks_that_no_longer_exist_are_removed_with_the_others(tmp_path):
     for number in (1, 2, 3):
         for rank in range(4):
-            Checkpoints(tmp_path, rank, 4).save(number, {})
-    now = [Checkpoints(tmp_path, rank, 2) for rank in range(2)]
-    for one in now:
-        one.remove_after(2)
-    assert complete_checkpoints(tmp_path) == [(1, 4), (2, 4)]
-    for one in now:
-        one.save(3, {})
-        one.remove_before(3)
-    assert complete_checkpoints(tmp_path) == [(3, 2)]
+            ShardStorage(tmp_path / "checkpoints", rank, 4).save(number, {})
+    now = [ShardStorage(tmp_path / "checkpoints", rank, 2) for rank in range(2)]
+    for storage in now:
+        storage.prune(keep=range(3))
+    assert complete_checkpoints(tmp_path / "checkpoints") == [(1, 4), (2, 4)]
+    for storage in now:
+        storage.save(3, {})
+        storage.prune(keep=range(3, 99))
+    assert complete_checkpoints(tmp_path / "checkpoints") == [(3, 2)]
     assert len(list(now[0].folder.rglob("*.pt"))) == 2
 
 
-def test_checkpoints_of_another_number_of_ranks_can_be_used_if_all_parts_are_there(tmp_path):
-    Checkpoints(tmp_path, 0, 2).save(1, {})
-    Checkpoints(tmp_path, 0, 3).save(2, {})
-    assert [Checkpoints(tmp_path, rank, 2).usable() for rank in range(2)] == [[(1, 2)], []]
-    Checkpoints(tmp_path, 1, 3).save(2, {})
-    Checkpoints(tmp_path, 2, 3).save(2, {})
-    assert [Checkpoints(tmp_path, rank, 2).usable() for rank in range(2)] == [[(1, 2), (2, 3)], [(2, 3)]]
+def test_checkpoints_of_another_number_of_ranks_can_be_used_if_all_shards_are_there(tmp_path):
+    ShardStorage(tmp_path / "checkpoints", 0, 2).save(1, {})
+    ShardStorage(tmp_path / "checkpoints", 0, 3).save(2, {})
+    assert [ShardStorage(tmp_path / "checkpoints", rank, 2).available() for rank in range(2)] == [[(1, 2)], []]
+    ShardStorage(tmp_path / "checkpoints", 1, 3).save(2, {})
+    ShardStorage(tmp_path / "checkpoints", 2, 3).save(2, {})
+    assert [ShardStorage(tmp_path / "checkpoints", rank, 2).available() for rank in range(2)] == [
+        [(1, 2), (2, 3)],
+        [(2, 3)],
+    ]
 
 
-def test_the_checkpoints_that_all_ranks_can_use_come_newest_first(tmp_path):
-    usable = [[[1, 2], [2, 3], [3, 2]], [[1, 2], [2, 3], [3, 2], [4, 2]], [[1, 2], [2, 3], [3, 3]]]
-    assert common_checkpoints(usable, tmp_path) == [(2, 3), (1, 2)]
-    with pytest.raises(ConfigurationError, match=r"rank 0: \[1\]; rank 1: none"):
-        common_checkpoints([[[1, 2]], []], tmp_path)
-
-
-def test_only_a_cut_of_all_ranks_counts_as_a_checkpoint(tmp_path):
+def test_only_a_full_set_of_shards_counts_as_a_checkpoint(tmp_path):
     assert not has_checkpoint(tmp_path)
-    Checkpoints(tmp_path, 0, 2).save(1, {})
-    Checkpoints(tmp_path, 1, 2).save(2, {})
-    Checkpoints(tmp_path, 1, 3).save(1, {})
+    ShardStorage(tmp_path / "checkpoints", 0, 2).save(1, {})
+    ShardStorage(tmp_path / "checkpoints", 1, 2).save(2, {})
+    ShardStorage(tmp_path / "checkpoints", 1, 3).save(1, {})
     assert not has_checkpoint(tmp_path)
-    Checkpoints(tmp_path, 1, 2).save(1, {})
+    ShardStorage(tmp_path / "checkpoints", 1, 2).save(1, {})
     assert has_checkpoint(tmp_path)
     assert not is_safe_to_overwrite(tmp_path)
 
 
-def test_a_resumed_run_may_differ_in_what_is_a_rank_s_own_and_in_nothing_else(tmp_path):
-    stored = {"settings": {"lr": 0.1, "workers": 1, "ranks": 4}}
-    check_same_run(stored, {"lr": 0.1, "workers": 8, "ranks": 3}, tmp_path)
-    with pytest.raises(ConfigurationError, match=r"lr=0\.1, this one has lr=0\.2"):
-        check_same_run(stored, {"lr": 0.2, "workers": 1}, tmp_path)
-
-
-def test_training_may_go_on_while_the_copy_is_written():
-    weight = torch.zeros(3)
-    state = copied({"a": [weight, (weight, 1)], "b": None})
-    weight.fill_(1.0)
-    assert state["a"][0].tolist() == state["a"][1][0].tolist() == [0.0, 0.0, 0.0]
-    assert state["a"][1][1] == 1
-    assert state["b"] is None
-
-
-def test_a_part_is_healthy_where_all_that_training_goes_on_with_is_finite():
+def test_a_shard_is_healthy_if_its_training_state_is_finite():
     momentum = {"state": {0: {"momentum_buffer": torch.ones(2)}}, "param_groups": [{"lr": 0.1, "params": [0]}]}
     state = {"model": {"w": torch.ones(2), "n": torch.tensor(3)}, "optimizer": momentum, "averaging": {}}
     assert is_healthy(state)

@@ -1,0 +1,113 @@
+"""Reads, writes and deletes checkpoint shards, the files in which each rank stores its state.
+
+Checkpoint 4 of a run with two ranks consists of 000004/rank-0-of-2.pt and 000004/rank-1-of-2.pt.
+"""
+
+from __future__ import annotations
+
+import zipfile
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import torch
+
+from lasgd.errors import ConfigurationError, LasgdError
+from lasgd.run_folder.files import atomic_write, complete_checkpoints
+
+FORMAT_VERSION = 4
+MAX_CREATE_ATTEMPTS = 100
+
+
+@dataclass(frozen=True)
+class ShardStorage:
+    """The checkpoint files in `folder` that belong to shard `index` of `num_shards`."""
+
+    folder: Path
+    index: int
+    num_shards: int
+
+    def path(self, number: int) -> Path:
+        """Returns the path of this shard's file in checkpoint `number`."""
+        return self.folder / f"{number:06d}" / f"rank-{self.index}-of-{self.num_shards}.pt"
+
+    def save(self, number: int, shard: Mapping[str, Any]) -> None:
+        """Writes this shard of checkpoint `number` atomically. Raises a LasgdError that names the file on failure."""
+        path = self.path(number)
+        try:
+            with atomic_write(path) as temporary, _create_file(temporary) as file:
+                # Given a path instead of a file object, torch reports a full disk only as a failed assertion.
+                torch.save({"version": FORMAT_VERSION, **shard}, file)
+        except (LasgdError, OSError, RuntimeError) as error:
+            with suppress(OSError):
+                path.parent.rmdir()
+            if isinstance(error, LasgdError):
+                raise
+            raise LasgdError(f"{path} could not be written: {_cause(error)}; earlier checkpoints are kept.") from error
+
+    def load(self, number: int) -> dict[str, Any]:
+        """Loads this shard of checkpoint `number` to the CPU, without executing code from the file.
+
+        Raises ConfigurationError if the file is damaged or has another format version.
+        """
+        path = self.path(number)
+        try:
+            with zipfile.ZipFile(path) as archive:  # torch.save stores a CRC-32 per record, which torch.load ignores
+                if record := archive.testzip():
+                    raise ValueError(f"damaged: the checksum of record {record} does not match")
+            shard = torch.load(path, map_location="cpu", weights_only=True)
+        except Exception as error:  # a damaged file can raise any exception type
+            cause = "truncated or not a checkpoint" if isinstance(error, zipfile.BadZipFile) else _cause(error)
+            raise ConfigurationError(f"{path} cannot be read: {cause}") from error
+        if not isinstance(shard, dict) or shard.get("version") != FORMAT_VERSION:
+            raise ConfigurationError(f"{path} is not a checkpoint of this version of lasgd")
+        return shard
+
+    def available(self) -> list[tuple[int, int]]:
+        """Returns (number, shard count) of every checkpoint that this rank has the files to resume from, oldest first.
+
+        If the number of ranks is unchanged, a rank needs only its own shard. Otherwise it needs all shards.
+        """
+        names = (path.parent.name for path in self.folder.glob(f"*/{self.path(0).name}"))
+        local = {(int(name), self.num_shards) for name in names if name.isdigit()}
+        return sorted(local.union(complete_checkpoints(self.folder)))
+
+    def prune(self, keep: range) -> None:
+        """Deletes this shard's files, including partially written ones, of checkpoints whose number is not in `keep`.
+
+        Files from a run with more ranks are assigned to the current shards modulo `num_shards`. Folders whose name is
+        not a number, such as a user's backup copy, are ignored.
+        """
+        for path in [*self.folder.glob("*/rank-*-of-*.pt"), *self.folder.glob("*/.rank-*-of-*.pt.*.tmp")]:
+            number, index = path.parent.name, path.name.split("-")[1]
+            is_assigned = number.isdigit() and index.isdigit() and int(index) % self.num_shards == self.index
+            if is_assigned and int(number) not in keep:
+                with suppress(OSError):
+                    path.unlink()
+                    path.parent.rmdir()  # succeeds for the last shard only
+
+
+def _create_file(path: Path, attempts: int = MAX_CREATE_ATTEMPTS) -> BinaryIO:
+    """Creates the parent folder of `path` and opens the file for writing, retrying if the folder disappears.
+
+    A rank that fails to write its shard removes the empty checkpoint folder, possibly right after this rank created it.
+    """
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        return open(path, "wb")
+    except (FileExistsError, FileNotFoundError):
+        if not attempts:
+            raise
+    return _create_file(path, attempts - 1)
+
+
+def _cause(error: BaseException) -> str:
+    """Returns the operating system's message from the exception chain of `error`, or else the error's first line."""
+    inner: BaseException | None = error
+    while inner is not None:
+        if isinstance(inner, OSError) and inner.strerror:
+            return inner.strerror
+        inner = inner.__cause__ or inner.__context__
+    return str(error).splitlines()[0][:200] if str(error) else type(error).__name__
