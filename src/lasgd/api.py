@@ -166,7 +166,7 @@ def attach(
     wire = found.wire(wire)
     check_merge_rule(merge)
     called, lighthouse = model, lighthouse or os.environ.get("LASGD_LIGHTHOUSE")
-    if (node := Node.found(model)) is not None:
+    if (node := Node.wait_detected(model, start_timeout_s)) is not None:
         _check_for_nodes(found, lighthouse, group)
         model, batch_size = node.module, batch_size * len(node.ranks)
     check_model(model, optimizers)

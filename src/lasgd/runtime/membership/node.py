@@ -29,7 +29,7 @@ from lasgd.errors import ConfigurationError, format_ranks
 from lasgd.processes.cores import ranks_sharing_cores, usable_cores
 from lasgd.rendezvous.torchrun import is_single_host, wait_rendezvous
 from lasgd.transport.base import Transport
-from lasgd.transport.gloo_transport import GlooTransport
+from lasgd.transport.gloo_transport import GlooTransport, connect
 from lasgd.transport.subgroup import Peers
 
 NOTHING = "nothing"
@@ -51,7 +51,7 @@ class Node:
     """With DDP, the tensors that each rank of the node averages; with fully_shard, this rank's shard only."""
 
     @classmethod
-    def found(cls, model: nn.Module) -> Node | None:
+    def wait_detected(cls, model: nn.Module, timeout_s: float) -> Node | None:
         """The node over whose ranks `model` is wrapped; None if it is not, or over all ranks of several hosts.
 
         Over all ranks of a single host, DDP counts only with a device mesh: else it is what lasgd should replace.
@@ -75,9 +75,7 @@ class Node:
                     "all ranks are on one node and wait for each other in every step, so nothing is averaged in the "
                     "background. With several nodes, or a mesh of smaller ones, lasgd averages between them"
                 )
-        told: list[Any] = [None] * dist.get_world_size()
-        dist.all_gather_object(told, dist.get_process_group_ranks(process_group))
-        nodes = tuple(sorted({tuple(sorted(ranks)) for ranks in told}))
+        nodes = _wait_nodes(dist.get_process_group_ranks(process_group), timeout_s)
         _check(nodes)
         tensors = _tensors_of(module)
         shares = [tensors] if module is model else _divided(tensors, len(nodes[0]))
@@ -134,6 +132,20 @@ class ModelShard(nn.Module):
                 self._parameters[name] = tensor
             else:
                 self._buffers[name] = tensor
+
+
+def _wait_nodes(local_ranks: list[int], timeout_s: float) -> tuple[tuple[int, ...], ...]:
+    """Returns the ranks of every node. Collective over all ranks of the run.
+
+    The ranks are exchanged as integers through the authenticated store. The default process group is not
+    authenticated, and using it could start NCCL between hosts.
+    """
+    world = connect(timeout_s)
+    try:
+        payloads = world.wait_exchange("node ranks", " ".join(map(str, local_ranks)).encode(), timeout_s)
+    finally:
+        world.leave()
+    return tuple(sorted({tuple(sorted(map(int, payload.split()))) for payload in payloads}))
 
 
 def _tensors_of(module: nn.Module) -> dict[str, Tensor]:
