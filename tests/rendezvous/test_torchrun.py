@@ -18,8 +18,8 @@ import torch.distributed as dist
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.network.secret import Secret
-from lasgd.rendezvous import torchrun as rendezvous
-from lasgd.rendezvous.torchrun import _torchs_store, _wait_told, wait_rendezvous
+from lasgd.rendezvous import torchrun
+from lasgd.rendezvous.torchrun import _connect_bootstrap_store, _StoreDiscovery, wait_rendezvous
 from lasgd.transport import gloo_transport as c10d
 from lasgd.transport.gloo_transport import GlooTransport
 from training_runs import wait_until
@@ -38,6 +38,10 @@ def port(monkeypatch) -> int:
     return port
 
 
+def discover(store: dist.Store, rank: int, world_size: int, timeout_s: float) -> tuple[str, Secret]:
+    return _StoreDiscovery(store, rank, world_size, timeout_s).wait_address_and_secret()
+
+
 def client(port: int) -> dist.TCPStore:
     return dist.TCPStore("127.0.0.1", port, 2, False, timedelta(seconds=LIMIT_S), wait_for_workers=False)
 
@@ -45,18 +49,18 @@ def client(port: int) -> dist.TCPStore:
 def test_the_store_outlives_the_averaging_that_made_it_for_whoever_has_come_for_the_next(port):
     # 1. rank 0 attaches and is done; 2. rank 1 is early and meets the old server; 3. rank 0 drops its first
     # averaging, and the server would go with it; 4. rank 0 attaches again.
-    store = _torchs_store(0, 2, LIMIT_S)
+    store = _connect_bootstrap_store(0, 2, LIMIT_S)
     early = client(port)
     del store
     gc.collect()
     early.set("rank 1", "is here")
-    store = _torchs_store(0, 2, LIMIT_S)
+    store = _connect_bootstrap_store(0, 2, LIMIT_S)
     assert store.get("rank 1") == b"is here"
 
 
 def test_a_listener_that_never_answers_is_no_store(port, monkeypatch):
     monkeypatch.setenv("RANK", "1")
-    monkeypatch.setattr(rendezvous, "ANSWER_S", 0.5)
+    monkeypatch.setattr(torchrun, "ANSWER_S", 0.5)
     with socket.socket() as mute:
         mute.bind(("127.0.0.1", port))
         mute.listen()
@@ -130,65 +134,85 @@ def test_an_exchange_ends_in_time_when_the_host_of_the_store_stands_still(port):
 
 
 @pytest.fixture
-def told(monkeypatch, tmp_path) -> Callable[..., list]:
+def discover_on_both(monkeypatch, tmp_path) -> Callable[..., list]:
     """What both ranks learn of their store through a store of torch's, by the environment of each."""
     for name in ("LASGD_SECRET", "LASGD_SECRET_FILE", "LASGD_STORE", "LOCAL_WORLD_SIZE", "GLOO_SOCKET_IFNAME"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    monkeypatch.setattr(rendezvous, "_servers", servers := {})
-    theirs = dist.HashStore()
+    monkeypatch.setattr(torchrun, "_servers", servers := {})
+    bootstrap = dist.HashStore()
 
     def learn(**environment: str) -> tuple[list, dist.Store]:
         for name, value in environment.items():
             monkeypatch.setenv(name, value)
-        return wait_all([lambda rank=rank: _wait_told(theirs, rank, 2, LIMIT_S) for rank in range(2)]), theirs
+        return wait_all([lambda rank=rank: discover(bootstrap, rank, 2, LIMIT_S) for rank in range(2)]), bootstrap
 
     yield learn
     for server_ in servers.values():
         server_.close()
 
 
-def test_ranks_on_one_host_share_a_secret_that_torchs_store_never_sees(told, tmp_path):
-    ([address, secret], other), theirs = told(MASTER_ADDR="some-host", LOCAL_WORLD_SIZE="2")
+def test_ranks_on_one_host_share_a_secret_that_torchs_store_never_sees(discover_on_both, tmp_path):
+    ([address, secret], other), bootstrap = discover_on_both(MASTER_ADDR="some-host", LOCAL_WORLD_SIZE="2")
     assert other == (address, secret) and address.startswith("127.0.0.1:")
-    assert theirs.get("store").decode().split() == [address]
+    assert bootstrap.get("store").decode().split() == [address]
     assert Secret((tmp_path / "lasgd" / "secret").read_text()) == secret
     assert (tmp_path / "lasgd" / "secret").stat().st_mode & 0o777 == 0o600
 
 
-def test_ranks_on_several_hosts_without_a_secret_meet_and_are_told_who_else_can(told, caplog, monkeypatch):
-    monkeypatch.setattr(rendezvous, "local_address", lambda towards, interface=None: "127.0.0.1")
-    ([address, secret], other), theirs = told(MASTER_ADDR="first-host")
+def test_a_multi_host_run_without_a_secret_is_refused_and_publishes_none(discover_on_both):
+    errors, bootstrap = discover_on_both(MASTER_ADDR="127.0.0.1", LOCAL_WORLD_SIZE="1")
+    for error in errors:
+        assert isinstance(error, ConfigurationError)
+        assert "export LASGD_SECRET=" in str(error) and "LASGD_INSECURE=1" in str(error)
+    assert not bootstrap.check(["store"])
+
+
+def test_without_torchrun_the_host_names_decide_whether_a_secret_is_required(discover_on_both, monkeypatch):
+    monkeypatch.setattr(torchrun, "local_address", lambda towards, interface=None: "127.0.0.1")
+    ([address, secret], other), bootstrap = discover_on_both(MASTER_ADDR="first-host")
+    assert other == (address, secret) and bootstrap.get("store").decode().split() == [address]
+    bootstrap.set("hostname/1", "second-host")
+    with pytest.raises(ConfigurationError, match="needs a shared secret"):
+        discover(bootstrap, 0, 2, LIMIT_S)
+
+
+def test_a_multi_host_run_that_opts_out_publishes_its_secret_with_a_warning(discover_on_both, caplog, monkeypatch):
+    monkeypatch.setattr(torchrun, "local_address", lambda towards, interface=None: "127.0.0.1")
+    ([address, secret], other), bootstrap = discover_on_both(MASTER_ADDR="first-host", LASGD_INSECURE="1")
     assert other == (address, secret)
-    assert theirs.get("store").decode().split() == [address, secret.environment()["LASGD_SECRET"]]
-    assert "whoever reaches torch's store on first-host can take part" in caplog.text
-    assert "Set LASGD_SECRET to the same random text" in caplog.text
+    assert bootstrap.get("store").decode().split() == [address, secret.environment()["LASGD_SECRET"]]
+    assert "anyone who can reach torch's store on first-host can join" in caplog.text
 
 
-def test_ranks_that_torchrun_has_started_again_do_not_follow_the_address_of_those_that_died(told, monkeypatch):
-    theirs = told(MASTER_ADDR="127.0.0.1", LASGD_SECRET="correct horse battery")[1]
-    [old] = rendezvous._servers.values()
+def test_ranks_that_torchrun_has_started_again_do_not_follow_the_address_of_those_that_died(
+    discover_on_both, monkeypatch
+):
+    bootstrap = discover_on_both(MASTER_ADDR="127.0.0.1", LASGD_SECRET="correct horse battery")[1]
+    [old] = torchrun._servers.values()
     old.close()
-    rendezvous._servers.clear()
-    found, is_served = [], rendezvous._is_served
-    monkeypatch.setattr(rendezvous, "_is_served", lambda text: found.append(is_served(text)) or found[-1])
+    torchrun._servers.clear()
+    found, is_served = [], torchrun._is_listening
+    monkeypatch.setattr(torchrun, "_is_listening", lambda text: found.append(is_served(text)) or found[-1])
     with ThreadPoolExecutor() as threads:
-        second = threads.submit(_wait_told, theirs, 1, 2, LIMIT_S)
+        second = threads.submit(discover, bootstrap, 1, 2, LIMIT_S)
         wait_until(lambda: found, "rank 1 has read the old address")
-        address, _ = _wait_told(theirs, 0, 2, LIMIT_S)
+        address, _ = discover(bootstrap, 0, 2, LIMIT_S)
         assert second.result(LIMIT_S)[0] == address != old.address
 
 
-def test_a_secret_that_is_given_is_told_to_nobody(told, caplog):
-    ([address, secret], other), theirs = told(MASTER_ADDR="127.0.0.1", LASGD_SECRET="correct horse battery")
+def test_a_secret_that_is_given_is_never_published(discover_on_both, caplog):
+    ([address, secret], other), bootstrap = discover_on_both(
+        MASTER_ADDR="127.0.0.1", LASGD_SECRET="correct horse battery"
+    )
     assert (address, secret) == other == (address, Secret("correct horse battery"))
-    assert theirs.get("store").decode().split() == [address]
+    assert bootstrap.get("store").decode().split() == [address]
     assert caplog.text == ""
 
 
-def test_a_rank_that_hears_nothing_from_the_first_says_so(told):
+def test_a_rank_that_times_out_waiting_for_rank_0_names_it(discover_on_both):
     with pytest.raises(PeerError, match=r"rank 1 of 2: joining: nothing from rank 0 after 0\.\d+ s"):
-        _wait_told(dist.HashStore(), 1, 2, 0.05)
+        discover(dist.HashStore(), 1, 2, 0.05)
 
 
 @pytest.mark.processes
