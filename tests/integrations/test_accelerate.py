@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from helpers import LIMIT_S, small_model
 from lasgd.errors import ConfigurationError
-from lasgd.rendezvous.torchrun import _torchs_store
+from lasgd.rendezvous.torchrun import _connect_bootstrap_store
 from lasgd.transport.scripted import ScriptedNetwork
 from training_runs import free_port, wait_until
 
@@ -97,7 +97,7 @@ def test_rank_0_meets_the_others_at_the_port_where_accelerate_has_met_them(accel
     torch.distributed.init_process_group("gloo", rank=0, world_size=1)
     accelerator()
     assert not torch.distributed.is_initialized()
-    assert _torchs_store(0, 2, 10).num_keys() > 0  # the process group's own
+    assert _connect_bootstrap_store(0, 2, 10).num_keys() > 0  # the process group's own
 
 
 def test_a_schedule_advances_with_the_steps_or_with_the_epochs_as_the_script_has_it(accelerator):

@@ -83,9 +83,11 @@ class Transport:
 
     def wait_broadcast(self, tensor: torch.Tensor, source: int, timeout_s: float) -> None:
         self.rounds += 1
-        tensor.copy_(self.hub.all(self.rank, self.rounds, tensor.clone())[self.members.index(source)])
+        received = self.hub.all(self.rank, self.rounds, tensor.clone())[self.members.index(source)]
         if self.rank == source:
             self.hub.broadcasts.append((tensor.nbytes, timeout_s))
+        else:
+            tensor.copy_(received)
 
     def end(self) -> None: ...
 
@@ -241,3 +243,15 @@ def test_a_newcomer_is_sent_only_frozen_weights_that_it_does_not_have_and_as_slo
         list(threads.map(lambda member: member.membership.wait_changed(), [*trained, newcomer]))
     assert own.tolist() == [1, 2, 3]
     assert hub.broadcasts == [(own.nbytes, 120.0)]
+
+
+@pytest.mark.parametrize("shape", [(2, 3), (600, 600)])
+def test_a_join_between_forward_and_backward_does_not_touch_the_frozen_weights_of_other_ranks(shape):
+    hub = Hub((0, 1, 2))
+    frozen = [torch.ones(shape).t(), torch.ones(shape).t(), torch.zeros(shape).t()]
+    members = [Member(hub, rank, 1, not_averaged=(frozen[rank],), is_newcomer=rank == 2) for rank in hub.members]
+    loss = (torch.ones(1, requires_grad=True) * frozen[0] * frozen[1]).sum()
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(lambda member: member.membership.wait_changed(), members))
+    loss.backward()  # raises if a saved tensor was modified in place
+    assert torch.equal(frozen[2], frozen[0])

@@ -215,7 +215,13 @@ class Reconfigurer:
         own = [_checksum(tensor) for tensor in tensors] if group.rank in (source, *newcomers) else None
         told = [json.loads(text) for text in group.wait_exchange("not averaged", json.dumps(own).encode(), timeout_s)]
         of_each = zip(tensors, *(sums for sums in told if sums is not None), strict=True)
-        wait_broadcast(group, [tensor for tensor, *sums in of_each if len(set(sums)) > 1], timeout_s, source)
+        wait_broadcast(
+            group,
+            [tensor for tensor, *sums in of_each if len(set(sums)) > 1],
+            timeout_s,
+            source,
+            group.rank in newcomers,
+        )
 
     def _follow(self, reference: dict[str, Any], health: Health) -> None:
         self._run_state.load_state_dict(reference["clock"])
