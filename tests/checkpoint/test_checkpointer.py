@@ -230,6 +230,19 @@ def test_no_two_ranks_resume_with_the_same_random_state(start):
     assert rng.state_dict() == {}, "the end of the run has given all ranks the same seed"
 
 
+def test_the_generator_of_the_models_gpu_is_saved_and_restored(start, monkeypatch):
+    (rank,) = start(1)
+    rank.averaging.start()
+    old_gpu, new_gpu = torch.device("cuda", 1), torch.device("cuda", 0)
+    generators = {old_gpu: torch.tensor(7)}
+    monkeypatch.setattr(torch.cuda, "get_rng_state", generators.get)
+    monkeypatch.setattr(torch.cuda, "set_rng_state", lambda state, device: generators.update({device: state}))
+    saved = RngState(old_gpu, rank.averaging).state_dict()
+    for device in (new_gpu, torch.device("cpu")):
+        RngState(device, rank.averaging).load_state_dict(saved)
+    assert generators == {old_gpu: 7, new_gpu: 7}
+
+
 def test_a_checkpoint_with_nan_does_not_count_as_saved_and_keeps_the_older_ones(start, tmp_path):
     (rank,) = start(1)
     history = []

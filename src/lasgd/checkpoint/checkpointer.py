@@ -261,12 +261,16 @@ class RngState:
         if not self._averaging.is_running:
             return {}
         state = {"cpu": torch.get_rng_state()}
+        if self._device.type == "cuda":
+            state["cuda"] = torch.cuda.get_rng_state(self._device)
         return state
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
         """Restores the random number generators that `state` contains. The others keep their per-rank seed."""
         if "cpu" in state:
             torch.set_rng_state(state["cpu"])
+        if "cuda" in state and self._device.type == "cuda":
+            torch.cuda.set_rng_state(state["cuda"], self._device)
 
     def reshard_state_dict(self, states: list[dict[str, torch.Tensor]], index: int) -> dict[str, torch.Tensor]:
         """Returns the saved generator states of rank `index`. An added rank gets none, so that no two ranks match."""
