@@ -57,9 +57,9 @@ def check_data_and_model(settings: Settings) -> None:
 
         build_model(settings.model, num_classes=10, channels=3, norm=settings.norm)
     if settings.device == "cuda":
-        from lasgd.recipe.setup import pick_device
+        from lasgd.recipe.setup import check_device
 
-        pick_device(settings.device)
+        check_device(settings.device)
     if settings.data != "digits" or settings.image_size is not None or settings.augmentation == "crop":
         from lasgd.recipe.data.dataset import open_data
 

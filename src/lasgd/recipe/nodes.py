@@ -64,9 +64,7 @@ def wait_joined(model: nn.Module, nodes: int, everyone: GlooTransport, timeout_s
     device = next(model.parameters()).device
     gpu = str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else ""
     _wait_own_gpus(everyone, gpu, timeout_s)
-    if device.type == "cuda":
-        torch.cuda.set_device(device)
-    elif interface := interface_of(everyone.address):
+    if device.type != "cuda" and (interface := interface_of(everyone.address)):
         os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)  # torch follows the host's name, which may mislead it
     rank, world_size, store, _ = wait_rendezvous(timeout_s)
     dist.init_process_group(

@@ -30,13 +30,20 @@ from lasgd.transport.gloo_transport import GlooTransport
 DIGITS_EPOCHS, EPOCHS = 60.0, 10.0  # the default budget
 
 
+def check_device(name: str) -> None:
+    """Raises ConfigurationError if `--device` asks for a GPU and there is none. Creates no CUDA context."""
+    if name == "cuda" and not torch.cuda.is_available():
+        raise ConfigurationError("--device cuda: PyTorch finds no usable GPU here. Use --device cpu")
+
+
 def pick_device(name: str) -> torch.device:
-    """The device called `cpu` or `cuda`; for `auto` this local rank's GPU if any. Raises ConfigurationError."""
-    if name == "cpu" or (name == "auto" and not torch.cuda.is_available()):
+    """Returns the device for `--device`, and makes a GPU the current CUDA device. Raises ConfigurationError."""
+    check_device(name)
+    if name == "cpu" or not torch.cuda.is_available():
         return torch.device("cpu")
-    if not torch.cuda.is_available():
-        raise ConfigurationError(f"--device {name}: PyTorch finds no usable GPU here. Use --device cpu")
-    return torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")) % torch.cuda.device_count())
+    device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")) % torch.cuda.device_count())
+    torch.cuda.set_device(device)  # otherwise every rank creates events and pinned memory in a context on GPU 0
+    return device
 
 
 def make_model(settings: Settings, data: ImageData) -> nn.Module:
