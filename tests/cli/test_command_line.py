@@ -173,6 +173,18 @@ def test_a_resumed_run_goes_on_in_its_folder_with_its_settings(launched, tmp_pat
     assert launched.calls[2] == (Settings(ranks=5, lr=0.3), Path("run"), Path("run"))
 
 
+def test_a_run_folder_cannot_choose_the_code_that_resuming_imports(launched, capsys, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "planted_model.py").write_text(
+        "from torch import nn\nopen('imported', 'w').close()\n"
+        "def net(num_classes): return nn.Sequential(nn.Flatten(), nn.Linear(64, num_classes))\n"
+    )
+    started_run(tmp_path / "run", Settings(ranks=3, model="planted_model:net"))
+    assert "repeat it with --model" in refused(capsys, "--resume", "run")
+    assert not (tmp_path / "imported").exists()
+    assert main(["train", "--resume", "run", "--model", "planted_model:net"]) == 0
+
+
 def test_resuming_otherwise_or_from_nothing_is_refused(launched, capsys, tmp_path):
     started_run(tmp_path / "run", Settings(ranks=3))
     assert "--lr: 0.2 differs from the resumed run's 0.1" in refused(capsys, "--resume", "run", "--lr", "0.2")

@@ -38,11 +38,14 @@ def test_a_rank_that_is_killed_ends_the_run_at_once_and_the_run_can_go_on(tmp_pa
     assert "Traceback" not in command.out + command.err
     first, *others = command.err.splitlines()
     assert first.startswith("lasgd: rank 1 of 2 was killed by SIGKILL; the other ranks were ended.")
-    assert others[-1] == "lasgd: The newest checkpoint is kept; go on with: lasgd train --resume run"
+    assert (
+        others[-1]
+        == "lasgd: The newest checkpoint is kept; go on with: lasgd train --resume run --model wide_model:Net"
+    )
     record = read_run(out)
     assert record.status == "failed"
     assert "rank 1" in (record.error or "")
-    with running(Ranks("--resume", "run", cwd=tmp_path)) as ranks:
+    with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path)) as ranks:
         wait_cut(out, 2, 12)  # it goes on, past where it was
         ranks.signal(0, signal.SIGINT)
         assert ranks.wait() == [130, 130], ranks.said(0) + ranks.said(1)

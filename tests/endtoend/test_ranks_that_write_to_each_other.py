@@ -76,7 +76,7 @@ def test_an_interrupted_run_goes_on_to_its_end(tmp_path, algorithm):
         ranks.signal(1, signal.SIGINT)
         assert ranks.wait() == [130] * 3, ranks.said(0) + ranks.said(1)
     assert read_run(out).status == "interrupted"
-    with running(Ranks("--resume", "run", cwd=tmp_path, world_size=3)) as ranks:
+    with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path, world_size=3)) as ranks:
         assert ranks.wait() == [0, 0, 0], ranks.said(0) + ranks.said(1)
     record = assert_complete(out)
     assert record.resumed_from_samples and record.samples >= 8000

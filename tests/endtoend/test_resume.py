@@ -91,7 +91,7 @@ def test_a_killed_run_goes_on_with_the_next_batch_and_the_state_of_the_newest_co
         assert parts[rank]["recipe"]["position"] == averaging["samples"] == BATCH * averaging["local_steps"]
         os.rename(tmp_path / f"positions-{rank}.txt", tmp_path / f"positions-{rank}.before.txt")
 
-    with running(Ranks("--resume", "run", cwd=tmp_path, before=HOOK)) as ranks:
+    with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path, before=HOOK)) as ranks:
         assert ranks.wait() == [0, 0], ranks.said(0) + ranks.said(1)
     record = finished(out)
     for rank in range(2):
@@ -138,7 +138,7 @@ def test_ranks_die_with_the_command_and_the_run_goes_on_where_it_was(tmp_path):
         assert command.err.startswith("lasgd: --out: run is not empty.")
         assert "continue its run with lasgd train --resume run" in command.err
 
-    with running(Command("--resume", "run", cwd=tmp_path)) as command:
+    with running(Command("--resume", "run", *WIDE, cwd=tmp_path)) as command:
         wait_cut(out, 2, number + 3)
         command.signal(signal.SIGINT)
         assert command.wait() == 130, command.err
@@ -154,7 +154,7 @@ def test_ranks_die_with_the_command_and_the_run_goes_on_where_it_was(tmp_path):
     assert record.samples <= drawn
 
     shutil.copytree(out, tmp_path / "copy")
-    with running(Ranks("--resume", "copy", "--workers", "0", cwd=tmp_path)) as ranks:
+    with running(Ranks("--resume", "copy", *WIDE, "--workers", "0", cwd=tmp_path)) as ranks:
         assert ranks.wait() == [0, 0], ranks.said(0) + ranks.said(1)
     record = finished(tmp_path / "copy")
     assert record.samples >= 10_000
@@ -172,7 +172,7 @@ def test_a_killed_run_goes_on_with_more_ranks_and_then_with_fewer(tmp_path):
     counted = [part(out, first, rank)["averaging"]["samples"] for rank in range(2)]
 
     before = f"{__name__}:{record_positions.__name__}"
-    with running(Ranks("--resume", "run", cwd=tmp_path, world_size=4, before=before)) as ranks:
+    with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path, world_size=4, before=before)) as ranks:
         wait_cut(out, 4, first + 4)
         wait_until(lambda: not complete_cuts(out, 2), "the four have removed the parts of the two")
         ranks.kill()
@@ -182,7 +182,7 @@ def test_a_killed_run_goes_on_with_more_ranks_and_then_with_fewer(tmp_path):
     second = max(complete_cuts(out, 4))
     counted = [torch.load(path, weights_only=True)["averaging"]["samples"] for path in parts_of(out, second, 4)]
 
-    with running(Command("--resume", "run", "--ranks", "1", cwd=tmp_path)) as command:
+    with running(Command("--resume", "run", *WIDE, "--ranks", "1", cwd=tmp_path)) as command:
         assert command.wait() == 0, command.err
     record = finished(out)
     assert record.resumed_from_samples == sum(counted)
@@ -250,7 +250,7 @@ def test_another_model_or_setting_is_refused_and_nothing_is_lost(tmp_path):
     # A folder whose settings were changed by hand is caught by the checkpoint itself.
     settings = (out / "settings.json").read_text()
     (out / "settings.json").write_text(settings.replace('"momentum": 0.9', '"momentum": 0.5'))
-    with running(Ranks("--resume", "run", cwd=tmp_path)) as ranks:
+    with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path)) as ranks:
         assert ranks.wait() == [2, 2]
         assert "was saved with momentum=0.9, but this run has momentum=0.5" in ranks.said(0)
     (out / "settings.json").write_text(settings)

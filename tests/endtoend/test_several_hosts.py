@@ -22,7 +22,7 @@ LONG = "--seconds 600 --condition step=100ms --checkpoint-every-s 1 --evaluation
 
 def start(both: TwoHosts, out: Path, options: str = "", folder: str = "--out") -> list[Python]:
     """Starts README's command on both hosts, with one rank on each."""
-    own = [*WIDE, "--workers", "0"] if folder == "--out" else []  # what is resumed keeps its settings
+    own = [*WIDE, "--workers", "0"] if folder == "--out" else WIDE  # what is resumed keeps its settings
     [line] = [line for line in README.read_text().splitlines() if line.startswith("torchrun --nnodes 2")]
     line = line.replace("--nproc-per-node 4", "--nproc-per-node 1").replace("--out runs/two-hosts", f"{folder} {out}")
     _, *arguments = shlex.split(line, comments=True)

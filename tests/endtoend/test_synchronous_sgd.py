@@ -66,7 +66,7 @@ def test_ctrl_c_ends_all_ranks_in_the_same_step_and_the_run_goes_on_from_there(t
     assert record.status == "interrupted"
     first, second = record.ranks
     assert first.local_steps == second.local_steps
-    with running(Ranks("--resume", "run", cwd=tmp_path)) as ranks:
+    with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path)) as ranks:
         wait_cut(tmp_path / "run", 2, wait_cut(tmp_path / "run", 2) + 3)
         ranks.signal(0, signal.SIGINT)
         assert ranks.wait() == [130, 130], ranks.said(0) + ranks.said(1)

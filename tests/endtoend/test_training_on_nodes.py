@@ -37,7 +37,7 @@ def test_four_ranks_stand_for_two_nodes_and_a_stopped_run_goes_on(tmp_path):
         wait_cut(out, 4, 2)
         first.signal(signal.SIGINT)
         assert first.wait() == 130, first.err
-    with running(Command("--resume", "run", cwd=tmp_path)) as second:
+    with running(Command("--resume", "run", *WIDE, cwd=tmp_path)) as second:
         assert second.wait() == 0, second.err
     run = finished(out)
     assert run.settings["nodes"] == 2

@@ -84,6 +84,11 @@ def combine(
                 f"{option(name)}: {now} differs from the resumed run's {before}. A resumed run keeps its settings: "
                 "leave the option out, or start a new run."
             )
+    if ":" in stored.model and "model" not in values:  # a run folder must not be able to choose the code that runs
+        raise ConfigurationError(
+            f"--resume: resuming this run imports and calls {stored.model!r}. If you trust that code, repeat it with "
+            "--model."
+        )
     return stored.model_copy(update={name: getattr(wanted, name) for name in values if name in MAY_DIFFER})
 
 

@@ -7,7 +7,6 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from shlex import quote
 from typing import Annotated
 
 from cyclopts import Group, Parameter
@@ -21,7 +20,7 @@ from lasgd.network.sockets import parse_address
 from lasgd.processes.output import escape_controls, fail_safe_output, print_line
 from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.signals import raise_on_sigint
-from lasgd.recipe.settings import Settings, run_name
+from lasgd.recipe.settings import Settings, resume_options, run_name
 from lasgd.run_folder.lock import new_run_path, prepare_run_folder
 from lasgd.run_folder.records import LinkEmulation, has_checkpoint, is_finished, write_json_atomically, write_unfinished
 
@@ -98,7 +97,7 @@ def train(
         else:
             code = _run_one_rank(merged, out, resume, rank=rank, trackers=named)
         if code == INTERRUPTED and rank in (None, 0):
-            print(escape_controls(_how_to_go_on(out, on_several_hosts)), file=sys.stderr)
+            print(escape_controls(_how_to_go_on(resume_options(merged, out), out, on_several_hosts)), file=sys.stderr)
         return code
 
 
@@ -168,9 +167,9 @@ def _run_one_rank(settings: Settings, out: Path, resume: Path | None, *, rank: i
         raise
 
 
-def _how_to_go_on(out: Path, on_several_hosts: bool) -> str:
+def _how_to_go_on(options: str, out: Path, on_several_hosts: bool) -> str:
     if on_several_hosts and has_checkpoint(out, on_several_hosts):
-        return f"interrupted; go on with the same command on each host, but --resume {quote(str(out))} instead of --out"
+        return f"interrupted; go on with the same command on each host, but {options} instead of --out"
     if has_checkpoint(out):
-        return f"interrupted; go on with: lasgd train --resume {quote(str(out))}"
+        return f"interrupted; go on with: lasgd train {options}"
     return "interrupted before the first checkpoint, so the run cannot be resumed"

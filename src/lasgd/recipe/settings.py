@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -284,6 +285,11 @@ MAY_DIFFER = frozenset(
 def option(name: str) -> str:
     """The command-line option of a setting: `--batch-size` for `batch_size`."""
     return "--" + name.replace("_", "-")
+
+
+def resume_options(settings: Settings, out: Path) -> str:
+    """Returns the command-line options that resume the run in `out`. A model's import path has to be repeated."""
+    return shlex.join(["--resume", str(out), *(["--model", settings.model] if ":" in settings.model else [])])
 
 
 def run_name(settings: Settings) -> str:

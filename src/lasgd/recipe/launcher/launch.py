@@ -11,7 +11,6 @@ import signal
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from shlex import quote
 
 from rich.console import Console
 
@@ -27,7 +26,7 @@ from lasgd.recipe.display.run_watcher import RunWatcher
 from lasgd.recipe.launcher.local_ranks import RankCommandBuilder, log_of
 from lasgd.recipe.launcher.rendezvous_endpoint import open_rendezvous_endpoint
 from lasgd.recipe.launcher.restarts import RankRestarter
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import Settings, resume_options
 from lasgd.recording.shared_folder import LEFT, SharedFolder
 from lasgd.run_folder.records import (
     FaultRecord,
@@ -110,7 +109,9 @@ def launch(
     )
     if reason is not None and outcome.cause is not None:
         cannot_resume = resume is not None and type(reason) is ConfigurationError  # the checkpoint itself is at fault
-        raise _with_hints(reason, out, outcome.cause.rank, may_go_on=not cannot_resume and has_checkpoint(out))
+        raise _with_hints(
+            reason, settings, out, outcome.cause.rank, may_go_on=not cannot_resume and has_checkpoint(out)
+        )
     if reason is not None:
         raise reason
     if settings.elastic:
@@ -180,14 +181,14 @@ def _reason(end: RankExit, world_size: int, faults: Sequence[FaultRecord]) -> La
     return LasgdError(f"{who} {end.description} and gave no reason; the other ranks were ended.")
 
 
-def _with_hints(reason: LasgdError, out: Path, rank: int, may_go_on: bool) -> LasgdError:
+def _with_hints(reason: LasgdError, settings: Settings, out: Path, rank: int, may_go_on: bool) -> LasgdError:
     """The same error, followed by the rank's log and the command that resumes the run, if there are any."""
     lines = [str(reason)]
     log = log_of(out, rank)
     if log.exists() and log.stat().st_size:
         lines.append(f"See {log}")
     if may_go_on:
-        lines.append(f"The newest checkpoint is kept; go on with: lasgd train --resume {quote(str(out))}")
+        lines.append(f"The newest checkpoint is kept; go on with: lasgd train {resume_options(settings, out)}")
     return type(reason)("\n".join(lines))
 
 
