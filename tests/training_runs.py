@@ -1,4 +1,4 @@
-"""Real training runs for tests: the command with the ranks that it starts, and ranks as torchrun starts them."""
+"""Starts real training runs for tests, either through `lasgd train` or as torchrun would."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LIMIT_S = 90.0
 
 
 def wait_until(condition: Callable[[], Any], what: str, timeout_s: float = LIMIT_S) -> Any:
-    """The first true value of `condition()`; looked at 50 times a second, because other processes make it true."""
+    """Polls `condition` until it returns a true value, and returns that value. Raises TimeoutError."""
     deadline_s = time.monotonic() + timeout_s
     while not (value := condition()):
         if time.monotonic() > deadline_s:
@@ -38,19 +38,19 @@ def free_port() -> int:
 
 
 def complete_cuts(out: Path, world_size: int) -> list[int]:
-    """Numbers of the checkpoints of which every rank has its part, ascending."""
+    """Returns the numbers of the checkpoints that have a shard of every rank, in ascending order."""
     return sorted(
-        int(cut.name)
-        for cut in (out / "checkpoints").glob("*")
-        if all((cut / f"rank-{rank}-of-{world_size}.pt").exists() for rank in range(world_size))
+        int(checkpoint.name)
+        for checkpoint in (out / "checkpoints").glob("*")
+        if all((checkpoint / f"rank-{rank}-of-{world_size}.pt").exists() for rank in range(world_size))
     )
 
 
 def wait_cut(out: Path, world_size: int, number: int = 1) -> int:
-    """Waits until a checkpoint from `number` on is complete; its number."""
+    """Waits until checkpoint `number` or a later one is complete, and returns its number."""
 
     def newest() -> int | None:
-        return max((cut for cut in complete_cuts(out, world_size) if cut >= number), default=None)
+        return max((checkpoint for checkpoint in complete_cuts(out, world_size) if checkpoint >= number), default=None)
 
     return wait_until(newest, f"checkpoint {number} in {out}")
 
@@ -69,30 +69,30 @@ class Command:
 
     @property
     def out(self) -> str:
-        """What it has printed so far."""
+        """The standard output so far."""
         return self._files[0].read_text()
 
     @property
     def err(self) -> str:
-        """What it has complained of so far."""
+        """The standard error so far."""
         return self._files[1].read_text()
 
     def wait(self, timeout_s: float = LIMIT_S) -> int:
-        """Its exit code."""
+        """Waits for the command and returns its exit code."""
         code = self.process.wait(timeout_s)
         if code is None:
-            raise TimeoutError(f"still runs after {timeout_s:g} s, and has said:\n{self.out}\n{self.err}")
+            raise TimeoutError(f"still runs after {timeout_s:g} s, with this output:\n{self.out}\n{self.err}")
         return code
 
     def signal(self, number: int) -> None:
         self.process.signal(number)
 
     def rank(self, number: int) -> int:
-        """The process of one of its ranks, which are started in their order."""
+        """Returns the process ID of a rank."""
         return wait_until(lambda: self.process.children()[number : number + 1], f"rank {number}")[0]
 
     def wait_gone(self, timeout_s: float = 10.0) -> None:
-        """Returns when nothing that it started is left."""
+        """Waits until all processes that the command started have exited."""
         wait_until(lambda: not self.process.session(), "its processes are gone", timeout_s)
 
     def close(self) -> None:
@@ -118,12 +118,12 @@ class Ranks:
         common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port or free_port()), "WORLD_SIZE": str(world_size)}
         self.processes: dict[int, Python] = {}
         for rank in range(world_size) if started is None else started:
-            place = {"RANK": str(rank), "LOCAL_RANK": str(rank)}
+            identity = {"RANK": str(rank), "LOCAL_RANK": str(rank)}
             self.processes[rank] = Python(
                 *((__file__, before) if before else ("-m", "lasgd")),
                 *("train", *options, *(own_options or {}).get(rank, ())),
                 cwd=cwd,
-                environment=_clean_environment(common | place | environment),
+                environment=_clean_environment(common | identity | environment),
                 out=self._log(rank),
                 leads=False,
             )
@@ -131,21 +131,21 @@ class Ranks:
     def _log(self, rank: int) -> Path:
         return self._cwd / f"{self._name}-{rank}.txt"
 
-    def said(self, rank: int) -> str:
-        """What the rank has printed so far."""
+    def output(self, rank: int) -> str:
+        """Returns what a rank has printed so far."""
         return self._log(rank).read_text()
 
     def wait(self, timeout_s: float = LIMIT_S) -> list[int]:
-        """Exit codes by rank; minus the signal's number where a signal ended one."""
+        """Waits for all ranks and returns their exit codes, which are negative for a signal."""
         deadline_s = time.monotonic() + timeout_s
         codes = {rank: process.wait(deadline_s - time.monotonic()) for rank, process in self.processes.items()}
         if None in codes.values():
-            said = "\n".join(f"rank {rank} said:\n{self.said(rank)}" for rank in codes)
-            raise TimeoutError(f"exit codes after {timeout_s:g} s: {codes}. {said}")
+            output = "\n".join(f"rank {rank} output:\n{self.output(rank)}" for rank in codes)
+            raise TimeoutError(f"exit codes after {timeout_s:g} s: {codes}. {output}")
         return [code for code in codes.values() if code is not None]
 
     def kill(self) -> None:
-        """SIGKILL for all at once, their worker processes included."""
+        """Kills all ranks and their workers."""
         for rank in self.processes:
             with contextlib.suppress(ProcessLookupError):
                 self.signal(rank, signal.SIGKILL)
@@ -159,15 +159,15 @@ class Ranks:
         self.kill()
 
 
-def _clean_environment(own: dict[str, str]) -> dict[str, str]:
+def _clean_environment(overrides: dict[str, str]) -> dict[str, str]:
     """One thread for each rank: on a busy machine, threads that share a small operation wait for each other."""
-    of_a_rank = ("RANK", "WORLD_SIZE", "LOCAL_", "MASTER_", "LASGD", "TORCHELASTIC")
-    foreign = {name: value for name, value in os.environ.items() if not name.startswith(of_a_rank)}
-    return foreign | {"OMP_NUM_THREADS": "1"} | own
+    rank_variables = ("RANK", "WORLD_SIZE", "LOCAL_", "MASTER_", "LASGD", "TORCHELASTIC")
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(rank_variables)}
+    return inherited | {"OMP_NUM_THREADS": "1"} | overrides
 
 
 def finished(out: Path) -> RunRecord:
-    """The record of a run that must have ended well."""
+    """Returns the record of a run, after asserting that it finished with identical replicas."""
     record = read_run(out)
     assert record.status == "finished", record.error
     assert record.replicas_identical is True
@@ -175,27 +175,27 @@ def finished(out: Path) -> RunRecord:
 
 
 def positions(folder: Path, rank: int) -> list[int]:
-    """Where the batches of all local steps of a rank began, as `record_positions` wrote them."""
+    """Returns the data position of each batch of a rank, as logged by `record_positions`."""
     return [json.loads(line) for line in (folder / f"positions-{rank}.txt").read_text().splitlines()]
 
 
 def record_positions(rank: int) -> None:
-    """In a rank: notes the position of each batch that a local step takes, before the step."""
+    """Patches the trainer in a rank process to log the data position of every batch."""
     from lasgd.recipe.loop import Trainer
 
     step = Trainer._local_step
 
-    def noted(self: Trainer, batch: Any) -> Any:
+    def recording_step(self: Trainer, batch: Any) -> Any:
         with open(f"positions-{rank}.txt", "a") as file:
             file.write(f"{batch.position}\n")
         return step(self, batch)
 
-    Trainer._local_step = noted  # type: ignore[method-assign]
+    Trainer._local_step = recording_step  # type: ignore[method-assign]
 
 
 @contextlib.contextmanager
 def running(run: Any) -> Iterator[Any]:
-    """The run, killed at the end of the block if it has not ended."""
+    """Yields a run, and kills it at the end of the block if it is still alive."""
     try:
         yield run
     finally:

@@ -164,7 +164,7 @@ class Run:
         begin_s = time.monotonic()
         self._last_bucket_s = None
         self.padding.begin()
-        local_step.gradient(model, *batch.on("cpu"), self.settings)
+        local_step.compute_gradients(model, *batch.on("cpu"), self.settings)
         passes_s = time.monotonic()
         waits_from_s = self._last_bucket_s
         if waits_from_s is not None:  # DDP: the rest of the backward pass is the network's
@@ -175,7 +175,7 @@ class Run:
 
     def update(self, optimizer: torch.optim.Optimizer) -> None:
         """The optimizer's step at the learning rate of global progress, for ranks that take equally many steps."""
-        local_step.update(optimizer, self.settings, self.progress)
+        local_step.step_optimizer(optimizer, self.settings, self.progress)
 
     @property
     def progress(self) -> float:

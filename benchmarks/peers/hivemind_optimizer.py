@@ -18,7 +18,7 @@ from typing import Any
 
 import torch
 
-from lasgd.recipe import schedule
+from lasgd.recipe import local_step
 from peers.common import Run
 
 
@@ -87,7 +87,7 @@ def train(run: Run, options: Options) -> None:
     for batch in run.batches():
         run.gradient(run.model, batch)
         for group in optimizer.opt.param_groups:
-            group["lr"] = settings.lr * schedule.factor(progress(), settings.warmup)
+            group["lr"] = settings.lr * local_step.lr_factor(progress(), settings.warmup)
         with run.waiting():
             optimizer.step()
         optimizer.zero_grad()

@@ -13,7 +13,7 @@ from lasgd.core.run_state import EndReason
 from lasgd.lab.emulation.fault_injection import missed_faults_error
 from lasgd.lab.simulator.elastic import happened
 from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster
-from lasgd.recipe.schedule import factor
+from lasgd.recipe.local_step import lr_factor
 from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
 
 WARMUP = 0.05
@@ -21,8 +21,8 @@ WARMUP = 0.05
 
 
 def usual(progress: float) -> float:
-    """The schedule of `lasgd train`: the factor on the learning rate at this `progress`, from 0 to 1."""
-    return factor(progress, WARMUP)
+    """The schedule of `lasgd train`: the lr_factor on the learning rate at this `progress`, from 0 to 1."""
+    return lr_factor(progress, WARMUP)
 
 
 class Loop:

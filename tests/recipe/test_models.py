@@ -146,19 +146,19 @@ def test_a_package_s_models_are_found_one_level_down(module):
         ("def broken(:", "bad3:net", r"importing bad3 failed: SyntaxError"),
         ("def net(classes): ...", "bad4:net", r"called with num_classes= and nothing else, but .*\(classes\)"),
         ("def net(num_classes, width): ...", "bad5:net", r"nothing else, but .*missing a required argument: 'width'"),
-        ("def net(num_classes): return 3", "bad6:net", r"gives a int, expected a torch.nn.Module"),
+        ("def net(num_classes): return 3", "bad6:net", r"returns a int, expected a torch.nn.Module"),
         ("def net(num_classes): raise KeyError('w')", "bad7:net", r"calling it with num_classes= failed: KeyError"),
         ("net = 7", "bad8:net", r"net is a int, not callable"),
     ],
 )
-def test_a_model_that_cannot_be_made_says_why(module, text, path, message):
+def test_a_model_that_cannot_be_made_reports_why(module, text, path, message):
     if text is not None:
         module(path.split(":")[0] or "unused", text)
     with pytest.raises(ConfigurationError, match=message):
         build_model(path, num_classes=10, channels=3, norm="group")
 
 
-def test_a_torchvision_that_does_not_match_torch_is_told_as_such(module):
+def test_a_torchvision_that_does_not_match_torch_is_reported_as_such(module):
     module("mismatched_vision", "raise RuntimeError('operator torchvision::nms does not exist')")
     with pytest.raises(ConfigurationError, match=r"torchvision does not match torch .*Install the torchvision build"):
         build_model("mismatched_vision:resnet50", num_classes=10, channels=3, norm="group")
@@ -172,12 +172,12 @@ def test_a_model_that_fits_the_data_passes_the_check_and_keeps_its_mode():
     assert all(torch.equal(before[key], value) for key, value in model.state_dict().items())
 
 
-def test_a_model_that_does_not_fit_the_data_is_told_before_the_first_step():
+def test_a_model_that_does_not_fit_the_data_is_reported_before_the_first_step():
     model = build_model("cnn4", num_classes=10, channels=3, norm="group")
-    with pytest.raises(ConfigurationError, match=r"cannot take the images: RuntimeError.*\(2, 1, 8, 8\)"):
+    with pytest.raises(ConfigurationError, match=r"cannot process the images: RuntimeError.*\(2, 1, 8, 8\)"):
         check_model(model, channels=1, image_size=8, num_classes=10)
     with pytest.raises(
-        ConfigurationError, match=r"gives a tensor of shape \(2, 10\). Expected logits of shape \(2, 5\)"
+        ConfigurationError, match=r"returns a tensor of shape \(2, 10\). Expected logits of shape \(2, 5\)"
     ):
         check_model(model, channels=3, image_size=8, num_classes=5)
 

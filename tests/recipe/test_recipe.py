@@ -12,7 +12,7 @@ from lasgd.recipe import local_step
 from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.models import build_model
 from lasgd.recipe.moving_average import MovingAverage
-from lasgd.recipe.presets import IMAGENET, preset
+from lasgd.recipe.presets import IMAGENET, resolve_preset
 from lasgd.recipe.settings import Settings
 from lasgd.recipe.setup import make_model, make_optimizer
 
@@ -23,7 +23,7 @@ IMAGES, LABELS = torch.randn(8, 1, 8, 8, generator=torch.Generator().manual_seed
 def gradient(**settings) -> tuple[float, nn.Module]:
     chosen = Settings(model="cnn4", **settings)
     model = make_model(chosen, DIGITS)
-    return float(local_step.gradient(model, IMAGES, LABELS, chosen)), model
+    return float(local_step.compute_gradients(model, IMAGES, LABELS, chosen)), model
 
 
 def test_smoothed_labels_spread_a_part_of_the_loss_over_all_classes():
@@ -63,13 +63,13 @@ def test_a_moving_average_follows_the_model_and_goes_on_from_its_state():
     model = nn.Linear(1, 1, bias=False)
     nn.init.ones_(model.weight)
     average = MovingAverage(model, 0.1)
-    average.step_done()
+    average.update()
     model.weight.data.fill_(2.0)
-    average.step_done()
+    average.update()
     assert average.model.weight.item() == pytest.approx(0.1 * 1 + 0.9 * 2)
     another = MovingAverage(model, 0.1)
     another.load_state_dict(average.state_dict())
-    another.step_done()
+    another.update()
     assert another.model.weight.item() == pytest.approx(0.1 * 1.9 + 0.9 * 2)
 
 
@@ -79,10 +79,10 @@ def test_a_moving_average_soon_forgets_where_training_began_and_what_was_no_numb
     weight = next(average.model.parameters())
     for step in range(1000):
         model[0].weight.data.fill_(100.0 if step < 10 else 1.0)
-        average.step_done()
+        average.update()
     assert weight.item() == pytest.approx(1.0, abs=1e-3)
     model[0].weight.data.fill_(torch.nan)
-    average.step_done()
+    average.update()
     model[0].weight.data.fill_(2.0)
     average.reset_to_model()
     assert weight.item() == 2.0
@@ -94,21 +94,23 @@ def test_resnet50_has_the_published_number_of_parameters():
 
 
 def test_the_learning_rate_of_the_preset_grows_with_the_samples_of_one_step():
-    assert preset("imagenet", {"data": "x"}, {"WORLD_SIZE": "8"})["lr"] == pytest.approx(0.8)
-    assert preset("imagenet", {"data": "x", "ranks": 2, "batch_size": 192}, {})["lr"] == pytest.approx(0.15)
-    assert preset("imagenet", {"data": "x", "ranks": 2, "batch_size": 64}, {})["lr"] == pytest.approx(0.1)
+    assert resolve_preset("imagenet", {"data": "x"}, {"WORLD_SIZE": "8"})["lr"] == pytest.approx(0.8)
+    assert resolve_preset("imagenet", {"data": "x", "ranks": 2, "batch_size": 192}, {})["lr"] == pytest.approx(0.15)
+    assert resolve_preset("imagenet", {"data": "x", "ranks": 2, "batch_size": 64}, {})["lr"] == pytest.approx(0.1)
     with pytest.raises(ConfigurationError, match="Give the same --lr on all machines"):
-        preset("imagenet", {"data": "x"}, {}, joins=True)
-    assert preset("imagenet", {"data": "x", "lr": 0.3}, {}, joins=True)
+        resolve_preset("imagenet", {"data": "x"}, {}, joins=True)
+    assert resolve_preset("imagenet", {"data": "x", "lr": 0.3}, {}, joins=True)
 
 
 def test_the_preset_starts_no_more_processes_than_there_are_cores(monkeypatch):
     monkeypatch.setattr("lasgd.recipe.presets.usable_cores", lambda: 16)
-    workers = [preset("imagenet", {"data": "x", "ranks": ranks}, {})["workers"] for ranks in (1, 4, 32)]
+    workers = [resolve_preset("imagenet", {"data": "x", "ranks": ranks}, {})["workers"] for ranks in (1, 4, 32)]
     assert workers == [8, 4, 1]
     torchrun = {"WORLD_SIZE": "16", "LOCAL_WORLD_SIZE": "4"}
-    assert preset("imagenet", {"data": "x"}, torchrun)["workers"] == 4
-    assert preset("imagenet", {"data": "x"}, torchrun | {"SLURM_NTASKS": "16"})["workers"] == 8, "each has its own"
+    assert resolve_preset("imagenet", {"data": "x"}, torchrun)["workers"] == 4
+    assert resolve_preset("imagenet", {"data": "x"}, torchrun | {"SLURM_NTASKS": "16"})["workers"] == 8, (
+        "each has its own"
+    )
 
 
 def test_options_take_precedence_over_the_config_file_and_this_over_the_preset(tmp_path, monkeypatch):
@@ -121,10 +123,10 @@ def test_options_take_precedence_over_the_config_file_and_this_over_the_preset(t
 
 
 def test_a_preset_needs_images_and_a_name_that_is_known():
-    with pytest.raises(ConfigurationError, match="say where the images are, with --data DIR"):
-        preset("imagenet", {}, {})
+    with pytest.raises(ConfigurationError, match="specify the dataset with --data DIR"):
+        resolve_preset("imagenet", {}, {})
     with pytest.raises(ConfigurationError, match=r"preset 'imagent' is not known.*Did you mean 'imagenet'"):
-        preset("imagent", {"data": "x"}, {})
+        resolve_preset("imagent", {"data": "x"}, {})
 
 
 def test_a_preset_is_met_by_bad_values_and_changes_nothing_in_a_resumed_run(tmp_path, monkeypatch):

@@ -1,4 +1,4 @@
-"""Another number of ranks goes on from a checkpoint, and nothing that the old ones had learnt or counted is lost."""
+"""Resuming with a different number of ranks preserves what the saved ranks had learned and counted."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from lasgd.transport.scripted import ScriptedNetwork
 Components = dict[str, Any]
 
 
-def attached(ranks: int, build=small_model, **options) -> list[Components]:
+def attach_ranks(ranks: int, build=small_model, **options) -> list[Components]:
     """On each rank: what a loop of one's own would save and load."""
     network = ScriptedNetwork(ranks, deliver_at_once=True)
     options = {"samples": 600, "batch_size": 1, "timeout_s": LIMIT_S, **options}
@@ -31,34 +31,34 @@ def attached(ranks: int, build=small_model, **options) -> list[Components]:
     return raise_any(wait_all([lambda r=r: rank(r) for r in range(ranks)]))
 
 
-def saved(parts: list[Components]) -> list[Components]:
-    return [copy.deepcopy({name: part.state_dict() for name, part in one.items()}) for one in parts]
+def save_shards(objects: list[Components]) -> list[Components]:
+    return [copy.deepcopy({name: stateful.state_dict() for name, stateful in one.items()}) for one in objects]
 
 
-def load(parts: Components, states: list[Components]) -> None:
+def load(objects: Components, states: list[Components]) -> None:
     """As docs/tutorials/training-loop.md says."""
-    for name, state in parts["averaging"].reshard_checkpoint(states).items():
-        parts[name].load_state_dict(state)
+    for name, state in objects["averaging"].reshard_checkpoint(states).items():
+        objects[name].load_state_dict(state)
 
 
-def trained(ranks: int, **options) -> list[Components]:
-    """The parts of ranks that have trained for a while, saved after the first of three epochs."""
-    everyone, states = attached(ranks, **options), {}
+def train_and_save(ranks: int, **options) -> list[Components]:
+    """The shards of ranks that have trained for a while, saved after the first of three epochs."""
+    all_ranks, states = attach_ranks(ranks, **options), {}
 
     def train(r: int) -> None:
-        model, optimizer, averaging = everyone[r].values()
+        model, optimizer, averaging = all_ranks[r].values()
         for epoch in averaging.epochs(3):
             for _ in averaging.batches([batch(r)]):
                 train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
             if epoch == 0:
-                states[r] = saved([everyone[r]])[0]
+                states[r] = save_shards([all_ranks[r]])[0]
         averaging.finish()
 
     raise_any(wait_all([lambda r=r: train(r) for r in range(ranks)]))
     return [states[r] for r in range(ranks)]
 
 
-def learnt(state: Components) -> torch.Tensor:
+def weights_with_residual(state: Components) -> torch.Tensor:
     """z = x + r (D,): what the rank showed when it was saved, and what had arrived and was not shown yet."""
     return vector(state) + state["averaging"]["residual"]
 
@@ -69,41 +69,44 @@ def vector(state: Components) -> torch.Tensor:
 
 @pytest.fixture(scope="module")
 def of_three() -> list[Components]:
-    states = trained(3)
+    states = train_and_save(3)
     for r, state in enumerate(states):
         state["averaging"]["residual"] += 0.1 * (r + 1)  # what had arrived and was not shown yet
     return states
 
 
-def closed(everyone: list[Components]) -> None:
-    for parts in everyone:
-        parts["averaging"].close()
+def close_all(all_ranks: list[Components]) -> None:
+    for objects in all_ranks:
+        objects["averaging"].close()
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 4, 7])
-def test_everybody_begins_with_the_mean_of_all_that_was_learnt_and_all_samples_stay_counted(of_three, ranks):
-    everyone = attached(ranks)
-    raise_any(wait_all([lambda one=one: load(one, of_three) for one in everyone]))
-    mean = torch.stack([learnt(state) for state in of_three]).mean(0)
-    for parts in everyone:
-        assert torch.allclose(values(parts["model"]), mean, atol=1e-6)
-        assert torch.equal(values(parts["model"]), values(everyone[0]["model"]))
-        run_state = parts["averaging"].run_state
+def test_every_rank_begins_with_the_mean_of_all_that_was_learnt_and_all_samples_stay_counted(of_three, ranks):
+    all_ranks = attach_ranks(ranks)
+    raise_any(wait_all([lambda one=one: load(one, of_three) for one in all_ranks]))
+    mean = torch.stack([weights_with_residual(state) for state in of_three]).mean(0)
+    for objects in all_ranks:
+        assert torch.allclose(values(objects["model"]), mean, atol=1e-6)
+        assert torch.equal(values(objects["model"]), values(all_ranks[0]["model"]))
+        run_state = objects["averaging"].run_state
         assert run_state.samples == sum(state["averaging"]["samples"] for state in of_three)
         assert run_state.round == max(state["averaging"]["round"] for state in of_three)
-        assert next(parts["averaging"].epochs(3)) == 1
-        assert parts["optimizer"].state_dict()["state"], "momentum goes on"
-    assert sum(parts["averaging"].counters.samples for parts in everyone) == everyone[0]["averaging"].run_state.samples
-    closed(everyone)
+        assert next(objects["averaging"].epochs(3)) == 1
+        assert objects["optimizer"].state_dict()["state"], "momentum goes on"
+    assert (
+        sum(objects["averaging"].counters.samples for objects in all_ranks)
+        == all_ranks[0]["averaging"].run_state.samples
+    )
+    close_all(all_ranks)
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 5])
-def test_the_run_goes_on_to_its_end_with_identical_replicas(of_three, ranks):
-    everyone = attached(ranks)
+def test_the_run_continues_to_its_end_with_identical_replicas(of_three, ranks):
+    all_ranks = attach_ranks(ranks)
 
     def train(r: int) -> list[int]:
-        model, optimizer, averaging = everyone[r].values()
-        load(everyone[r], of_three)
+        model, optimizer, averaging = all_ranks[r].values()
+        load(all_ranks[r], of_three)
         epochs = []
         for epoch in averaging.epochs(3):
             epochs.append(epoch)
@@ -113,48 +116,48 @@ def test_the_run_goes_on_to_its_end_with_identical_replicas(of_three, ranks):
         return epochs
 
     assert raise_any(wait_all([lambda r=r: train(r) for r in range(ranks)])) == [[1, 2]] * ranks
-    assert all(torch.equal(values(one["model"]), values(everyone[0]["model"])) for one in everyone)
-    assert everyone[0]["averaging"].run_state.samples >= 600
+    assert all(torch.equal(values(one["model"]), values(all_ranks[0]["model"])) for one in all_ranks)
+    assert all_ranks[0]["averaging"].run_state.samples >= 600
 
 
-def test_as_many_ranks_as_before_get_their_own_parts_as_they_were(of_three):
-    everyone = attached(3)
-    for r, parts in enumerate(everyone):
-        own = parts["averaging"].reshard_checkpoint(iter(of_three))
+def test_as_many_ranks_as_before_get_their_own_shards_as_they_were(of_three):
+    all_ranks = attach_ranks(3)
+    for r, objects in enumerate(all_ranks):
+        own = objects["averaging"].reshard_checkpoint(iter(of_three))
         assert all(own[name] is of_three[r][name] for name in own)
-    closed(everyone)
+    close_all(all_ranks)
 
 
-def test_a_sick_rank_does_not_spoil_the_mean_and_what_it_had_counted_stays(of_three):
+def test_an_unhealthy_rank_does_not_spoil_the_mean_and_what_it_had_counted_stays(of_three):
     states = copy.deepcopy(of_three)
     states[0]["model"]["0.weight"][0, 0] = torch.nan
     states[1]["averaging"]["is_recovering"] = True
-    everyone = attached(2)
-    for parts in everyone:
-        own = parts["averaging"].reshard_checkpoint(states)
-        assert torch.allclose(vector(own), learnt(states[2]), atol=1e-6)
+    all_ranks = attach_ranks(2)
+    for objects in all_ranks:
+        own = objects["averaging"].reshard_checkpoint(states)
+        assert torch.allclose(vector(own), weights_with_residual(states[2]), atol=1e-6)
         assert own["optimizer"] is states[2]["optimizer"]
         assert not own["averaging"]["is_recovering"]
     for state in states:
         state["averaging"]["is_recovering"] = True
     with pytest.raises(ConfigurationError, match=r"every rank held NaN or Inf .* Take an older checkpoint"):
-        everyone[0]["averaging"].reshard_checkpoint(states)
-    closed(everyone)
+        all_ranks[0]["averaging"].reshard_checkpoint(states)
+    close_all(all_ranks)
 
 
-def test_weights_out_of_all_proportion_are_not_believed_whatever_the_number_of_ranks(of_three):
+def test_weights_far_from_the_mean_are_discarded_whatever_the_number_of_ranks(of_three):
     states = copy.deepcopy(of_three)
     for state in states:
         state["averaging"]["latest_mean"] = vector(states[0])
     for weight in states[1]["model"].values():
         weight.mul_(10_000)
-    as_many, fewer = attached(3), attached(2)
+    as_many, fewer = attach_ranks(3), attach_ranks(2)
     raise_any(wait_all([lambda one=one: load(one, states) for one in as_many]))
     assert [one["averaging"].replica.is_recovering for one in as_many] == [False, True, False]
-    healthy = (learnt(states[0]) + learnt(states[2])) / 2
+    healthy = (weights_with_residual(states[0]) + weights_with_residual(states[2])) / 2
     for one in fewer:
         assert torch.allclose(vector(one["averaging"].reshard_checkpoint(states)), healthy, atol=1e-3)
-    closed(as_many + fewer)
+    close_all(as_many + fewer)
 
 
 class Mixed(nn.Module):
@@ -172,8 +175,8 @@ class Mixed(nn.Module):
 
 
 def test_low_precision_loses_nothing_and_what_is_not_averaged_stays():
-    everyone, (only,) = attached(2, Mixed), attached(1, Mixed)
-    states = saved(everyone)
+    all_ranks, (only,) = attach_ranks(2, Mixed), attach_ranks(1, Mixed)
+    states = save_shards(all_ranks)
     for r, state in enumerate(states):
         state["model"]["coarse"] = torch.full((3, 2), 1.0 + r).bfloat16()
         state["averaging"]["residual"] += 2.0**-10  # bf16 cannot add it to 1.5
@@ -188,25 +191,25 @@ def test_low_precision_loses_nothing_and_what_is_not_averaged_stays():
     assert torch.equal(own["model"]["tied"], own["model"]["exact"])
     assert own["model"]["count"] == 7
     load(only, states)
-    closed([*everyone, only])
+    close_all([*all_ranks, only])
 
 
-def test_parts_that_are_missing_or_do_not_fit_are_refused(of_three):
-    (only,) = attached(1)
+def test_shards_that_are_missing_or_do_not_fit_are_refused(of_three):
+    (only,) = attach_ranks(1)
     reshard_checkpoint = only["averaging"].reshard_checkpoint
-    with pytest.raises(ConfigurationError, match="got the parts of 2 ranks, and the run had 3"):
+    with pytest.raises(ConfigurationError, match="got the shards of 2 ranks, and the run had 3"):
         reshard_checkpoint(of_three[:2])
-    with pytest.raises(ConfigurationError, match="part 1 is that of rank 2"):
+    with pytest.raises(ConfigurationError, match="shard 1 is that of rank 2"):
         reshard_checkpoint([of_three[0], of_three[2], of_three[1]])
     with pytest.raises(ConfigurationError, match="'model' and 'averaging' are the state dicts"):
         reshard_checkpoint([{"net": {}}])
-    with pytest.raises(ConfigurationError, match="got the parts of 0 ranks"):
+    with pytest.raises(ConfigurationError, match="got the shards of 0 ranks"):
         reshard_checkpoint([])
     later = copy.deepcopy(of_three)
     later[1]["averaging"]["epochs_done"] = 2
     with pytest.raises(ConfigurationError, match="saved at different moments"):
         reshard_checkpoint(later)
-    (other,) = attached(1, lambda: nn.Linear(4, 2))
-    with pytest.raises(ConfigurationError, match="the part of rank 0 is of another model"):
+    (other,) = attach_ranks(1, lambda: nn.Linear(4, 2))
+    with pytest.raises(ConfigurationError, match="the shard of rank 0 belongs to another model"):
         other["averaging"].reshard_checkpoint(of_three)
-    closed([only, other])
+    close_all([only, other])

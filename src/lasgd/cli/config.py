@@ -116,7 +116,7 @@ def merged(
     if preset is not None and stored is None:
         chosen = validated(_over(values, options), kind).model_dump(exclude_unset=True)
         environment = os.environ if "RANK" in os.environ else {}  # else there is no launcher
-        values = _over(presets.preset(preset, chosen, environment, joins), values)
+        values = _over(presets.resolve_preset(preset, chosen, environment, joins), values)
     return combine(options, values, stored, kind)
 
 

@@ -1,1 +1,1 @@
-"""The image-classification recipe: data, models, loop, evaluation, checkpoints, run folder."""
+"""The image classification recipe behind `lasgd train`: data, models, training loop, evaluation and launcher."""

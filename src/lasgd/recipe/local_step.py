@@ -1,17 +1,18 @@
-"""One local step, which real and simulated ranks compute in the same way."""
+"""The training step and learning rate schedule of the recipe, shared by real and simulated ranks."""
 
 from __future__ import annotations
+
+import math
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from lasgd.recipe import schedule
 from lasgd.recipe.settings import Settings
 
 
-def gradient(model: nn.Module, images: Tensor, labels: Tensor, settings: Settings) -> Tensor:
-    """Runs both passes, adds to the parameters' gradients, and returns the mean cross-entropy, detached."""
+def compute_gradients(model: nn.Module, images: Tensor, labels: Tensor, settings: Settings) -> Tensor:
+    """Runs the forward and backward passes, and returns the detached mean cross-entropy loss."""
     if settings.channels_last:
         images = images.contiguous(memory_format=torch.channels_last)
     with torch.autocast(images.device.type, torch.bfloat16, enabled=settings.precision == "bf16"):
@@ -20,10 +21,21 @@ def gradient(model: nn.Module, images: Tensor, labels: Tensor, settings: Setting
     return loss.detach()
 
 
-def update(optimizer: torch.optim.Optimizer, settings: Settings, progress: float) -> None:
-    """Takes the optimizer's step, with the learning rate that belongs to the `progress` (0 to 1) of all ranks."""
-    lr = settings.lr * schedule.factor(progress, settings.warmup)
+def step_optimizer(optimizer: torch.optim.Optimizer, settings: Settings, progress: float) -> None:
+    """Sets the learning rate for the run's `progress` (0 to 1), steps the optimizer and clears the gradients."""
+    lr = settings.lr * lr_factor(progress, settings.warmup)
     for group in optimizer.param_groups:
         group["lr"] = lr
     optimizer.step()
     optimizer.zero_grad()
+
+
+def lr_factor(progress: float, warmup: float) -> float:
+    """Returns the fraction of the peak learning rate at `progress` (0 to 1): linear warm-up, then cosine decay to zero.
+
+    The warm-up starts at 1 % of the peak, because `progress` stays at 0 until the first averaging round completes.
+    Source: Loshchilov & Hutter (2017), "SGDR", without restarts.
+    """
+    if progress < warmup:
+        return max(0.01, progress / warmup)
+    return 0.5 * (1.0 + math.cos(math.pi * (progress - warmup) / (1.0 - warmup)))

@@ -79,7 +79,7 @@ class Trainer:
             batch, self._first_batch = self._first_batch or next(self._batches), None
             self._averaging.log(loss=self._local_step(batch))
             if self._moving_average is not None:
-                self._moving_average.step_done()
+                self._moving_average.update()
             for callback in self._at_boundary:
                 callback()
             self._checkpointer.save_if_due()
@@ -93,11 +93,11 @@ class Trainer:
         self._notes.skipped(batch.skipped)
         images, labels = batch.on(self._device)
         self._padding.begin()
-        loss = local_step.gradient(self._forward, images, labels, self._settings)
+        loss = local_step.compute_gradients(self._forward, images, labels, self._settings)
         self._wait_device()
         self._padding.wait_step_end()
         self._state.position = batch.position + len(batch.labels)
-        local_step.update(self._optimizer, self._settings, self._averaging.progress)
+        local_step.step_optimizer(self._optimizer, self._settings, self._averaging.progress)
         return loss
 
     def _wait_bucket(self) -> None:

@@ -1,4 +1,4 @@
-"""An exponential moving average of a rank's replica, which `--ema` asks for."""
+"""The exponential moving average (EMA) of the model weights that `--ema` enables."""
 
 from __future__ import annotations
 
@@ -12,47 +12,44 @@ from torch.optim.swa_utils import get_ema_multi_avg_fn
 
 
 class MovingAverage:
-    """Follows `model`. Used by the training thread.
+    """An exponential moving average of a model's parameters and buffers. Only the training thread may use it.
 
-    Each rank has its own, because any rank may be the one that writes the results of an elastic run. All come close to
-    each other, as the replicas do.
-
-    At first less of the average stays in a step, (1 + n) / (10 + n) after n steps, so that the random values with which
-    training begins are soon forgotten. Source: the documentation of TensorFlow's ExponentialMovingAverage.
+    Every rank keeps one, because any rank may end up writing the results. After n steps the effective decay is
+    min(decay, (1 + n) / (10 + n)), so that the random initialization fades quickly, as in TensorFlow's
+    ExponentialMovingAverage.
     """
 
-    def __init__(self, model: nn.Module, kept: float):
-        """`kept`: the share of the average that stays in a local step."""
-        self._followed, self._kept, self._steps = model, kept, 0
+    def __init__(self, model: nn.Module, decay: float):
+        self._source, self._decay, self._steps = model, decay, 0
         self.model = copy.deepcopy(model)
-        """A model with the average in it."""
+        """A copy of the model that holds the averaged weights."""
 
     @torch.no_grad()
-    def step_done(self) -> None:
-        """Takes the replica in, at a step boundary."""
+    def update(self) -> None:
+        """Blends the model's current weights into the moving average. Call it after every optimizer step."""
         averages, values = [], []
-        for own, followed in zip(_tensors(self.model), _tensors(self._followed), strict=True):
-            if self._steps and own.is_floating_point():
-                averages.append(own)
-                values.append(followed)
+        for average, value in zip(_tensors(self.model), _tensors(self._source), strict=True):
+            if self._steps and average.is_floating_point():
+                averages.append(average)
+                values.append(value)
             else:
-                own.copy_(followed)
+                average.copy_(value)
         if averages:
-            kept = min(self._kept, (1 + self._steps) / (10 + self._steps))
-            get_ema_multi_avg_fn(kept)(averages, values, None)
+            decay = min(self._decay, (1 + self._steps) / (10 + self._steps))
+            get_ema_multi_avg_fn(decay)(averages, values, None)
         self._steps += 1
 
     def reset_to_model(self) -> None:
-        """Forgets everything, because the replica held NaN or had run away, and starts from its present values."""
+        """Restarts the moving average from the model's current weights, after a recovery from divergence."""
         self._steps = 0
-        self.step_done()
+        self.update()
 
     def state_dict(self) -> dict[str, Any]:
-        """What a checkpoint needs."""
+        """Returns the averaged weights and the step count for a checkpoint."""
         return {"steps": self._steps, "model": self.model.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Goes on from a state."""
+        """Restores the averaged weights and the step count from a checkpoint."""
         self._steps = state["steps"]
         self.model.load_state_dict(state["model"])
 

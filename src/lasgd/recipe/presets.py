@@ -1,4 +1,4 @@
-"""Settings by name: recipes that are in common use, with their sources."""
+"""Named sets of training settings from the literature, selected with `--preset`."""
 
 from __future__ import annotations
 
@@ -26,33 +26,36 @@ IMAGENET: dict[str, Any] = {
 """ResNet-50 on ImageNet. Sources: P. Goyal et al. (2017), arXiv 1706.02677, for epochs, warm-up, weight decay and the
 learning rate; T. He et al. (2018), arXiv 1812.01187, for the cosine, label smoothing and biases without decay."""
 
-LR_OF_256 = 0.1
-"""For up to 256 samples in a step of all ranks; with more it grows in proportion (Goyal et al.). Their rule also lowers
-it for less than 256, but small trials then learn less (docs/results/recipe.md)."""
+BASE_LR = 0.1
+"""The learning rate for a global batch of up to 256 samples; it scales linearly above that (Goyal et al.). It is not
+scaled down for smaller batches, which made short runs less accurate (docs/results/recipe.md)."""
 
 PRESETS = {"imagenet": IMAGENET}
 
 
 MAX_WORKERS = 8
-"""Processes per rank that load images; fewer if the rank has fewer cores."""
+"""The largest number of data loader workers per rank that a preset chooses."""
 
 
-def preset(name: str, given: Mapping[str, Any], environment: Mapping[str, str], joins: bool = False) -> dict[str, Any]:
-    """The settings called `name`, as a start for those that are `given`. Raises ConfigurationError.
+def resolve_preset(
+    name: str, overrides: Mapping[str, Any], environment: Mapping[str, str], joins: bool = False
+) -> dict[str, Any]:
+    """Returns the settings of a preset, with the learning rate and the worker count scaled to the number of ranks.
 
-    The `environment` says how many ranks a launcher has started. If this command `joins` a run, nobody knows yet.
+    The number of ranks comes from torchrun's `environment` or the user's `overrides`. It is unknown if the command
+    `joins` an elastic run. Raises ConfigurationError for an unknown preset or a missing option.
     """
     if name not in PRESETS:
         raise unknown("preset", name, PRESETS)
-    if "data" not in given:
-        raise ConfigurationError(f"--preset {name}: say where the images are, with --data DIR")
-    if joins and "lr" not in given:
+    if "data" not in overrides:
+        raise ConfigurationError(f"--preset {name}: specify the dataset with --data DIR")
+    if joins and "lr" not in overrides:
         raise ConfigurationError(
-            f"--preset {name}: the learning rate follows from the number of ranks, which --join does not know. Give "
+            f"--preset {name}: the learning rate depends on the number of ranks, which is unknown with --join. Give "
             "the same --lr on all machines"
         )
     values = PRESETS[name]
-    ranks = int(environment.get("WORLD_SIZE") or given.get("ranks") or DEFAULT_RANKS)
-    in_a_step = ranks * given.get("batch_size", values["batch_size"])
+    ranks = int(environment.get("WORLD_SIZE") or overrides.get("ranks") or DEFAULT_RANKS)
+    global_batch_size = ranks * overrides.get("batch_size", values["batch_size"])
     workers = usable_cores() // (ranks_sharing_cores(environment) if "WORLD_SIZE" in environment else ranks)
-    return values | {"lr": LR_OF_256 * max(1.0, in_a_step / 256), "workers": max(1, min(MAX_WORKERS, workers))}
+    return values | {"lr": BASE_LR * max(1.0, global_batch_size / 256), "workers": max(1, min(MAX_WORKERS, workers))}

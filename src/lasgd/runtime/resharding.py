@@ -1,6 +1,6 @@
-"""The ranks' parts of one checkpoint, seen together: whether they fit, and what other numbers of ranks make of them.
+"""Validates the shards of a checkpoint, and converts them for a different number of ranks.
 
-A part is a dict with the state dicts of one rank: `model`, `averaging`, usually `optimizer`, and maybe others.
+A shard is a dict of one rank's state dicts: `model`, `averaging`, usually `optimizer`, and possibly others.
 """
 
 from __future__ import annotations
@@ -14,66 +14,65 @@ from torch import Tensor, nn
 from lasgd.core.layout import Layout, Section
 from lasgd.errors import ConfigurationError, counted
 
-FEW_ROUNDS = 20
-"""Ranks that save after the same round do so at their next step boundaries. These are at most so many rounds apart, or
-three steps of the slowest rank."""
+MAX_ROUNDS_APART = 20
+"""Shards of one checkpoint are saved at most this many rounds apart, or three steps of the slowest rank if longer."""
 
-FARTHEST = 100.0
-"""Lengths of the latest mean, from which on a stored replica is not believed."""
+MAX_RELATIVE_DISTANCE = 100.0
+"""A saved replica is treated as corrupt if |replica - latest mean| / |latest mean| exceeds this value."""
 
-AGREED = ("agreed_samples", "elapsed_s", "round", "checkpoint", "evaluation", "epochs_done", "passes")
-"""Of these numbers in the state of an averaging, all ranks go on with the largest."""
+RUN_COUNTERS = ("agreed_samples", "elapsed_s", "round", "checkpoint", "evaluation", "epochs_done", "passes")
+"""Entries of the averaging state for which all ranks resume with the maximum over the shards."""
 
 
-def check_saved_together(words: Sequence[Mapping[str, Any]]) -> None:
-    """Raises ConfigurationError if the ranks' parts were saved at different moments. `words`: the numbers in them."""
-    if not _were_saved_together(words):
-        moments = ", ".join(f"rank {word['rank']} after {word['agreed_samples']:,}" for word in words)
+def check_saved_together(states: Sequence[Mapping[str, Any]]) -> None:
+    """Raises ConfigurationError if the ranks' averaging states were saved at different points of the run."""
+    if not _were_saved_together(states):
+        moments = ", ".join(f"rank {state['rank']} after {state['agreed_samples']:,}" for state in states)
         raise ConfigurationError(
-            f"the ranks' parts of this checkpoint were saved at different moments: {moments} samples of all ranks. "
-            "Load parts that belong together. Save them after each of averaging.epochs(...), or when "
+            f"the ranks' shards of this checkpoint were saved at different moments: {moments} samples of all ranks. "
+            "Load shards that belong together. Save them after each of averaging.epochs(...), or when "
             "averaging.checkpoint_due has changed, and put its number into the file's name"
         )
 
 
-def _were_saved_together(words: Sequence[Mapping[str, Any]]) -> bool:
-    """Whether all parts were saved after the same epoch, or for the same checkpoint, or else at about one time."""
-    epochs, checkpoints = ({word[mark] for word in words} for mark in ("epochs_done", "checkpoint"))
-    if any(epochs) and not any(word["is_within_epoch"] for word in words):
+def _were_saved_together(states: Sequence[Mapping[str, Any]]) -> bool:
+    """Returns whether all shards were saved after the same epoch, for the same checkpoint, or within a few rounds."""
+    epochs, checkpoints = ({state[key] for state in states} for key in ("epochs_done", "checkpoint"))
+    if any(epochs) and not any(state["is_within_epoch"] for state in states):
         return len(epochs) == 1
     if any(checkpoints) and len(checkpoints) == 1:
         return True
-    rounds = [word["round"] for word in words]
-    rounds_per_step = max(word["round"] / max(1, word["local_steps"]) for word in words)
-    return max(rounds) - min(rounds) <= max(FEW_ROUNDS, 3 * rounds_per_step)
+    rounds = [state["round"] for state in states]
+    rounds_per_step = max(state["round"] / max(1, state["local_steps"]) for state in states)
+    return max(rounds) - min(rounds) <= max(MAX_ROUNDS_APART, 3 * rounds_per_step)
 
 
-def is_healthy(part: Mapping[str, Any]) -> bool:
-    """Whether a rank can go on from its part alone: it holds no NaN or Inf, and the rank was not sitting out.
+def is_healthy(shard: Mapping[str, Any]) -> bool:
+    """Returns whether a checkpoint shard is free of NaN and Inf, and its rank was not recovering from divergence.
 
-    Reads every tensor, which takes too long for the training thread.
+    This reads every tensor, so do not call it on the training thread.
     """
-    averaging = dict(part.get("averaging") or {})
-    if not _is_known(averaging.get("latest_mean")):
+    averaging = dict(shard.get("averaging") or {})
+    if not _has_mean(averaging.get("latest_mean")):
         averaging.pop("latest_mean", None)
-    trained = (part.get("model"), part.get("optimizer"), averaging)
-    return not averaging.get("is_recovering") and all(map(_is_finite, trained))
+    training_state = (shard.get("model"), shard.get("optimizer"), averaging)
+    return not averaging.get("is_recovering") and all(map(_is_finite, training_state))
 
 
-def is_out_of_proportion(replica: Tensor, latest_mean: Tensor | None, layout: Layout) -> bool:
-    """Whether a replica (D,) is so far from the latest mean (D,) that something has happened to its values.
+def is_outlier(replica: Tensor, latest_mean: Tensor | None, layout: Layout) -> bool:
+    """Returns whether the flat weights `replica` (D,) are so far from the latest mean (D,) that they must be corrupt.
 
-    Training takes no replica further than a fraction of the mean's own length. Without a latest mean nothing is known.
+    In normal training, the distance is a small fraction of the mean's norm. Returns False if there is no mean yet.
     """
-    if latest_mean is None or not _is_known(latest_mean):
+    if latest_mean is None or not _has_mean(latest_mean):
         return False
-    end = next((place.begin for place in layout.slots if place.section is Section.BUFFER), layout.size)
-    mean = latest_mean[:end].cpu()  # for buffers it has no meaning
-    return bool((replica[:end] - mean).norm() > FARTHEST * mean.norm() > 0)
+    end = next((slot.begin for slot in layout.slots if slot.section is Section.BUFFER), layout.size)
+    mean = latest_mean[:end].cpu()  # the latest mean is undefined for buffers
+    return bool((replica[:end] - mean).norm() > MAX_RELATIVE_DISTANCE * mean.norm() > 0)
 
 
-def _is_known(latest_mean: Tensor | None) -> bool:
-    """There was a whole mean already, see Replica.wait_state."""
+def _has_mean(latest_mean: Tensor | None) -> bool:
+    """Returns whether a saved latest mean is valid. It is all NaN until the whole model has been averaged once."""
     return latest_mean is not None and not bool(latest_mean.isnan().all())
 
 
@@ -81,7 +80,7 @@ def _is_finite(state: Any) -> bool:
     if isinstance(state, Tensor):
         if not (state.is_floating_point() or state.is_complex()):
             return True
-        # A sum is many times quicker, and finite only if all elements are. But it may overflow.
+        # A sum is much faster and is finite only if all elements are, but it can overflow.
         return bool(state.sum().isfinite()) or bool(state.isfinite().all())
     if isinstance(state, Mapping):
         return all(_is_finite(value) for value in state.values())
@@ -94,89 +93,89 @@ def _is_finite(state: Any) -> bool:
 def reshard(
     saved: Iterable[Mapping[str, Any]], rank: int, world_size: int, model: nn.Module, layout: Layout
 ) -> dict[str, Any]:
-    """The part with which `rank` of `world_size` goes on from those of n ranks, which come in the order of their ranks.
+    """Returns the checkpoint shard for `rank` of `world_size`, given the shards of n ranks in rank order.
 
-    With as many ranks as before it is the rank's own part, as it was. Otherwise:
+    If n equals `world_size`, this is the rank's own shard. Otherwise its entries are:
 
-        model        the mean of z = x + r over the n ranks: it holds what each of them has learnt, also since the last
-                     average. A rank that held NaN or Inf, was sitting out or is out of proportion does not count.
-        averaging    the latest mean, the clock and all that the ranks had agreed on; the samples and local steps of the
-                     old ranks whose number is `rank` modulo `world_size`, so that their sum stays
-        the others   those of the old rank whose number is `rank` modulo n, or of a healthy one
+        model        the mean of weights plus residual over the healthy shards, which includes the local steps taken
+                     since the last average
+        averaging    the newest latest mean and run counters, and the samples and local steps of the saved ranks that
+                     equal `rank` modulo `world_size`, so that the totals are preserved
+        all others   those of the saved rank `rank % n`, or of another rank if that one was unhealthy
 
-    Keeps two parts in memory at a time, and changes none. Raises ConfigurationError if parts are missing, do not belong
-    together or do not suit the model, or if no rank was healthy.
+    Holds two shards in memory at a time and modifies none. Raises ConfigurationError if shards are missing, come from
+    different checkpoints, do not fit the model, or are all unhealthy.
     """
-    averagings: list[Mapping[str, Any]] = []
-    own: Mapping[str, Any] | None = None
-    mean, latest, healthy = torch.zeros(layout.size, dtype=layout.dtype), None, 0
-    for number, part in enumerate(saved):
-        averaging = _averaging_of(part, number, layout)
+    counters: list[Mapping[str, Any]] = []
+    template: Mapping[str, Any] | None = None
+    mean, latest, num_healthy = torch.zeros(layout.size, dtype=layout.dtype), None, 0
+    for number, shard in enumerate(saved):
+        averaging = _validate_shard(shard, number, layout)
         if averaging["world_size"] == world_size:
             if number == rank:
-                return dict(part)
+                return dict(shard)
             continue
-        averagings.append({name: value for name, value in averaging.items() if not isinstance(value, Tensor)})
-        replica = _vector_of(part["model"], model, layout).add_(averaging["residual"].cpu())
-        if not is_healthy(part) or is_out_of_proportion(replica, averaging.get("latest_mean"), layout):
+        counters.append({name: value for name, value in averaging.items() if not isinstance(value, Tensor)})
+        replica = _flatten(shard["model"], model, layout).add_(averaging["residual"].cpu())
+        if not is_healthy(shard) or is_outlier(replica, averaging.get("latest_mean"), layout):
             continue
-        healthy += 1
-        mean += (replica - mean) / healthy  # equal replicas have exactly themselves as their mean
-        if own is None or number == rank % averaging["world_size"]:
-            own = part
-        known = averaging.get("latest_mean")
-        if _is_known(known) and (latest is None or averaging["round"] > latest[0]):
-            latest = averaging["round"], known
-    before = averagings[0]["world_size"] if averagings else 0
-    if not averagings or len(averagings) != before:
+        num_healthy += 1
+        mean += (replica - mean) / num_healthy  # a running mean is exact if all replicas are equal
+        if template is None or number == rank % averaging["world_size"]:
+            template = shard
+        shard_mean = averaging.get("latest_mean")
+        if _has_mean(shard_mean) and (latest is None or averaging["round"] > latest[0]):
+            latest = averaging["round"], shard_mean
+    saved_world_size = counters[0]["world_size"] if counters else 0
+    if not counters or len(counters) != saved_world_size:
         raise ConfigurationError(
-            f"got the parts of {counted(len(averagings), 'rank')}, and the run had {before or 'others'}. Give those of "
-            "all ranks, in the order of their ranks"
+            f"got the shards of {counted(len(counters), 'rank')}, and the run had "
+            f"{saved_world_size or 'a different number'}. Give those of all ranks, in the order of their ranks"
         )
-    check_saved_together(averagings)
-    if own is None:
-        raise ConfigurationError("every rank held NaN or Inf when these parts were saved. Take an older checkpoint")
-    values = _state_of(mean, own["model"], model, layout)
+    check_saved_together(counters)
+    if template is None:
+        raise ConfigurationError("every rank held NaN or Inf when these shards were saved. Use an older checkpoint")
+    values = _unflatten(mean, template["model"], model, layout)
     averaging = {
-        **own["averaging"],
-        **{name: max(each[name] for each in averagings) for name in AGREED},
-        **{name: sum(each[name] for each in averagings[rank::world_size]) for name in ("samples", "local_steps")},
+        **template["averaging"],
+        **{name: max(state[name] for state in counters) for name in RUN_COUNTERS},
+        **{name: sum(state[name] for state in counters[rank::world_size]) for name in ("samples", "local_steps")},
         "rank": rank,
         "world_size": world_size,
         "is_recovering": False,
-        "residual": mean - _vector_of(values, model, layout),  # what a low precision has rounded off
+        "residual": mean - _flatten(values, model, layout),  # the rounding error of low-precision weights
         "latest_mean": mean if latest is None else latest[1],
     }
-    return {**own, "model": values, "averaging": averaging}
+    return {**template, "model": values, "averaging": averaging}
 
 
-def _averaging_of(part: Mapping[str, Any], number: int, layout: Layout) -> Mapping[str, Any]:
-    averaging = part.get("averaging")
-    if not isinstance(averaging, Mapping) or not isinstance(part.get("model"), Mapping):
+def _validate_shard(shard: Mapping[str, Any], number: int, layout: Layout) -> Mapping[str, Any]:
+    averaging = shard.get("averaging")
+    if not isinstance(averaging, Mapping) or not isinstance(shard.get("model"), Mapping):
         raise ConfigurationError(
-            "a part should be a dict in which 'model' and 'averaging' are the state dicts of the model and of what "
+            "a shard should be a dict in which 'model' and 'averaging' are the state dicts of the model and of what "
             "lasgd.attach returned"
         )
     if averaging["rank"] != number:
         raise ConfigurationError(
-            f"part {number} is that of rank {averaging['rank']}. Give those of all ranks, in the order of their ranks"
+            f"shard {number} is that of rank {averaging['rank']}. Give those of all ranks, in the order of their ranks"
         )
     if averaging["layout"] != layout.digest():
-        raise ConfigurationError(f"the part of rank {number} is of another model")
+        raise ConfigurationError(f"the shard of rank {number} belongs to another model")
     return averaging
 
 
-def _vector_of(state: Mapping[str, Tensor], model: nn.Module, layout: Layout) -> Tensor:
-    """The vector (D,) of a state dict of the model, on the CPU."""
+def _flatten(state: Mapping[str, Tensor], model: nn.Module, layout: Layout) -> Tensor:
+    """Returns the averaged tensors of a model's state dict as one flat CPU vector (D,)."""
     vector = torch.empty(layout.size, dtype=layout.dtype)
-    for name, place in layout.names(model).items():
-        vector[place.begin : place.end].view(state[name].shape).copy_(state[name])
+    for name, slot in layout.names(model).items():
+        vector[slot.begin : slot.end].view(state[name].shape).copy_(state[name])
     return vector
 
 
-def _state_of(vector: Tensor, others: Mapping[str, Any], model: nn.Module, layout: Layout) -> dict[str, Any]:
-    """The state dict with the values of `vector` (D,), and of `others` where nothing is averaged."""
-    state = dict(others)
-    for name, place in layout.names(model).items():
-        state[name] = vector[place.begin : place.end].view(others[name].shape).to(others[name].dtype, copy=True)
+def _unflatten(vector: Tensor, template: Mapping[str, Any], model: nn.Module, layout: Layout) -> dict[str, Any]:
+    """Returns a copy of the state dict `template` whose averaged tensors come from the flat `vector` (D,)."""
+    state = dict(template)
+    for name, slot in layout.names(model).items():
+        state[name] = vector[slot.begin : slot.end].view(template[name].shape).to(template[name].dtype, copy=True)
     return state

@@ -12,7 +12,7 @@ from lasgd.runtime.assembly import Connections
 from lasgd.runtime.data_iterator import Loop
 from lasgd.runtime.engine.averager import Averager
 from lasgd.runtime.membership.broadcast import wait_broadcast
-from lasgd.runtime.resharding import check_saved_together, is_out_of_proportion
+from lasgd.runtime.resharding import check_saved_together, is_outlier
 
 VERSION = 1
 
@@ -56,7 +56,7 @@ class AveragingState:
         if "latest_mean" in state:
             state = state | {"latest_mean": state["latest_mean"].clone()}
             wait_broadcast(self._connections.group, [state["latest_mean"]], self._connections.start_timeout_s)
-            if is_out_of_proportion(self._replica.parameters(), state["latest_mean"], self._replica.layout):
+            if is_outlier(self._replica.parameters(), state["latest_mean"], self._replica.layout):
                 state = state | {"is_recovering": True}  # so that it takes the others' mean
         self._averager.load_state(state)
         self._replica.load_state(state)

@@ -71,8 +71,8 @@ def test_one_rank_is_torch_sgd_on_its_own_batches_bit_for_bit(tmp_path):
     batches = training_batches(data, seed=0, rank=0, batch_size=8, position=0, workers=0)
     for step in range(steps):
         batch = next(batches)
-        local_step.gradient(model, *batch.on("cpu"), chosen)
-        local_step.update(optimizer, chosen, min(1.0, step * 8 / 80))  # the header tells of the steps before
+        local_step.compute_gradients(model, *batch.on("cpu"), chosen)
+        local_step.step_optimizer(optimizer, chosen, min(1.0, step * 8 / 80))  # the header tells of the steps before
     torch.set_num_threads(threads)
     found = weights(tmp_path / "run")
     assert all(torch.equal(found[name], tensor) for name, tensor in model.state_dict().items())
@@ -189,14 +189,14 @@ def test_a_run_that_is_asked_to_stop_ends_at_that_moment_however_far_the_next_ro
     chosen = settings(samples=10**6, algorithm=algorithm, condition="round=3000s", steps_per_round=30_000)
     with ProgressDisplay("a test") as display:
         stopped = SimulatedRun(chosen, tmp_path, display)
-        update, updates = local_step.update, []
+        update, updates = local_step.step_optimizer, []
 
         def and_stop(*given):
             updates.append(update(*given))
             if len(updates) == 7:
                 stopped.stop()
 
-        monkeypatch.setattr(local_step, "update", and_stop)
+        monkeypatch.setattr(local_step, "step_optimizer", and_stop)
         assert stopped.finish(stopped.run()) == 130
     record = read_run(tmp_path)
     assert record.status == "interrupted" and record.final is None

@@ -104,7 +104,7 @@ class RecipeWork:
 
     def update(self, progress: float) -> None:
         """Takes the optimizer's step."""
-        local_step.update(self.optimizer, self._settings, progress)
+        local_step.step_optimizer(self.optimizer, self._settings, progress)
 
     def _next_batch(self) -> Batch:
         batch = self._batches.take(self._rank)
@@ -112,7 +112,7 @@ class RecipeWork:
         return batch
 
     def _compute(self, batch: Batch) -> Tensor:
-        return local_step.gradient(self.model, *batch.on(self._device), self._settings)
+        return local_step.compute_gradients(self.model, *batch.on(self._device), self._settings)
 
 
 def may_compute_ahead(model: nn.Module, data: ImageData) -> bool:

@@ -147,8 +147,8 @@ def _measured_step_s(settings: SimulationSettings, model: nn.Module, data: Image
     seconds = []
     for _ in range(12):
         begin_s = time.perf_counter()
-        local_step.gradient(model, images, labels, settings)
-        local_step.update(optimizer, settings, 0.5)
+        local_step.compute_gradients(model, images, labels, settings)
+        local_step.step_optimizer(optimizer, settings, 0.5)
         if device.type == "cuda":
             torch.cuda.current_stream(device).synchronize()
         seconds.append(time.perf_counter() - begin_s)

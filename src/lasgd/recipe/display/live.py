@@ -220,7 +220,7 @@ def run_warnings(run: Mapping[str, Any]) -> list[str]:
 def _little_room(room: StabilityMargin, settings: Mapping[str, Any]) -> str:
     share = f"{min(room):.0%}" if min(room) >= 0.01 else "less than 1%"
     remedies = [] if settings.get("fragments") == "auto" else ["--fragments auto"]
-    if room.of_mean < room.of_ranks:
+    if room.mean < room.replicas:
         what = "momentum of the mean reacts too late, so the mean can swing ever further"
         remedies.append("--outer-momentum 0")
     else:

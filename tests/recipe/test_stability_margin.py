@@ -1,4 +1,4 @@
-"""A run is told where its averages came so late that they leave the learning rate little room."""
+"""The warning for runs whose stale averages leave the learning rate a small stability margin."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 
 from lasgd.lab.simulator.stability_analysis import MeanStabilityModel, ReplicaDriftModel
 from lasgd.recipe.display.live import run_warnings
-from lasgd.recipe.stability_margin import MIN_STABILITY_MARGIN, room, run_stability_margin
+from lasgd.recipe.stability_margin import MIN_STABILITY_MARGIN, run_stability_margin, stability_margin
 
 
 def run(staleness: float, rounds: int, cut: int, steps: int = 1000, ranks: int = 2, **settings) -> dict:
@@ -37,28 +37,32 @@ def run(staleness: float, rounds: int, cut: int, steps: int = 1000, ranks: int =
         (0.0, 0.0, 1, 11, 10.0, True),  # without momentum a whole vector that is late leaves half of it
     ],
 )
-def test_room_is_little_where_learning_was_clearly_worse(
+def test_the_margin_is_small_where_learning_was_clearly_worse(
     momentum, outer, fragments, staleness, steps_per_round, is_enough
 ):
-    assert (min(room(momentum, outer, fragments, staleness, steps_per_round)) >= MIN_STABILITY_MARGIN) is is_enough
+    assert (
+        min(stability_margin(momentum, outer, fragments, staleness, steps_per_round)) >= MIN_STABILITY_MARGIN
+    ) is is_enough
 
 
-def test_room_is_either_limit_over_that_of_synchronous_sgd():
+def test_the_margin_is_either_limit_over_that_of_synchronous_sgd():
     of_ranks, of_mean = ReplicaDriftModel(4, 1, 0.5).limit(), MeanStabilityModel(4, 1, 0.5, 0.8).limit()
-    assert room(0.5, 0.8, 4, 2, 1.0) == pytest.approx((of_ranks / 3.8, of_mean / 3.8))
+    assert stability_margin(0.5, 0.8, 4, 2, 1.0) == pytest.approx((of_ranks / 3.8, of_mean / 3.8))
     of_mean = MeanStabilityModel(1, 1, 0.5, 0.8).limit()
-    assert room(0.5, 0.8, 1, 2, 1.0).of_mean == pytest.approx(of_mean / 3.8)
-    assert room(0.5, 0.0, 4, 2, 1.0) == pytest.approx((min(1.0, ReplicaDriftModel(4, 1, 0.5).limit() / 3.0), 1.0))
+    assert stability_margin(0.5, 0.8, 1, 2, 1.0).mean == pytest.approx(of_mean / 3.8)
+    assert stability_margin(0.5, 0.0, 4, 2, 1.0) == pytest.approx(
+        (min(1.0, ReplicaDriftModel(4, 1, 0.5).limit() / 3.0), 1.0)
+    )
 
 
-def test_room_can_be_told_of_very_long_cycles():
-    assert 0 < min(room(0.5, 0.8, 20, 2, 1000.0)) <= 1
+def test_the_margin_can_be_computed_for_very_long_cycles():
+    assert 0 < min(stability_margin(0.5, 0.8, 20, 2, 1000.0)) <= 1
 
 
-def test_momentum_is_taken_as_it_was_shared_out():
-    assert run_stability_margin(run(2.0, 1000, 10)) == room(0.5, 0.8, 10, 2, 1.0)
-    assert run_stability_margin(run(2.0, 1000, 10, outer_momentum=0.0)) == room(0.9, 0.0, 10, 2, 1.0)
-    assert run_stability_margin(run(11.0, 100, 1, fragments=1)) == room(0.9, 0.0, 1, 11, 10.0)
+def test_momentum_is_taken_as_it_was_split():
+    assert run_stability_margin(run(2.0, 1000, 10)) == stability_margin(0.5, 0.8, 10, 2, 1.0)
+    assert run_stability_margin(run(2.0, 1000, 10, outer_momentum=0.0)) == stability_margin(0.9, 0.0, 10, 2, 1.0)
+    assert run_stability_margin(run(11.0, 100, 1, fragments=1)) == stability_margin(0.9, 0.0, 1, 11, 10.0)
 
 
 def test_the_rank_whose_means_came_latest_counts():
@@ -67,18 +71,18 @@ def test_the_rank_whose_means_came_latest_counts():
     )
 
 
-def test_one_rank_waits_for_nobody_s_average():
+def test_one_rank_has_no_margin():
     assert run_stability_margin(run(11.0, 100, 1, fragments=1, ranks=1)) is None
 
 
 @pytest.mark.parametrize(
     "changes", [{"algorithm": "sync_sgd"}, {"settings": {}}, {"settings": None}, {"fragments": None}, {"ranks": []}]
 )
-def test_nothing_is_said_of_what_is_no_run_of_late_averages(changes):
+def test_a_run_without_stale_averages_has_no_margin(changes):
     assert run_stability_margin(run(11.0, 100, 1) | changes) is None
 
 
-def test_a_run_without_a_round_says_nothing():
+def test_a_run_without_a_round_has_no_margin():
     assert run_stability_margin(run(0.0, 0, 1)) is None
 
 
