@@ -37,7 +37,7 @@ def free_port() -> int:
         return probe.getsockname()[1]
 
 
-def complete_cuts(out: Path, world_size: int) -> list[int]:
+def complete_checkpoint_numbers(out: Path, world_size: int) -> list[int]:
     """Returns the numbers of the checkpoints that have a shard of every rank, in ascending order."""
     return sorted(
         int(checkpoint.name)
@@ -46,11 +46,14 @@ def complete_cuts(out: Path, world_size: int) -> list[int]:
     )
 
 
-def wait_cut(out: Path, world_size: int, number: int = 1) -> int:
+def wait_checkpoint(out: Path, world_size: int, number: int = 1) -> int:
     """Waits until checkpoint `number` or a later one is complete, and returns its number."""
 
     def newest() -> int | None:
-        return max((checkpoint for checkpoint in complete_cuts(out, world_size) if checkpoint >= number), default=None)
+        return max(
+            (checkpoint for checkpoint in complete_checkpoint_numbers(out, world_size) if checkpoint >= number),
+            default=None,
+        )
 
     return wait_until(newest, f"checkpoint {number} in {out}")
 

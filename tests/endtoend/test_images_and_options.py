@@ -43,26 +43,26 @@ def make_pictures(root: Path, classes=("cat", "dog"), each=8) -> Path:
 
 
 def run(tmp_path: Path, *options: str, world_size: int = 2, code: int = 0) -> str:
-    """Runs to the end; what rank 0 has said."""
+    """Runs to the end and returns the output of rank 0."""
     with running(Ranks(*options, cwd=tmp_path, world_size=world_size)) as ranks:
-        assert ranks.wait() == [code] * world_size, "".join(map(ranks.said, range(world_size)))
-        assert not any("Traceback" in ranks.said(rank) for rank in range(world_size))
-        return ranks.said(0)
+        assert ranks.wait() == [code] * world_size, "".join(map(ranks.output, range(world_size)))
+        assert not any("Traceback" in ranks.output(rank) for rank in range(world_size))
+        return ranks.output(0)
 
 
-def test_a_truncated_jpeg_is_skipped_counted_and_named_wherever_it_lies(tmp_path):
+def test_a_truncated_jpeg_is_skipped_counted_and_named_in_both_splits(tmp_path):
     pictures = make_pictures(tmp_path / "pictures")
     for damaged in (pictures / "train" / "cat" / "3.jpg", pictures / "val" / "dog" / "5.jpg"):
         damaged.write_bytes(damaged.read_bytes()[:300])
-    said = run(tmp_path, "--data", "pictures", "--samples", "600", *PICTURES)
+    output = run(tmp_path, "--data", "pictures", "--samples", "600", *PICTURES)
     record = finished(tmp_path / "run")
     assert sorted(name.split(":")[0] for name in record.skipped_images) == ["train/cat/3.jpg", "val/dog/5.jpg"]
-    assert "skipped image train/cat/3.jpg" in said
-    assert "2 images could not be decoded and skipped" in " ".join(said.split())
+    assert "skipped image train/cat/3.jpg" in output
+    assert "2 images could not be decoded and skipped" in " ".join(output.split())
 
 
 @pytest.mark.parametrize(
-    ("spoil", "expected"),
+    ("damage", "expected"),
     [
         (lambda root: [file.unlink() for file in (root / "train" / "dog").iterdir()], "train/dog: this class is empty"),
         (lambda root: (root / "val" / "dog").rename(root / "val" / "dgo"), "val lacks 'dog'; train lacks 'dgo'"),
@@ -70,8 +70,8 @@ def test_a_truncated_jpeg_is_skipped_counted_and_named_wherever_it_lies(tmp_path
         (lambda root: root.rename(root.parent / "elsewhere"), "no file or folder 'pictures'"),
     ],
 )
-def test_a_folder_that_cannot_be_used_is_refused_by_the_rank_itself_too(tmp_path, spoil, expected):
-    spoil(make_pictures(tmp_path / "pictures"))
+def test_a_folder_that_cannot_be_used_is_refused_by_the_rank_itself_too(tmp_path, damage, expected):
+    damage(make_pictures(tmp_path / "pictures"))
     assert expected in run(tmp_path, "--data", "pictures", *PICTURES, world_size=1, code=2)
     make_pictures(tmp_path / "good")  # and the run folder is free for the next attempt
     run(tmp_path, "--data", "good", "--samples", "64", *PICTURES, world_size=1)
@@ -87,7 +87,7 @@ def test_an_archive_is_unpacked_once_for_all_ranks(tmp_path):
             XDG_CACHE_HOME=str(tmp_path / "cache"),
         )
     ) as ranks:
-        assert ranks.wait() == [0, 0], ranks.said(0)
+        assert ranks.wait() == [0, 0], ranks.output(0)
     record = finished(tmp_path / "run")
     assert record.settings["data"] == "pictures.tar.xz"
     assert len(list((tmp_path / "cache" / "lasgd").glob("pictures-*"))) == 1
@@ -106,29 +106,29 @@ def test_padded_steps_a_straggler_stalls_and_slow_rounds_show_in_the_record(tmp_
     assert 0 <= record.padding_overrun <= 1
 
 
-def test_a_link_is_emulated_and_the_run_says_how(tmp_path):
+def test_a_link_is_emulated_and_the_run_records_how(tmp_path):
     options = (*DIGITS, "--samples", "2000", "--condition", "link=20mbit+step=20ms")
     with running(Command("--ranks", "2", *options, cwd=tmp_path)) as command:
         assert command.wait() == 0, command.err
     record = finished(tmp_path / "run")
-    if (why_not := links.namespaces_unavailable_reason()) is None:
+    if (reason := links.namespaces_unavailable_reason()) is None:
         assert record.link_emulation == "namespaces"
         assert command.err == ""
     else:
         assert record.link_emulation == "user space"
-        assert why_not in command.err
+        assert reason in command.err
     # The replica takes 0.49 s at 20 Mbit/s, whatever it is cut into; the last time is after the agreed end.
     replicas = record.ranks[0].bytes_sent / BYTES
     assert record.wall_s > 0.8 * BYTES * 8 / 20e6 * (replicas - 1)
 
 
 def test_without_a_supervisor_the_link_is_emulated_by_the_ranks(tmp_path):
-    said = run(tmp_path, *DIGITS, "--samples", "2000", "--condition", "link=50mbit+step=20ms")
+    output = run(tmp_path, *DIGITS, "--samples", "2000", "--condition", "link=50mbit+step=20ms")
     assert finished(tmp_path / "run").link_emulation == "user space"
-    assert re.search(r"link emulation +user space", said)
+    assert re.search(r"link emulation +user space", output)
 
 
-def test_a_coarse_wire_format_sends_fewer_bytes_and_ends_with_equal_replicas(tmp_path):
+def test_a_quantized_wire_format_sends_fewer_bytes_and_ends_with_equal_replicas(tmp_path):
     options = ("--samples", "1500", "--fragments", "1", "--condition", "step=10ms")
     records = {}
     for wire in ("fp32", "int8"):
@@ -162,7 +162,7 @@ def test_a_model_from_the_current_folder_trains_without_workers(tmp_path):
     assert (record.final.top1 or 0) > 0.5  # type: ignore[union-attr]
 
 
-def test_independent_ranks_send_nothing_and_end_at_their_share(tmp_path):
+def test_independent_ranks_send_nothing_and_end_at_their_fraction_of_the_budget(tmp_path):
     run(tmp_path, *DIGITS, "--samples", "2000", "--batch-size", "32", "--algorithm", "independent")
     record = read_run(tmp_path / "run")
     assert record.status == "finished"

@@ -29,11 +29,11 @@ class Net(nn.Sequential):
 """
 
 
-def test_what_cannot_work_is_said_before_anything_starts(monkeypatch, capsys, tmp_path):
+def test_invalid_elastic_options_are_rejected_before_anything_starts(monkeypatch, capsys, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("LASGD_SECRET", raising=False)
     monkeypatch.delenv("LASGD_SECRET_FILE", raising=False)
-    for options, said in (
+    for options, message in (
         (["--join", "10.0.0.1:29600"], "Set LASGD_SECRET to what `lasgd lighthouse` says"),
         (["--join", "10.0.0.1"], "'10.0.0.1' should be HOST:PORT"),
         (["--elastic", "--algorithm", "sync_sgd"], "sync_sgd needs the same ranks to its end"),
@@ -41,7 +41,7 @@ def test_what_cannot_work_is_said_before_anything_starts(monkeypatch, capsys, tm
         (["--min-ranks", "3"], "Add --elastic"),
     ):
         assert main(["train", *options]) == 2
-        assert said in capsys.readouterr().err
+        assert message in capsys.readouterr().err
 
 
 @pytest.mark.processes
@@ -54,15 +54,18 @@ def test_a_machine_joins_and_another_one_leaves_on_sigterm_with_exit_code_0(tmp_
     def trains(out: Path) -> bool:
         return any(line["rounds"] > 5 for line in read_progress(out))
 
-    meeting, command = ("-m", "lasgd", "lighthouse"), re.compile(r"LASGD_SECRET=(\S+) lasgd train --join (\S+)")
-    with running(Command("--host", "127.0.0.1", "--port", "0", cwd=tmp_path, command=meeting)) as lighthouse:
-        shown = wait_until(lambda: command.search(lighthouse.out), "a command")
-        join = ("--join", shown[2], *options)
+    lighthouse_command, command = (
+        ("-m", "lasgd", "lighthouse"),
+        re.compile(r"LASGD_SECRET=(\S+) lasgd train --join (\S+)"),
+    )
+    with running(Command("--host", "127.0.0.1", "--port", "0", cwd=tmp_path, command=lighthouse_command)) as lighthouse:
+        match = wait_until(lambda: command.search(lighthouse.out), "a command")
+        join = ("--join", match[2], *options)
         with running(
-            Command(*join, "--min-ranks", "2", "--out", "first", cwd=tmp_path, LASGD_SECRET=shown[1])
+            Command(*join, "--min-ranks", "2", "--out", "first", cwd=tmp_path, LASGD_SECRET=match[1])
         ) as first:
             wait_until(lambda: trains(tmp_path / "first"), "the first one trains")
-            with running(Command(*join, "--out", "second", cwd=tmp_path, LASGD_SECRET=shown[1])) as second:
+            with running(Command(*join, "--out", "second", cwd=tmp_path, LASGD_SECRET=match[1])) as second:
                 wait_until(lambda: trains(tmp_path / "second"), "the second one trains")
                 first.signal(signal.SIGTERM)
                 assert first.wait() == 0, first.err
@@ -70,8 +73,8 @@ def test_a_machine_joins_and_another_one_leaves_on_sigterm_with_exit_code_0(tmp_
         assert lighthouse.wait(20) == 0
         assert "2 ranks: 0, 1" in lighthouse.out
     assert "left the run" in str(read_run(tmp_path / "first").error)
-    told = (tmp_path / "first" / "logs" / "rank-0.log").read_text()
-    assert "1 of at least 2 ranks take part: the run goes on with fewer" in told, "from the beginning"
+    log = (tmp_path / "first" / "logs" / "rank-0.log").read_text()
+    assert "1 of at least 2 ranks take part: the run goes on with fewer" in log, "from the beginning"
     record = finished(tmp_path / "second")
     assert record.samples >= 4000
     assert [(event.rank, event.what) for event in record.members] == [(1, "joined"), (0, "gone")]

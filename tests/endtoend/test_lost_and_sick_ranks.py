@@ -15,7 +15,7 @@ import pytest
 from lasgd.recipe.data.batches import Batch, TrainingBatchDataset
 from lasgd.recipe.loop import Trainer
 from lasgd.run_folder.records import has_checkpoint, read_run
-from training_runs import Command, Ranks, finished, positions, record_positions, running, wait_cut, wait_until
+from training_runs import Command, Ranks, finished, positions, record_positions, running, wait_checkpoint, wait_until
 from wide_model import WIDE
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
@@ -29,7 +29,7 @@ in_proc = pytest.mark.skipif(not os.path.isdir("/proc/self"), reason="looks for 
 def test_a_rank_that_is_killed_ends_the_run_at_once_and_the_run_can_go_on(tmp_path):
     out = tmp_path / "run"
     with running(Command("--ranks", "2", *SLOW, "--out", "run", cwd=tmp_path)) as command:
-        wait_cut(out, 2, 2)
+        wait_checkpoint(out, 2, 2)
         os.kill(command.rank(1), signal.SIGKILL)
         killed_s = time.monotonic()
         assert command.wait() == 1
@@ -46,9 +46,9 @@ def test_a_rank_that_is_killed_ends_the_run_at_once_and_the_run_can_go_on(tmp_pa
     assert record.status == "failed"
     assert "rank 1" in (record.error or "")
     with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path)) as ranks:
-        wait_cut(out, 2, 12)  # it goes on, past where it was
+        wait_checkpoint(out, 2, 12)  # it goes on, past where it was
         ranks.signal(0, signal.SIGINT)
-        assert ranks.wait() == [130, 130], ranks.said(0) + ranks.said(1)
+        assert ranks.wait() == [130, 130], ranks.output(0) + ranks.output(1)
     assert read_run(out).status == "interrupted"
 
 
@@ -57,7 +57,7 @@ def test_under_torchrun_a_signal_ends_the_run_cleanly_and_it_can_go_on(tmp_path)
     torchrun = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "-m", "lasgd", "train")
     out = tmp_path / "run"
     with running(Command(*SLOW, "--out", "run", cwd=tmp_path, command=torchrun)) as command:
-        wait_cut(out, 2)
+        wait_checkpoint(out, 2)
         command.signal(signal.SIGTERM)  # torchrun hands it to everything that its ranks have started
         command.wait()
         command.wait_gone()
@@ -74,7 +74,7 @@ def test_ranks_whose_torchrun_is_killed_end_by_themselves_and_say_why(tmp_path):
     torchrun = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "-m", "lasgd", "train")
     out = tmp_path / "run"
     with running(Command(*SLOW, "--out", "run", cwd=tmp_path, command=torchrun)) as command:
-        wait_cut(out, 2)
+        wait_checkpoint(out, 2)
         command.signal(signal.SIGKILL)
         command.wait()
         wait_until((out / "run.json").exists, "rank 0 has ended")
@@ -113,7 +113,7 @@ WITH_WORKERS = (*WIDE, "--samples", "2000", "--evaluations", "0", "--checkpoints
 
 def test_a_worker_that_is_killed_costs_no_sample_and_is_noted(tmp_path):
     with running(Ranks(*WITH_WORKERS, cwd=tmp_path, before=f"{__name__}:lose_a_worker")) as ranks:
-        assert ranks.wait() == [0, 0], ranks.said(0) + ranks.said(1)
+        assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     record = finished(tmp_path / "run")
     for rank in record.ranks:
         assert positions(tmp_path, rank.rank) == list(range(0, rank.samples, 32))
@@ -124,20 +124,20 @@ def test_a_worker_that_is_killed_costs_no_sample_and_is_noted(tmp_path):
 
 def test_workers_that_die_again_and_again_end_all_ranks_with_the_reason(tmp_path):
     with running(Ranks(*WITH_WORKERS, cwd=tmp_path, before=f"{__name__}:lose_all_workers")) as ranks:
-        assert ranks.wait() == [1, 2], ranks.said(0) + ranks.said(1)
+        assert ranks.wait() == [1, 2], ranks.output(0) + ranks.output(1)
     for rank in range(2):
-        assert "3 worker processes in a row died" in ranks.said(rank)
-        assert "Traceback" not in ranks.said(rank)
+        assert "3 worker processes in a row died" in ranks.output(rank)
+        assert "Traceback" not in ranks.output(rank)
 
 
 def test_a_rank_that_never_starts_is_named_after_the_time_out(tmp_path):
     with running(Ranks(*QUICK, "--out", "run", "--start-timeout-s", "2", cwd=tmp_path, started=[0])) as ranks:
         assert ranks.wait() == [1]
-        assert re.search(r"nothing from rank 1 after 2(\.\d+)? s", ranks.said(0))
-        assert "Traceback" not in ranks.said(0)
+        assert re.search(r"nothing from rank 1 after 2(\.\d+)? s", ranks.output(0))
+        assert "Traceback" not in ranks.output(0)
     # What the failed start has left does not stand in the way of the next one.
     with running(Ranks(*QUICK, "--out", "run", cwd=tmp_path)) as ranks:
-        assert ranks.wait() == [0, 0], ranks.said(0) + ranks.said(1)
+        assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     finished(tmp_path / "run")
 
 
@@ -146,8 +146,8 @@ def test_a_port_in_use_is_named(tmp_path):
         port = taken.getsockname()[1]
         with running(Ranks(*QUICK, "--out", "run", cwd=tmp_path, started=[0], port=port)) as ranks:
             assert ranks.wait() == [2]
-    assert f"port {port} on 127.0.0.1 is in use by another program" in ranks.said(0)
-    assert "Traceback" not in ranks.said(0)
+    assert f"port {port} on 127.0.0.1 is in use by another program" in ranks.output(0)
+    assert "Traceback" not in ranks.output(0)
 
 
 def test_ranks_started_with_different_settings_all_say_which_and_where(tmp_path):
@@ -155,8 +155,8 @@ def test_ranks_started_with_different_settings_all_say_which_and_where(tmp_path)
     with running(Ranks(*QUICK, "--out", "run", cwd=tmp_path, world_size=3, own_options=own)) as ranks:
         assert ranks.wait() == [2, 2, 2]
     for rank in range(3):
-        assert "ranks disagree on momentum: rank 0 has 0.9, rank 2 has 0.8" in ranks.said(rank)
-        assert "Traceback" not in ranks.said(rank)
+        assert "ranks disagree on momentum: rank 0 has 0.9, rank 2 has 0.8" in ranks.output(rank)
+        assert "Traceback" not in ranks.output(rank)
 
 
 MODELS = '''
@@ -222,7 +222,7 @@ def test_a_model_that_differs_between_ranks_is_refused_with_the_rank_and_the_par
     with running(Ranks(*options, cwd=models)) as ranks:
         assert ranks.wait() == [2, 2]
     for rank in range(2):
-        said = ranks.said(rank)
+        said = ranks.output(rank)
         assert "ranks disagree on the model: rank 0 has 2,410 elements, rank 1 has 2,485." in said
         assert "'1.weight' float32 (32, 64) on rank 0, '1.weight' float32 (33, 64) on rank 1" in said
         assert "Traceback" not in said
@@ -233,10 +233,10 @@ UNHEALTHY = ("--model", "my_models:Sick", "--samples", "6000", *QUICK[4:], "--co
 
 def test_nan_on_one_rank_is_reported_and_the_run_finishes(models):
     with running(Ranks(*UNHEALTHY, cwd=models, UNHEALTHY="1")) as ranks:
-        assert ranks.wait() == [0, 0], ranks.said(0) + ranks.said(1)
+        assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     record = finished(models / "run")
     assert {event.rank for event in record.health} == {1}
-    assert "rank 1 held NaN or Inf at round" in ranks.said(0)
+    assert "rank 1 held NaN or Inf at round" in ranks.output(0)
     assert record.final is not None
     assert record.final.top1 is not None
     assert record.final.top1 > 0.5
@@ -245,10 +245,10 @@ def test_nan_on_one_rank_is_reported_and_the_run_finishes(models):
 def test_a_rank_that_runs_away_is_reported_and_the_run_finishes(models):
     options = (*UNHEALTHY[:3], "20000", *UNHEALTHY[4:], "--fragments", "4")  # enough to know the usual drift first
     with running(Ranks(*options, cwd=models, UNHEALTHY="1", FACTOR="10000")) as ranks:
-        assert ranks.wait() == [0, 0], ranks.said(0) + ranks.said(1)
+        assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     record = finished(models / "run")
     assert {(event.rank, event.found) for event in record.health} == {(1, "diverged")}
-    assert "rank 1 ran away from the mean at round" in ranks.said(0)
+    assert "rank 1 ran away from the mean at round" in ranks.output(0)
     assert record.final is not None
     assert record.final.top1 is not None
     assert record.final.top1 > 0.5
@@ -258,6 +258,6 @@ def test_nan_on_all_ranks_ends_the_run_with_the_round_and_no_traceback(models):
     with running(Ranks(*UNHEALTHY, cwd=models, UNHEALTHY="0,1", INCURABLE="yes")) as ranks:
         assert ranks.wait() == [1, 1]
     for rank in range(2):
-        assert "every rank holds NaN or Inf" in ranks.said(rank)
-        assert f"rank {rank} of 2: round " in ranks.said(rank)
-        assert "Traceback" not in ranks.said(rank)
+        assert "every rank holds NaN or Inf" in ranks.output(rank)
+        assert f"rank {rank} of 2: round " in ranks.output(rank)
+        assert "Traceback" not in ranks.output(rank)

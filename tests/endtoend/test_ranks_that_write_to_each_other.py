@@ -11,7 +11,7 @@ import pytest
 
 from lasgd.algorithms import registry
 from lasgd.run_folder.records import RunRecord, read_metrics, read_run
-from training_runs import Ranks, finished, running, wait_cut
+from training_runs import Ranks, finished, running, wait_checkpoint
 from wide_model import BYTES, WIDE
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
@@ -41,7 +41,7 @@ def assert_complete(out: Path) -> RunRecord:
 @pytest.mark.parametrize("algorithm", sorted(WRITING - set(RESUMED)))
 def test_a_run_ends_with_equal_replicas_evaluations_and_counted_bytes(tmp_path, algorithm):
     with running(Ranks("--algorithm", algorithm, *QUICK, "--out", "run", cwd=tmp_path, world_size=3)) as ranks:
-        assert ranks.wait() == [0, 0, 0], ranks.said(0) + ranks.said(1)
+        assert ranks.wait() == [0, 0, 0], ranks.output(0) + ranks.output(1)
     assert_complete(tmp_path / "run")
 
 
@@ -50,7 +50,7 @@ def test_on_a_link_in_user_space_a_message_takes_its_time(tmp_path):
     condition = ("--condition", "link=100mbit+step=20ms")
     options = ("--algorithm", "sgp", *QUICK, *condition, "--out", "run")
     with running(Ranks(*options, cwd=tmp_path)) as ranks:
-        assert ranks.wait() == [0, 0], ranks.said(0) + ranks.said(1)
+        assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     record = finished(tmp_path / "run")
     assert record.link_emulation == "user space"
     assert record.wall_s / record.ranks[0].rounds >= BYTES * 8 / 100e6 + 0.02
@@ -59,25 +59,25 @@ def test_on_a_link_in_user_space_a_message_takes_its_time(tmp_path):
 @pytest.mark.parametrize("algorithm", ["ad_psgd", "parameter_server"])
 def test_a_rank_that_is_killed_ends_the_others_with_its_name(tmp_path, algorithm):
     with running(Ranks("--algorithm", algorithm, *SLOW, "--out", "run", cwd=tmp_path, world_size=3)) as ranks:
-        wait_cut(tmp_path / "run", 3, 2)
+        wait_checkpoint(tmp_path / "run", 3, 2)
         ranks.signal(2, signal.SIGKILL)
         killed_s = time.monotonic()
         codes = ranks.wait()
         assert time.monotonic() - killed_s < 60
     assert codes == [1, 1, -signal.SIGKILL]
-    assert "silent: rank 2" in ranks.said(0) and "Traceback" not in ranks.said(0)
+    assert "silent: rank 2" in ranks.output(0) and "Traceback" not in ranks.output(0)
 
 
 @pytest.mark.parametrize("algorithm", RESUMED)
 def test_an_interrupted_run_goes_on_to_its_end(tmp_path, algorithm):
     out = tmp_path / "run"
     with running(Ranks("--algorithm", algorithm, *SLOW, "--out", "run", cwd=tmp_path, world_size=3)) as ranks:
-        wait_cut(out, 3, 2)
+        wait_checkpoint(out, 3, 2)
         ranks.signal(1, signal.SIGINT)
-        assert ranks.wait() == [130] * 3, ranks.said(0) + ranks.said(1)
+        assert ranks.wait() == [130] * 3, ranks.output(0) + ranks.output(1)
     assert read_run(out).status == "interrupted"
     with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path, world_size=3)) as ranks:
-        assert ranks.wait() == [0, 0, 0], ranks.said(0) + ranks.said(1)
+        assert ranks.wait() == [0, 0, 0], ranks.output(0) + ranks.output(1)
     record = assert_complete(out)
     assert record.resumed_from_samples and record.samples >= 8000
 
@@ -87,7 +87,7 @@ def test_a_budget_in_seconds_ends_the_run_when_they_are_over(tmp_path):
     with running(
         Ranks(*options, "--condition", "step=50ms", "--evaluations", "3", "--out", "run", cwd=tmp_path)
     ) as ranks:
-        assert ranks.wait() == [0, 0], ranks.said(0) + ranks.said(1)
+        assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     record = finished(tmp_path / "run")
     assert 3.0 <= record.wall_s < 60.0  # the round that finds them over is the last, however busy the machine is
     assert json.loads((tmp_path / "run" / "run.json").read_text())["settings"]["seconds"] == 3.0

@@ -13,12 +13,12 @@ from lasgd.run_folder.records import read_metrics, read_run
 from training_runs import (
     Command,
     Ranks,
-    complete_cuts,
+    complete_checkpoint_numbers,
     finished,
     positions,
     record_positions,
     running,
-    wait_cut,
+    wait_checkpoint,
     wait_until,
 )
 from wide_model import WIDE
@@ -32,17 +32,17 @@ SLOW += ("--evaluations", "4", "--batch-size", str(BATCH))
 WITHOUT_WORKERS = (*SLOW, "--workers", "0")
 
 
-def part(out, number: int, rank: int) -> dict:
+def load_shard(out, number: int, rank: int) -> dict:
     return torch.load(out / "checkpoints" / f"{number:06d}" / f"rank-{rank}-of-2.pt", weights_only=True)
 
 
-def record_positions_and_keep_the_state_that_training_begins_with(rank: int) -> None:
-    """In a rank."""
+def record_positions_and_initial_state(rank: int) -> None:
+    """Patches the trainer in a rank process to save the state that training starts from."""
     from lasgd.recipe.loop import Trainer
 
     run = Trainer.run
 
-    def kept(self: Trainer) -> None:
+    def recording_run(self: Trainer) -> None:
         state = {
             "model": self._model.state_dict(),
             "optimizer": self._optimizer.state_dict(),
@@ -53,57 +53,57 @@ def record_positions_and_keep_the_state_that_training_begins_with(rank: int) -> 
         run(self)
 
     record_positions(rank)
-    Trainer.run = kept  # type: ignore[method-assign]
+    Trainer.run = recording_run  # type: ignore[method-assign]
 
 
-HOOK = f"{__name__}:{record_positions_and_keep_the_state_that_training_begins_with.__name__}"
+HOOK = f"{__name__}:{record_positions_and_initial_state.__name__}"
 
 
-def same(left, right) -> bool:
+def equal_states(left, right) -> bool:
     if isinstance(left, torch.Tensor):
         return torch.equal(left, right)
     if isinstance(left, dict):
-        return left.keys() == right.keys() and all(same(left[key], right[key]) for key in left)
+        return left.keys() == right.keys() and all(equal_states(left[key], right[key]) for key in left)
     if isinstance(left, list | tuple):
-        return len(left) == len(right) and all(map(same, left, right))
+        return len(left) == len(right) and all(map(equal_states, left, right))
     return left == right
 
 
-def test_a_killed_run_goes_on_with_the_next_batch_and_the_state_of_the_newest_common_checkpoint(tmp_path):
+def test_a_killed_run_resumes_with_the_next_batch_and_the_state_of_the_newest_common_checkpoint(tmp_path):
     out = tmp_path / "run"
     with running(Ranks(*SLOW, "--workers", "1", "--out", "run", cwd=tmp_path, before=HOOK)) as ranks:
-        wait_cut(out, 2, 8)
+        wait_checkpoint(out, 2, 8)
         ranks.kill()
-    # One rank's newest part is missing, and what it was writing when it was killed is left: it is one cut behind.
-    newest = max(complete_cuts(out, 2))
+    # One rank's newest shard is missing, and what it was writing when it was killed is left: it is one checkpoint behind.
+    newest = max(complete_checkpoint_numbers(out, 2))
     (out / "checkpoints" / f"{newest:06d}" / "rank-1-of-2.pt").unlink()
     unfinished = out / "checkpoints" / f"{newest:06d}" / ".rank-1-of-2.pt.1.tmp"
     unfinished.touch()
-    number = max(complete_cuts(out, 2))
-    parts = [part(out, number, rank) for rank in range(2)]
+    number = max(complete_checkpoint_numbers(out, 2))
+    shards = [load_shard(out, number, rank) for rank in range(2)]
     for rank in range(2):
         # With one fragment and fp32 a step boundary leaves nothing in the residual: put something there.
-        parts[rank]["averaging"]["residual"] += 1e-4 * (1 - 2 * rank)
-        torch.save(parts[rank], out / "checkpoints" / f"{number:06d}" / f"rank-{rank}-of-2.pt")
+        shards[rank]["averaging"]["residual"] += 1e-4 * (1 - 2 * rank)
+        torch.save(shards[rank], out / "checkpoints" / f"{number:06d}" / f"rank-{rank}-of-2.pt")
         drawn = positions(tmp_path, rank)
         assert drawn == list(range(0, BATCH * len(drawn), BATCH))
-        averaging = parts[rank]["averaging"]
-        assert parts[rank]["recipe"]["position"] == averaging["samples"] == BATCH * averaging["local_steps"]
+        averaging = shards[rank]["averaging"]
+        assert shards[rank]["recipe"]["position"] == averaging["samples"] == BATCH * averaging["local_steps"]
         os.rename(tmp_path / f"positions-{rank}.txt", tmp_path / f"positions-{rank}.before.txt")
 
     with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path, before=HOOK)) as ranks:
-        assert ranks.wait() == [0, 0], ranks.said(0) + ranks.said(1)
+        assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     record = finished(out)
     for rank in range(2):
         # What it begins with is what the checkpoint holds, momentum and residual included ...
         start = torch.load(tmp_path / f"start-{rank}.pt", weights_only=True)
-        stored = parts[rank]
-        assert same(start["model"], stored["model"])
-        assert same(start["optimizer"]["state"], stored["optimizer"]["state"])
+        stored = shards[rank]
+        assert equal_states(start["model"], stored["model"])
+        assert equal_states(start["optimizer"]["state"], stored["optimizer"]["state"])
         assert start["optimizer"]["state"]
         for key in ("residual", "local_steps", "samples"):
-            assert same(start["averaging"][key], stored["averaging"][key])
-        assert same(start["rng"], stored["rng"]["cpu"])
+            assert equal_states(start["averaging"][key], stored["averaging"][key])
+        assert equal_states(start["rng"], stored["rng"]["cpu"])
         # ... and it draws exactly the batches that come next.
         drawn = positions(tmp_path, rank)
         assert drawn == list(
@@ -111,14 +111,14 @@ def test_a_killed_run_goes_on_with_the_next_batch_and_the_state_of_the_newest_co
         )
         assert record.ranks[rank].samples == BATCH * record.ranks[rank].local_steps == drawn[-1] + BATCH
 
-    assert record.resumed_from_samples == sum(stored["averaging"]["samples"] for stored in parts)
+    assert record.resumed_from_samples == sum(stored["averaging"]["samples"] for stored in shards)
     # The end is agreed in the first round that finds the budget reached: late by no more than two rounds' steps.
     per_round = record.samples / record.ranks[0].rounds
     assert 10_000 <= record.samples <= 10_000 + 3 * max(per_round, 2 * BATCH)
     assert not unfinished.exists()
     metrics = read_metrics(out / "metrics.jsonl")
     assert [line["samples"] for line in metrics] == sorted({line["samples"] for line in metrics})
-    assert metrics[-1]["wall_s"] > parts[0]["recipe"]["wall_s"]
+    assert metrics[-1]["wall_s"] > shards[0]["recipe"]["wall_s"]
     assert record.final is not None
     assert record.final.top1 is not None
     # Uninterrupted runs of this length end at 0.94 and 0.95.
@@ -126,10 +126,10 @@ def test_a_killed_run_goes_on_with_the_next_batch_and_the_state_of_the_newest_co
 
 
 @pytest.mark.skipif(not os.path.isdir("/proc/self"), reason="looks for processes in /proc")
-def test_ranks_die_with_the_command_and_the_run_goes_on_where_it_was(tmp_path):
+def test_ranks_die_with_the_command_and_the_run_resumes_where_it_was(tmp_path):
     out = tmp_path / "run"
     with running(Command("--ranks", "2", *WITHOUT_WORKERS, "--out", "run", cwd=tmp_path)) as command:
-        number = wait_cut(out, 2, 3)
+        number = wait_checkpoint(out, 2, 3)
         command.signal(signal.SIGKILL)
         command.wait_gone()
     assert not (out / "run.json").exists()
@@ -139,7 +139,7 @@ def test_ranks_die_with_the_command_and_the_run_goes_on_where_it_was(tmp_path):
         assert "continue its run with lasgd train --resume run" in command.err
 
     with running(Command("--resume", "run", *WIDE, cwd=tmp_path)) as command:
-        wait_cut(out, 2, number + 3)
+        wait_checkpoint(out, 2, number + 3)
         command.signal(signal.SIGINT)
         assert command.wait() == 130, command.err
         command.wait_gone()
@@ -148,14 +148,14 @@ def test_ranks_die_with_the_command_and_the_run_goes_on_where_it_was(tmp_path):
     assert record.status == "interrupted"
     assert record.final is None
     assert "Traceback" not in command.out + command.err
-    # The interruption cut one more checkpoint, where the ranks agreed to stop.
-    newest = max(complete_cuts(out, 2))
-    drawn = sum(part(out, newest, rank)["recipe"]["position"] for rank in range(2))
+    # The interruption saved one more checkpoint, where the ranks agreed to stop.
+    newest = max(complete_checkpoint_numbers(out, 2))
+    drawn = sum(load_shard(out, newest, rank)["recipe"]["position"] for rank in range(2))
     assert record.samples <= drawn
 
     shutil.copytree(out, tmp_path / "copy")
     with running(Ranks("--resume", "copy", *WIDE, "--workers", "0", cwd=tmp_path)) as ranks:
-        assert ranks.wait() == [0, 0], ranks.said(0) + ranks.said(1)
+        assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     record = finished(tmp_path / "copy")
     assert record.samples >= 10_000
     assert record.resumed_from_samples == drawn
@@ -163,29 +163,29 @@ def test_ranks_die_with_the_command_and_the_run_goes_on_where_it_was(tmp_path):
 
 
 @pytest.mark.timeout(400)  # three runs, one after the other
-def test_a_killed_run_goes_on_with_more_ranks_and_then_with_fewer(tmp_path):
+def test_a_killed_run_resumes_with_more_ranks_and_then_with_fewer(tmp_path):
     out = tmp_path / "run"
     with running(Ranks(*WITHOUT_WORKERS, "--out", "run", cwd=tmp_path)) as ranks:
-        wait_cut(out, 2, 4)
+        wait_checkpoint(out, 2, 4)
         ranks.kill()
-    first = max(complete_cuts(out, 2))
-    counted = [part(out, first, rank)["averaging"]["samples"] for rank in range(2)]
+    first = max(complete_checkpoint_numbers(out, 2))
+    samples = [load_shard(out, first, rank)["averaging"]["samples"] for rank in range(2)]
 
     before = f"{__name__}:{record_positions.__name__}"
     with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path, world_size=4, before=before)) as ranks:
-        wait_cut(out, 4, first + 4)
-        wait_until(lambda: not complete_cuts(out, 2), "the four have removed the parts of the two")
+        wait_checkpoint(out, 4, first + 4)
+        wait_until(lambda: not complete_checkpoint_numbers(out, 2), "the four have removed the shards of the two")
         ranks.kill()
-    begun = [positions(tmp_path, rank)[0] for rank in range(4)]
-    assert begun[:2] == counted
-    assert begun[2:] == [max(counted)] * 2
-    second = max(complete_cuts(out, 4))
-    counted = [torch.load(path, weights_only=True)["averaging"]["samples"] for path in parts_of(out, second, 4)]
+    first_positions = [positions(tmp_path, rank)[0] for rank in range(4)]
+    assert first_positions[:2] == samples
+    assert first_positions[2:] == [max(samples)] * 2
+    second = max(complete_checkpoint_numbers(out, 4))
+    samples = [torch.load(path, weights_only=True)["averaging"]["samples"] for path in shard_paths(out, second, 4)]
 
     with running(Command("--resume", "run", *WIDE, "--ranks", "1", cwd=tmp_path)) as command:
         assert command.wait() == 0, command.err
     record = finished(out)
-    assert record.resumed_from_samples == sum(counted)
+    assert record.resumed_from_samples == sum(samples)
     assert record.world_size == len(record.ranks) == 1
     assert record.ranks[0].samples >= 10_000
     assert f"checkpoint {second} was saved by 4 ranks" in " ".join(record.notes)
@@ -193,7 +193,7 @@ def test_a_killed_run_goes_on_with_more_ranks_and_then_with_fewer(tmp_path):
     assert record.final.top1 > 0.8  # as in the test above
 
 
-def parts_of(out, number: int, ranks: int) -> list:
+def shard_paths(out, number: int, ranks: int) -> list:
     return [out / "checkpoints" / f"{number:06d}" / f"rank-{rank}-of-{ranks}.pt" for rank in range(ranks)]
 
 
@@ -216,7 +216,7 @@ def fill_the_disk_after_the_second_checkpoint(rank: int) -> None:
 def test_a_full_disk_costs_the_newer_checkpoints_and_neither_the_older_ones_nor_the_run(tmp_path):
     out, hook = tmp_path / "run", f"{__name__}:{fill_the_disk_after_the_second_checkpoint.__name__}"
     with running(Ranks(*WITHOUT_WORKERS, "--out", "run", cwd=tmp_path, before=hook)) as ranks:
-        assert ranks.wait() == [0, 0], ranks.said(0) + ranks.said(1)
+        assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     record = finished(out)
     large = ("rank 1: run/checkpoints/", "rank 1: run/replicas/")
     refused = [note for note in record.notes if "could not be written: File too large" in note]
@@ -225,18 +225,18 @@ def test_a_full_disk_costs_the_newer_checkpoints_and_neither_the_older_ones_nor_
     assert any(note.startswith(large[0]) for note in refused), record.notes
     others = set(record.notes) - set(refused)  # where the tests' own disk is slow
     assert all("the disk was busy" in note or "the disk is still busy" in note for note in others), record.notes
-    assert "rank 1: run/checkpoints/" in ranks.said(1)  # at once, in its own log
-    assert "could not be written: File too large" in ranks.said(0)  # and in the summary
-    kept = complete_cuts(out, 2)
-    assert kept
-    assert all(part(out, kept[-1], rank)["averaging"]["checkpoint"] == kept[-1] for rank in range(2))
+    assert "rank 1: run/checkpoints/" in ranks.output(1)  # at once, in its own log
+    assert "could not be written: File too large" in ranks.output(0)  # and in the summary
+    numbers = complete_checkpoint_numbers(out, 2)
+    assert numbers
+    assert all(load_shard(out, numbers[-1], rank)["averaging"]["checkpoint"] == numbers[-1] for rank in range(2))
     assert not list(out.rglob("*.tmp"))
 
 
 def test_another_model_or_setting_is_refused_and_nothing_is_lost(tmp_path):
     out = tmp_path / "run"
     with running(Ranks(*WITHOUT_WORKERS, "--out", "run", cwd=tmp_path)) as ranks:
-        wait_cut(out, 2)
+        wait_checkpoint(out, 2)
         ranks.kill()
     before = set(out.rglob("*"))
     for options, expected in (
@@ -245,13 +245,13 @@ def test_another_model_or_setting_is_refused_and_nothing_is_lost(tmp_path):
     ):
         with running(Ranks(*options, cwd=tmp_path, started=[0])) as ranks:
             assert ranks.wait() == [2]
-            assert expected in ranks.said(0)
-            assert "Traceback" not in ranks.said(0)
+            assert expected in ranks.output(0)
+            assert "Traceback" not in ranks.output(0)
     # A folder whose settings were changed by hand is caught by the checkpoint itself.
     settings = (out / "settings.json").read_text()
     (out / "settings.json").write_text(settings.replace('"momentum": 0.9', '"momentum": 0.5'))
     with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path)) as ranks:
         assert ranks.wait() == [2, 2]
-        assert "was saved with momentum=0.9, but this run has momentum=0.5" in ranks.said(0)
+        assert "was saved with momentum=0.9, but this run has momentum=0.5" in ranks.output(0)
     (out / "settings.json").write_text(settings)
     assert set(out.rglob("*")) >= before

@@ -127,8 +127,8 @@ def test_ctrl_c_during_the_evaluations_loses_neither_the_model_nor_the_record_of
         metrics = tmp_path / "run" / "metrics.jsonl"
         wait_until(lambda: metrics.exists() and metrics.read_text().count("\n") >= 1, "the first evaluation")
         ranks.signal(0, signal.SIGINT)
-        assert ranks.wait() == [130, 0], ranks.said(0)
-        assert "Traceback" not in ranks.said(0)
+        assert ranks.wait() == [130, 0], ranks.output(0)
+        assert "Traceback" not in ranks.output(0)
     record = read_run(tmp_path / "run")
     assert record.status == "interrupted"
     assert record.samples >= 6000

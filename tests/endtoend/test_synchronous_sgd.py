@@ -13,7 +13,7 @@ import pytest
 from lasgd.core.header import HEADER_COLUMNS
 from lasgd.run_folder.records import read_run
 from lasgd.transport.cost import ring_all_reduce_s, ring_bytes_sent
-from training_runs import Ranks, finished, running, wait_cut
+from training_runs import Ranks, finished, running, wait_checkpoint
 from wide_model import BYTES, WIDE
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
@@ -26,7 +26,7 @@ def test_it_ends_with_identical_replicas_and_has_waited_for_a_slow_link(tmp_path
     with running(
         Ranks(*OPTIONS, *condition, "--samples", "960", "--evaluations", "2", "--checkpoints", "0", cwd=tmp_path)
     ) as ranks:
-        assert ranks.wait() == [0, 0], ranks.said(0) + ranks.said(1)
+        assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     record = finished(tmp_path / "run")
     assert record.link_emulation == "user space"
     ring_s = ring_all_reduce_s(BYTES, 2, 0.0, 25e6)
@@ -48,28 +48,28 @@ LONG = (*WIDE, "--samples", "100000", "--evaluations", "0", "--checkpoints", "40
 
 def test_a_rank_that_is_killed_is_named_within_the_time_out(tmp_path):
     with running(Ranks(*OPTIONS, *LONG, "--timeout-s", "60", cwd=tmp_path)) as ranks:
-        wait_cut(tmp_path / "run", 2)
+        wait_checkpoint(tmp_path / "run", 2)
         ranks.signal(1, signal.SIGKILL)
         killed_s = time.monotonic()
         assert ranks.wait() == [1, -signal.SIGKILL]
         assert time.monotonic() - killed_s < 60
-    assert re.search(r"rank 0 of 2: round \d+: .* silent: rank 1\.", ranks.said(0)), ranks.said(0)
-    assert "Traceback" not in ranks.said(0)
+    assert re.search(r"rank 0 of 2: round \d+: .* silent: rank 1\.", ranks.output(0)), ranks.output(0)
+    assert "Traceback" not in ranks.output(0)
 
 
 def test_ctrl_c_ends_all_ranks_in_the_same_step_and_the_run_goes_on_from_there(tmp_path):
     with running(Ranks(*OPTIONS, *LONG, cwd=tmp_path)) as ranks:
-        wait_cut(tmp_path / "run", 2)
+        wait_checkpoint(tmp_path / "run", 2)
         ranks.signal(1, signal.SIGINT)
-        assert ranks.wait() == [130, 130], ranks.said(0) + ranks.said(1)
+        assert ranks.wait() == [130, 130], ranks.output(0) + ranks.output(1)
     record = read_run(tmp_path / "run")
     assert record.status == "interrupted"
     first, second = record.ranks
     assert first.local_steps == second.local_steps
     with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path)) as ranks:
-        wait_cut(tmp_path / "run", 2, wait_cut(tmp_path / "run", 2) + 3)
+        wait_checkpoint(tmp_path / "run", 2, wait_checkpoint(tmp_path / "run", 2) + 3)
         ranks.signal(0, signal.SIGINT)
-        assert ranks.wait() == [130, 130], ranks.said(0) + ranks.said(1)
+        assert ranks.wait() == [130, 130], ranks.output(0) + ranks.output(1)
     assert read_run(tmp_path / "run").ranks[0].local_steps > first.local_steps
 
 
@@ -99,13 +99,13 @@ def test_nan_on_one_rank_spreads_with_the_mean_and_ends_the_run_on_all(tmp_path)
     with running(Ranks(*OPTIONS, *options, cwd=tmp_path)) as ranks:
         assert ranks.wait() == [1, 1]
     for rank in range(2):
-        assert f"rank {rank} of 2: round 2" in ranks.said(rank)
-        assert "every rank holds NaN or Inf" in ranks.said(rank)
-        assert "Traceback" not in ranks.said(rank)
+        assert f"rank {rank} of 2: round 2" in ranks.output(rank)
+        assert "every rank holds NaN or Inf" in ranks.output(rank)
+        assert "Traceback" not in ranks.output(rank)
 
 
 def test_buffers_end_as_rank_0_has_them(tmp_path):
     options = ("--norm", "batch", "--samples", "640", "--batch-size", "32", "--checkpoints", "0", "--evaluations", "0")
     with running(Ranks(*OPTIONS, *options, cwd=tmp_path)) as ranks:
-        assert ranks.wait() == [0, 0], ranks.said(0) + ranks.said(1)
+        assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     finished(tmp_path / "run")

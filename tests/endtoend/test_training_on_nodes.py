@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from lasgd.run_folder.records import read_metrics
-from training_runs import Command, finished, running, wait_cut
+from training_runs import Command, finished, running, wait_checkpoint
 from wide_model import WIDE
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
@@ -30,11 +30,11 @@ SMALL = (
 )
 
 
-def test_four_ranks_stand_for_two_nodes_and_a_stopped_run_goes_on(tmp_path):
+def test_four_ranks_form_two_nodes_and_a_stopped_run_resumes(tmp_path):
     out = tmp_path / "run"
     slow = ("--condition", "step=10ms", "--checkpoints", "10")
     with running(Command(*SMALL, *slow, "--out", "run", cwd=tmp_path)) as first:
-        wait_cut(out, 4, 2)
+        wait_checkpoint(out, 4, 2)
         first.signal(signal.SIGINT)
         assert first.wait() == 130, first.err
     with running(Command("--resume", "run", *WIDE, cwd=tmp_path)) as second:

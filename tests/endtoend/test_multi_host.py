@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from lasgd.run_folder.records import read_run
-from training_runs import finished, wait_cut, wait_until
+from training_runs import finished, wait_checkpoint, wait_until
 from two_hosts import TwoHosts, two_hosts
 from warm_python import Python
 from wide_model import WIDE
@@ -22,20 +22,20 @@ LONG = "--seconds 600 --condition step=100ms --checkpoint-every-s 1 --evaluation
 
 def start(both: TwoHosts, out: Path, options: str = "", folder: str = "--out") -> list[Python]:
     """Starts README's command on both hosts, with one rank on each."""
-    own = [*WIDE, "--workers", "0"] if folder == "--out" else WIDE  # what is resumed keeps its settings
+    extra = [*WIDE, "--workers", "0"] if folder == "--out" else WIDE  # what is resumed keeps its settings
     [line] = [line for line in README.read_text().splitlines() if line.startswith("torchrun --nnodes 2")]
     line = line.replace("--nproc-per-node 4", "--nproc-per-node 1").replace("--out runs/two-hosts", f"{folder} {out}")
     _, *arguments = shlex.split(line, comments=True)
-    place = arguments.index("--node-rank") + 1
+    index = arguments.index("--node-rank") + 1
     started = []
     for number, host in enumerate(both.hosts):
-        arguments[place] = str(number)
-        command = ("-m", "torch.distributed.run", *arguments, *own, *options.split())
+        arguments[index] = str(number)
+        command = ("-m", "torch.distributed.run", *arguments, *extra, *options.split())
         started.append(host.start(*command, LASGD_SECRET="only for these tests"))
     return started
 
 
-def said(both: TwoHosts) -> str:
+def output(both: TwoHosts) -> str:
     return "\n".join(host.said for host in both.hosts)
 
 
@@ -43,10 +43,10 @@ def test_the_readmes_command_trains_on_two_hosts_whose_own_names_mean_loopback(t
     out = tmp_path / "run"
     with two_hosts(tmp_path) as both:
         codes = [end.wait(200) for end in start(both, out, "--samples 2000")]
-        assert codes == [0, 0], said(both)
+        assert codes == [0, 0], output(both)
         assert finished(out).world_size == 2
         for host in both.hosts:
-            assert f"at {host.address} (link0)" in said(both)
+            assert f"at {host.address} (link0)" in output(both)
 
 
 def test_hosts_without_a_common_disk_resume_each_from_its_own(tmp_path):
@@ -58,7 +58,7 @@ def test_hosts_without_a_common_disk_resume_each_from_its_own(tmp_path):
         second.signal(signal.SIGINT)
         wait_until(lambda: not any(host.pids() for host in both.hosts), "all processes are gone", 120)
         codes = [end.wait(200) for end in start(both, Path("run"), folder="--resume")]
-        assert codes == [0, 0], said(both)
+        assert codes == [0, 0], output(both)
         assert finished(disks[0]).resumed_from_samples
         assert not any((disk / "replicas").exists() for disk in disks), "nobody needs them any more"
 
@@ -76,15 +76,15 @@ print("averaged by ranks", *averaging.run_state.members)
 """
 
 
-def test_own_loops_on_two_hosts_meet_at_a_lighthouse_whatever_their_launchers_say(tmp_path):
+def test_own_loops_on_two_hosts_rendezvous_at_a_lighthouse_regardless_of_master_addr(tmp_path):
     with two_hosts(tmp_path) as both:
         first = both.hosts[0]
-        meeting = {"LASGD_SECRET": "only for these tests", "LASGD_LIGHTHOUSE": f"{first.address}:29600"}
-        first.start("-m", "lasgd", "lighthouse", "--host", first.address, "--ranks", "2", **meeting)
+        environment = {"LASGD_SECRET": "only for these tests", "LASGD_LIGHTHOUSE": f"{first.address}:29600"}
+        first.start("-m", "lasgd", "lighthouse", "--host", first.address, "--ranks", "2", **environment)
         # MASTER_ADDR is what torchrun tells ranks where each host has a torchrun of its own.
-        loops = [host.start("-c", OWN_LOOP, MASTER_ADDR="localhost", **meeting) for host in both.hosts]
-        assert [loop.wait(120) for loop in loops] == [0, 0], said(both)
-        assert said(both).count("averaged by ranks 0 1") == 2, said(both)
+        loops = [host.start("-c", OWN_LOOP, MASTER_ADDR="localhost", **environment) for host in both.hosts]
+        assert [loop.wait(120) for loop in loops] == [0, 0], output(both)
+        assert output(both).count("averaged by ranks 0 1") == 2, output(both)
 
 
 @pytest.mark.parametrize("lost", ["torchrun", "link"])
@@ -92,13 +92,13 @@ def test_nothing_stays_behind_when_the_first_torchrun_is_killed_or_the_link_is_c
     out = tmp_path / "run"
     with two_hosts(tmp_path) as both:
         first, _ = start(both, out, LONG)
-        wait_cut(out, 2)
+        wait_checkpoint(out, 2)
         if lost == "torchrun":
             first.signal(signal.SIGKILL)
         else:
             both.cut()
         # Some twenty seconds on a quiet machine; the run would last for ten minutes.
         wait_until(lambda: not any(host.pids() for host in both.hosts), "all processes are gone", 120)
-        words = "was killed; all ranks end" if lost == "torchrun" else "silent: rank 1"
-        assert words in said(both)
+        message = "was killed; all ranks end" if lost == "torchrun" else "silent: rank 1"
+        assert message in output(both)
     assert read_run(out).status == ("interrupted" if lost == "torchrun" else "failed")
