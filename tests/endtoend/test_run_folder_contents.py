@@ -104,7 +104,7 @@ def test_a_small_run_leaves_a_complete_folder_and_a_model_that_does_what_it_says
     assert command.err == ""
 
 
-SLOW_JUDGE = """
+SLOW_EVAL = """
 import time
 from torch import nn
 
@@ -121,8 +121,8 @@ class Net(nn.Sequential):
 
 
 def test_ctrl_c_during_the_evaluations_loses_neither_the_model_nor_the_record_of_the_run(tmp_path):
-    (tmp_path / "slow_judge.py").write_text(SLOW_JUDGE)
-    options = ("--model", "slow_judge:Net", "--samples", "6000", "--workers", "0", "--condition", "step=5ms")
+    (tmp_path / "slow_eval.py").write_text(SLOW_EVAL)
+    options = ("--model", "slow_eval:Net", "--samples", "6000", "--workers", "0", "--condition", "step=5ms")
     with running(Ranks(*options, "--out", "run", cwd=tmp_path)) as ranks:
         metrics = tmp_path / "run" / "metrics.jsonl"
         wait_until(lambda: metrics.exists() and metrics.read_text().count("\n") >= 1, "the first evaluation")

@@ -89,7 +89,7 @@ def summary(width: int = 80, **changes) -> str:
 @pytest.mark.parametrize("width", [80, 120])
 def test_the_display_shows_every_figure_within_the_width(width):
     display = ProgressDisplay("lasgd on digits, 4 ranks")
-    display.update(replace(HALF, notes=("rank 2 held NaN at round 17 and took the mean instead",)))
+    display.update(replace(HALF, notes=("rank 2 held NaN at round 17 and was reset to the mean",)))
     text = text_of(display, width)
     for figure in ("53%", "26,500 of 50,000", "0:00:19 left", "1,234", "0.4123", "512", "fragments 5", "1.2 steps"):
         assert figure in text
@@ -116,7 +116,7 @@ def test_only_the_latest_notes_are_shown_and_the_rest_counted():
     display = ProgressDisplay("a run")
     display.update(replace(HALF, notes=tuple(f"note {i}" for i in range(10))))
     text = text_of(display, 80)
-    assert "6 earlier notes" in text
+    assert "6 earlier warnings" in text
     assert "note 9" in text
     assert "note 5" not in text
 
@@ -141,7 +141,7 @@ def test_a_terminal_gets_the_latest_state_when_the_display_closes():
 
 def test_a_log_gets_plain_lines_and_each_note_once():
     paper = console(terminal=False)
-    with ProgressDisplay("a run", paper, plain_every_s=1000.0) as display:
+    with ProgressDisplay("a run", paper, log_interval_s=1000.0) as display:
         display.update(replace(HALF, notes=("one",)))
         display._print_line()
         display.update(replace(HALF, notes=("one",)))
@@ -173,9 +173,9 @@ def test_the_summary_shows_results_and_each_rank_within_the_width(width):
     assert max(len(line) for line in text.splitlines()) <= width
 
 
-def test_rates_with_too_much_overrun_mean_nothing():
-    assert "rates of this run mean nothing" in " ".join(summary(padding_overrun=0.021).split())
-    assert "mean nothing" not in summary(padding_overrun=0.02)
+def test_too_many_overruns_give_a_throughput_warning():
+    assert "throughput of this run is unreliable" in " ".join(summary(padding_overrun=0.021).split())
+    assert "unreliable" not in summary(padding_overrun=0.02)
 
 
 def test_the_summary_of_a_failed_run_shows_its_error():
@@ -184,7 +184,7 @@ def test_the_summary_of_a_failed_run_shows_its_error():
     assert "rank 1 was killed" in text
 
 
-def test_warnings_name_sick_ranks_skipped_images_and_differing_replicas():
+def test_warnings_name_unhealthy_ranks_skipped_images_and_differing_replicas():
     found = run_warnings(
         run(health=[{"rank": 2, "round": 17}], skipped_images=["a.jpg", "b", "c", "d"], replicas_identical=False)
     )
@@ -194,11 +194,11 @@ def test_warnings_name_sick_ranks_skipped_images_and_differing_replicas():
     assert run_warnings(run(algorithm="independent", replicas_identical=False)) == []
 
 
-def test_warnings_tell_a_rank_that_ran_away_from_one_that_held_nan():
+def test_warnings_distinguish_divergence_from_nan():
     found = run_warnings(run(health=[{"rank": 2, "round": 17, "found": "diverged"}, {"rank": 1, "round": 3}]))
     assert found == [
-        "rank 2 ran away from the mean at round 17 and took the mean instead",
-        "rank 1 held NaN or Inf at round 3 and took the mean instead",
+        "rank 2 ran away from the mean at round 17 and was reset to the mean",
+        "rank 1 held NaN or Inf at round 3 and was reset to the mean",
     ]
 
 
@@ -209,13 +209,13 @@ def test_the_summary_of_a_simulated_run_tells_its_network_and_its_steps():
     assert "network" not in summary(settings={"lr": 0.1})
 
 
-def test_ranks_that_were_sick_again_and_again_are_counted_not_listed():
+def test_repeated_health_events_are_counted_not_listed():
     found = run_warnings(run(health=[{"rank": i % 2, "round": i} for i in range(1000)]))
     assert len(found) == 5
     assert found[-1] == "and 996 more, in run.json under `health`"
 
 
-def test_what_was_left_out_is_told_and_a_long_list_counted():
+def test_a_long_list_of_warnings_is_truncated():
     text = summary(notes=[f"rank 1: checkpoint {i} could not be written" for i in range(7)])
     assert "rank 1: checkpoint 0 could not be written" in text
     assert "and 3 more, in run.json" in text

@@ -9,13 +9,13 @@ from lasgd.recipe.evaluation import evaluate
 from lasgd.recipe.models import build_model
 
 
-def judges(count):
+def make_models(count):
     torch.manual_seed(0)
     return [build_model("cnn4", num_classes=10, channels=1) for _ in range(count)]
 
 
 def test_models_evaluated_together_are_judged_as_each_alone_and_left_in_their_modes():
-    data, models = open_data("digits"), judges(3)
+    data, models = open_data("digits"), make_models(3)
     models[1].eval()
     alone = [evaluate([model], data, torch.device("cpu"), workers=0)[0][0] for model in models]
     together, skipped = evaluate(models, data, torch.device("cpu"), workers=0)
@@ -25,8 +25,8 @@ def test_models_evaluated_together_are_judged_as_each_alone_and_left_in_their_mo
     assert [model.training for model in models] == [True, False, True]
 
 
-def test_whoever_is_asked_to_stop_has_no_figures_and_its_modes_back():
-    models = judges(2)
+def test_a_stopped_evaluation_returns_nothing_and_restores_the_modes():
+    models = make_models(2)
     found, _ = evaluate(models, open_data("digits"), torch.device("cpu"), 0, asked_to_stop=lambda: True)
     assert found == []
     assert all(model.training for model in models)

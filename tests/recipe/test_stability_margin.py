@@ -91,14 +91,14 @@ BESIDE = {"replicas_identical": True, "padding_overrun": 0.0}
 
 def test_the_summary_warns_below_a_tenth_and_only_there():
     (said,) = run_warnings(run(11.0, 100, 1, fragments=1) | BESIDE)
-    assert "only 2% of the learning rate" in said and "the ranks can swing ever further apart" in said
+    assert "only 2% of the learning rate" in said and "the replicas can diverge from each other" in said
     assert said.endswith("Use --fragments auto or --wire int8 or a lower --lr.")
     assert run_warnings(run(2.0, 1000, 10) | BESIDE) == []
 
 
 def test_the_summary_advises_against_what_is_the_matter_and_nothing_that_is_so_already():
     (said,) = run_warnings(run(2.0, 1000, 1, outer_momentum=0.8, momentum=0.5) | BESIDE)
-    assert "the mean can swing ever further" in said
+    assert "can make the mean diverge" in said
     assert "--outer-momentum 0" in said and "int8" not in said
     (said,) = run_warnings(run(51.0, 20, 1, outer_momentum=0.0, wire="int8") | BESIDE)
     assert "less than 1% of the learning rate" in said

@@ -52,7 +52,7 @@ class Own:
         self.is_closed = True
 
 
-def test_a_tracker_of_ones_own_needs_two_methods(tmp_path, monkeypatch):
+def test_a_custom_tracker_needs_two_methods(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     train(trackers=[own := Own()])
     assert own.is_closed and own.seen[-1][0] >= 4
@@ -60,7 +60,7 @@ def test_a_tracker_of_ones_own_needs_two_methods(tmp_path, monkeypatch):
     assert not list(tmp_path.iterdir())
 
 
-def test_a_tracker_that_fails_is_named_and_the_training_goes_on(caplog):
+def test_a_failing_tracker_is_named_and_training_continues(caplog):
     class Full(Own):
         def log(self, numbers, samples):
             raise OSError("No space left on device")

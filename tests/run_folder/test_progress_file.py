@@ -45,7 +45,7 @@ def test_a_resumed_run_continues_the_file_and_another_one_replaces_it(tmp_path):
     assert {each["elapsed_s"] for each in read_progress(tmp_path)} == {0.5}
 
 
-def test_a_rank_that_was_taken_for_lost_keeps_what_another_has_written_meanwhile(tmp_path):
+def test_a_returning_leader_keeps_the_lines_of_the_interim_leader(tmp_path):
     first = ProgressWriter(tmp_path)
     first.write(line(1.0))
     second = ProgressWriter(tmp_path, resumed_samples=10)

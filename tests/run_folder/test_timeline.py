@@ -42,7 +42,7 @@ def test_the_trace_has_a_process_per_rank_and_a_row_per_thread(tmp_path):
     ]
 
 
-def test_ranks_with_clocks_of_their_own_meet_at_the_common_start(tmp_path):
+def test_different_clocks_are_aligned_at_the_common_start(tmp_path):
     here, there = Timeline(0), Timeline(1)
     here.start_s, there.start_s = 50.0, 90_000.0
     here.add("wait", 51.0, 51.5)
@@ -51,7 +51,7 @@ def test_ranks_with_clocks_of_their_own_meet_at_the_common_start(tmp_path):
     assert [interval[3:] for interval in intervals_of(read(tmp_path / "t.json.gz"))] == [(1e6, 5e5), (1e6, 5e5)]
 
 
-def test_a_timeline_survives_its_journey_to_a_microsecond():
+def test_serialization_is_accurate_to_a_microsecond():
     timeline = Timeline(3, capacity=4)
     timeline.start_s = 12.5
     for i in range(6):
@@ -73,11 +73,11 @@ def test_many_intervals_travel_in_few_bytes():
 
 def test_bytes_of_something_else_are_refused():
     for data in (b"", b"nothing", Timeline(0).to_bytes()[:-3]):
-        with pytest.raises(ProtocolError, match="no timeline"):
+        with pytest.raises(ProtocolError, match="not a serialized timeline"):
             Timeline.from_bytes(data)
 
 
-def test_what_exceeds_the_capacity_is_counted_and_said(tmp_path):
+def test_dropped_intervals_are_counted_and_reported(tmp_path):
     timeline = Timeline(0, capacity=2)
     for i in range(5):
         timeline.add("compute", i, i + 1)

@@ -1,1 +1,1 @@
-"""Run folders: the files that a run leaves, written so that a full disk or a crash destroys nothing."""
+"""The file formats of a run folder, written so that a crash or a full disk does not corrupt existing results."""

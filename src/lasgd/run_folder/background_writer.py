@@ -10,28 +10,28 @@ from lasgd.errors import LasgdError
 
 
 class BackgroundWriter:
-    """A thread that runs jobs in the order in which they are submitted, until `wait_written` ends it.
+    """Runs disk writes in submission order on a background thread with a bounded queue.
 
-    If a job fails, the thread calls `report` with the error's text and goes on with the next one.
+    If a job raises, the thread passes the error message to `warn` and continues with the next job.
     """
 
-    def __init__(self, report: Callable[[str], None], capacity: int = 4):
-        self._report = report
+    def __init__(self, warn: Callable[[str], None], capacity: int = 4):
+        self._warn = warn
         self._jobs: queue.Queue[Callable[[], None] | None] = queue.Queue(capacity)
-        self._thread = threading.Thread(target=self._work, name="lasgd-writer", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="lasgd-writer", daemon=True)
         self._thread.start()
 
     @property
     def is_full(self) -> bool:
-        """Whether `submit` would drop a job now."""
+        """Whether the job queue is full, so that `submit` would drop a job."""
         return self._jobs.full()
 
     def submit(self, job: Callable[[], None]) -> bool:
-        """Takes the job over. Returns False, and drops it, if too many jobs are waiting already."""
+        """Queues a write job without blocking. Returns False and drops the job if the queue is full."""
         return self.wait_submit(job, 0.0)
 
     def wait_submit(self, job: Callable[[], None], timeout_s: float) -> bool:
-        """Takes the job over, as `submit` does, but first waits until there is room for it."""
+        """Queues a write job. Returns False and drops the job if the queue is still full after `timeout_s`."""
         try:
             self._jobs.put(job, block=timeout_s > 0, timeout=timeout_s or None)
         except queue.Full:
@@ -39,7 +39,7 @@ class BackgroundWriter:
         return True
 
     def wait_written(self, timeout_s: float) -> bool:
-        """Waits until all jobs are done, and ends the thread. Returns False if that takes longer than the time-out."""
+        """Waits for all queued jobs and stops the thread. Returns False on timeout."""
         if self._thread.is_alive():
             try:
                 self._jobs.put(None, timeout=timeout_s)
@@ -48,11 +48,11 @@ class BackgroundWriter:
         self._thread.join(timeout_s)
         return not self._thread.is_alive()
 
-    def _work(self) -> None:
+    def _run(self) -> None:
         while (job := self._jobs.get()) is not None:
             try:
                 job()
             except LasgdError as error:
-                self._report(str(error))
-            except Exception as error:  # a full disk causes many kinds of errors, and none may end the training
-                self._report(f"{type(error).__name__}: {error}")
+                self._warn(str(error))
+            except Exception as error:  # a full disk raises many exception types, and none may stop training
+                self._warn(f"{type(error).__name__}: {error}")

@@ -1,4 +1,4 @@
-"""A disk that becomes full: says so before the results are lost, and keeps them elsewhere if they do not fit."""
+"""Warns when the disk of a run folder is filling up, and redirects results that do not fit to another disk."""
 
 from __future__ import annotations
 
@@ -10,79 +10,78 @@ from pathlib import Path
 
 from lasgd.errors import LasgdError
 
-SPARE_BYTES = 5 * 10**6
-"""For run.json, the timeline and the logs, beside the model."""
+RESERVED_BYTES = 5 * 10**6
+"""Disk space to reserve for run.json, the timeline and the logs, in addition to the model."""
 
 
 class DiskSpaceMonitor:
-    """Looks at the disk of a run folder before and during the run, and calls `note` at most once for each.
+    """A metrics sink that warns about low disk space, at most once before and once during the run."""
 
-    It is an output of the logbook, whose thread looks once a second.
-    """
-
-    def __init__(self, out: Path, planned: Mapping[str, int], note: Callable[[str], None]):
-        """`planned`: what the run may write at most, in bytes, by its purpose. The first is the final model."""
-        self._out, self._note = out, note
-        self._results = next(iter(planned.values())) + SPARE_BYTES
-        free = self._free()
-        if free is not None and free < sum(planned.values()) + SPARE_BYTES:
-            parts = ", ".join(f"{_megabytes(size)} for {purpose}" for purpose, size in planned.items() if size)
-            note(
-                f"the disk of {out} has {_megabytes(free)} left, and this run may need {parts}. Make room, name "
-                "another --out, or take fewer --checkpoints and --evaluations"
+    def __init__(self, out: Path, planned: Mapping[str, int], warn: Callable[[str], None]):
+        """`planned` maps each kind of output to its maximum size in bytes. The first entry is the final model."""
+        self._out, self._warn = out, warn
+        self._result_bytes = next(iter(planned.values())) + RESERVED_BYTES
+        free = self._free_bytes()
+        if free is not None and free < sum(planned.values()) + RESERVED_BYTES:
+            sizes = ", ".join(f"{_format_mb(size)} for {purpose}" for purpose, size in planned.items() if size)
+            warn(
+                f"the disk of {out} has {_format_mb(free)} left, and this run may need {sizes}. Free space, use "
+                "another --out, or reduce --checkpoints and --evaluations"
             )
-        self._is_low = False
+        self._has_warned = False
 
     def add(self, entry: object) -> None:
-        """Looks once more."""
-        free = self._free()
-        if free is not None and free < self._results and not self._is_low:
-            self._is_low = True
-            self._note(
-                f"the disk of {self._out} is nearly full: {_megabytes(free)} left, and the results need "
-                f"{_megabytes(self._results)}. Make room before the run ends"
+        """Checks whether the final results still fit on the disk. The metrics logger calls it once a second."""
+        free = self._free_bytes()
+        if free is not None and free < self._result_bytes and not self._has_warned:
+            self._has_warned = True
+            self._warn(
+                f"the disk of {self._out} is nearly full: {_format_mb(free)} left, and the results need "
+                f"{_format_mb(self._result_bytes)}. Free space before the run ends"
             )
 
     def close(self) -> None:
-        """There is nothing to close."""
+        """Does nothing, because the monitor holds no resources."""
 
-    def _free(self) -> int | None:
-        with suppress(OSError):  # some file systems do not say
+    def _free_bytes(self) -> int | None:
+        with suppress(OSError):  # some file systems do not report their free space
             return shutil.disk_usage(self._out).free
         return None
 
 
 class FallbackWriter:
-    """Takes the results of a run. What the run folder cannot take goes to a new one elsewhere, and a note says so."""
+    """Writes results to the run folder, and switches to the home or temporary directory if that fails."""
 
-    def __init__(self, out: Path, note: Callable[[str], None]):
-        self._folders, self._note = [out], note
+    def __init__(self, out: Path, warn: Callable[[str], None]):
+        self._folders, self._warn = [out], warn
 
     def write(self, write: Callable[[Path], None]) -> None:
-        """Calls `write` with the folder in which to write. Raises its LasgdError if no other folder takes it either."""
+        """Calls `write(folder)` on the current folder, then on fallback folders. Raises LasgdError if all fail."""
         try:
             write(self._folders[-1])
         except LasgdError as error:
-            for place in (Path.home, tempfile.gettempdir):  # either may fail, too
+            for get_parent in (Path.home, tempfile.gettempdir):  # both functions can raise
                 with suppress(LasgdError, OSError, RuntimeError):
-                    folder = Path(tempfile.mkdtemp(prefix=f"lasgd-{self._folders[0].resolve().name}-", dir=place()))
+                    folder = Path(
+                        tempfile.mkdtemp(prefix=f"lasgd-{self._folders[0].resolve().name}-", dir=get_parent())
+                    )
                     try:
                         write(folder)
                     except BaseException:
                         shutil.rmtree(folder, ignore_errors=True)
                         raise
                     self._folders.append(folder)
-                    self._note(f"{error} It is in {folder} instead, and so are all results written after it")
+                    self._warn(f"{error} It is in {folder} instead, and so are all results written after it")
                     return
             raise
 
     def write_last(self, write: Callable[[Path], None]) -> None:
-        """The same for a small file that names the others' place. The run folder takes it too, if there is room."""
+        """Writes a small final file such as run.json. After a fallback, also tries to write it to the run folder."""
         self.write(write)
         if len(self._folders) > 1:
             with suppress(LasgdError):
                 write(self._folders[0])
 
 
-def _megabytes(size: float) -> str:
+def _format_mb(size: float) -> str:
     return f"{size / 1e6:,.0f} MB"

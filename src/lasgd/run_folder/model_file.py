@@ -1,4 +1,4 @@
-"""The models in a run folder: model.safetensors, and moving-average.safetensors where one was asked for."""
+"""Saves a model's state dict in a run folder, in the safetensors format."""
 
 from __future__ import annotations
 
@@ -17,21 +17,18 @@ FILE, MOVING_AVERAGE = "model.safetensors", "moving-average.safetensors"
 def save_model(out: Path, state: Mapping[str, Any], name: str = FILE) -> None:
     """Writes the tensors of a model's state dict into the run folder `out`. Raises LasgdError."""
     with atomic_write(out / name) as temporary:
-        # Not save_file, whose files only their owner may read, whatever the umask says.
-        temporary.write_bytes(safetensors.torch.save(_untied(state), metadata={"format": "pt"}))
+        # safetensors' save_file ignores the umask and makes the file readable only by its owner.
+        temporary.write_bytes(safetensors.torch.save(_untie(state), metadata={"format": "pt"}))
 
 
-def _untied(state: Mapping[str, Any]) -> dict[str, Tensor]:
-    """Copies tied tensors, because safetensors refuses tensors that share memory.
-
-    Leaves out what modules keep beside tensors (`get_extra_state`).
-    """
-    seen: set[int] = set()
-    found = {}
+def _untie(state: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Returns the tensors of a state dict, with tied tensors cloned because safetensors rejects shared memory."""
+    addresses: set[int] = set()
+    tensors = {}
     for name, tensor in state.items():
-        if not isinstance(tensor, Tensor):
+        if not isinstance(tensor, Tensor):  # the result of a module's get_extra_state
             continue
-        whole = tensor.contiguous()
-        found[name] = whole.clone() if whole.data_ptr() in seen else whole
-        seen.add(whole.data_ptr())
-    return found
+        contiguous = tensor.contiguous()
+        tensors[name] = contiguous.clone() if contiguous.data_ptr() in addresses else contiguous
+        addresses.add(contiguous.data_ptr())
+    return tensors

@@ -1,11 +1,12 @@
-"""The file progress.jsonl in a run folder: what is known while the run lasts, for `lasgd watch` and the report.
+"""Reads and writes progress.jsonl, the live statistics of a run, for `lasgd watch` and `lasgd report`.
 
-Each line is an object. The last line is written over until it is old enough to stay, so the file always ends with the
-newest state and still has a few thousand lines at most, however long the run takes. Only the last line has the ranks.
+Each line is a JSON object. The last line is the current state and is overwritten by every update; only it contains the
+per-rank statistics. The lines before it are a subsampled history of at most a few thousand lines.
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import socket
@@ -19,77 +20,75 @@ from lasgd.run_folder.records import as_json
 
 PROGRESS_FILE = "progress.jsonl"
 
-MIN_APART_S = 1.0
-MIN_SHARE = 1 / 400
-"""Lines that stay are apart by at least this share of the time so far: 400 (1 + ln(T / 400 s)) lines in T seconds."""
+MIN_INTERVAL_S = 1.0
+MIN_INTERVAL_FRACTION = 1 / 400
+"""Minimum spacing of history lines as a fraction of the elapsed time T, which gives 400 (1 + ln(T / 400 s)) lines."""
 
 
 class ProgressWriter:
-    """Writes the file. Used by one thread."""
+    """Writes progress.jsonl in the folder `out`, keeping existing lines up to `resumed_samples`. Not thread-safe."""
 
     def __init__(self, out: Path, resumed_samples: int = 0):
-        """A run that continues from `resumed_samples` keeps the lines up to there; any others are lost."""
         self.path = out / PROGRESS_FILE
-        self._begin(resumed_samples)
+        self._load_history(resumed_samples)
 
-    def _begin(self, samples: int) -> None:
-        earlier = [line for line in read_progress(self.path.parent) if line["samples"] <= samples]
-        self._kept_s = earlier[-1]["elapsed_s"] if earlier else float("-inf")
-        self._kept = "".join(_encoded(_of_history(line)) for line in earlier).encode()  # until it has been written
-        self._kept_bytes = 0
-        self._size: int | None = None  # of the file, as this process has left it
+    def _load_history(self, max_samples: int) -> None:
+        lines = read_progress(self.path.parent)
+        self.history = [_history_line(line) for line in lines if line["samples"] <= max_samples]
+        self._written_lines = self._written_bytes = 0  # of the history
+        self._file_size: int | None = None  # after this writer's latest update
 
     def write(self, line: Mapping[str, Any]) -> None:
-        """Adds a line, in place of the last one if that was too young to stay. Raises LasgdError.
-
-        `line` has at least `samples` and `elapsed_s`, the seconds since the start of the run.
-        """
-        if self._size is not None and self.path.exists() and self.path.stat().st_size != self._size:
-            self._begin(line["samples"])  # another rank has taken this one for lost, and written
-        stays = line["elapsed_s"] - self._kept_s >= max(MIN_APART_S, MIN_SHARE * line["elapsed_s"])
-        if stays:
-            self._kept += _encoded(_of_history(line)).encode()
-            self._kept_s = line["elapsed_s"]
+        """Replaces the current state with `line`, which must contain `samples` and `elapsed_s`. Raises LasgdError."""
         if not self.path.exists():
-            self._kept_bytes = 0
+            self._written_lines = self._written_bytes = 0
+        elif self._file_size not in (None, self.path.stat().st_size):
+            self._load_history(line["samples"])  # another rank was the leader in the meantime
+        interval_s = max(MIN_INTERVAL_S, MIN_INTERVAL_FRACTION * line["elapsed_s"])
+        if not self.history or line["elapsed_s"] - self.history[-1]["elapsed_s"] >= interval_s:
+            self.history.append(_history_line(line))
+        pending = b"".join(map(_encode, self.history[self._written_lines :]))
         try:
-            with open(self.path, "r+b" if self._kept_bytes else "wb") as file:
-                file.seek(self._kept_bytes)
-                file.write(self._kept + _encoded({**line, "at": time.time(), "host": this_host()}).encode())
-                file.truncate()  # afterwards, so that readers find a whole line at any moment
-                self._size = file.tell()
+            with open(self.path, "r+b" if self._written_bytes else "wb") as file:
+                file.seek(self._written_bytes)
+                file.write(pending + _encode({**line, "at": time.time(), "host": host_id()}))
+                file.truncate()  # after writing, so that readers always find a complete line
+                self._file_size = file.tell()
         except OSError as error:
             raise LasgdError(f"{self.path} could not be written: {error.strerror or error}") from error
-        self._kept_bytes += len(self._kept)
-        self._kept = b""
+        self._written_lines, self._written_bytes = len(self.history), self._written_bytes + len(pending)
 
 
-def this_host() -> str:
-    """Tells this host from others, without its name."""
+def progress_line(stats: Mapping[str, Any]) -> dict[str, Any]:
+    """Converts the fields of a `lasgd.Stats` to a line of progress.jsonl, with one list for each per-rank field."""
+    rows = stats["ranks"]
+    ranks = {name: [_round(row[name]) for row in rows] for name in rows[0]}
+    line = {**stats, "ranks": ranks, "staleness_steps": sum(ranks["staleness_steps"]) / len(rows)}
+    return {name: _round(value) for name, value in line.items() if name != "rank"}
+
+
+def host_id() -> str:
+    """Returns a short hash that identifies this host without revealing its name."""
     return hashlib.blake2b(socket.gethostname().encode(), digest_size=4).hexdigest()
 
 
 def read_progress(out: Path) -> list[dict[str, Any]]:
-    """The lines of a run folder's progress.jsonl; none without the file. Leaves out a line that is being written."""
-    try:
-        text = (out / PROGRESS_FILE).read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return []
+    """Returns the complete lines of a run folder's progress.jsonl, or an empty list if the file is missing."""
     lines = []
-    for line in text.splitlines():
-        try:
-            found = json.loads(line)
-        except ValueError:
-            continue
-        if isinstance(found, dict) and {"samples", "elapsed_s"} <= found.keys():
-            lines.append(found)
-    return lines
+    with contextlib.suppress(OSError):
+        for text in (out / PROGRESS_FILE).read_bytes().splitlines():
+            with contextlib.suppress(ValueError):
+                lines.append(json.loads(text))
+    return [line for line in lines if isinstance(line, dict) and {"samples", "elapsed_s"} <= line.keys()]
 
 
-def _of_history(line: Mapping[str, Any]) -> dict[str, Any]:
-    """What stays of a line that others follow."""
+def _history_line(line: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in line.items() if name not in ("ranks", "title", "started_at", "at", "host")}
 
 
-def _encoded(line: Mapping[str, Any]) -> str:
-    return json.dumps(as_json(line), separators=(",", ":"), allow_nan=False) + "\n"
+def _round(value: Any) -> Any:
+    return float(f"{value:.6g}") if isinstance(value, float) else value  # takes a third of the bytes
+
+
+def _encode(line: Mapping[str, Any]) -> bytes:
+    return json.dumps(as_json(line), separators=(",", ":"), allow_nan=False).encode() + b"\n"

@@ -1,14 +1,15 @@
-"""The run folder: its run.json and metrics.jsonl, and how files are written so that a full disk destroys nothing.
+"""The schemas of run.json and metrics.jsonl, and functions to read and write them. A run folder contains:
 
-run.json           settings, state and results of the run: a `RunRecord`
-metrics.jsonl      one line for each evaluation: `append_metrics`
-progress.jsonl     what was known while the run lasted: `progress.py`
-timeline.json.gz   what each rank did when: `timeline.py`
+run.json           the settings, status and results of the run (`RunRecord`)
+metrics.jsonl      one line per evaluation (`append_metrics`)
+progress.jsonl     live statistics (progress.py)
+timeline.json.gz   a trace of each rank's computation and communication (timeline.py)
 settings.json      the settings with which the run was started
 logs/              the output of each rank
-checkpoints/       what is needed to continue the run
-model.safetensors  the averaged model
-means/, replicas/  models that are still to be evaluated; removed when the run has finished
+ranks/             the lock file and the latest report of each rank (lock.py)
+checkpoints/       the state needed to resume the run
+model.safetensors  the final averaged model
+means/, replicas/  model snapshots to evaluate, which are deleted when the run has finished
 """
 
 from __future__ import annotations
@@ -53,19 +54,19 @@ class EvalResult(_Record):
 
 
 class StalenessSteps(_Record):
-    """The numbers of local steps between snapshot and merge."""
+    """Statistics of staleness, the number of local steps between a snapshot and the merge of its correction."""
 
     mean: FiniteOrNone
     max: FiniteOrNone
     histogram: dict[int, int] = {}
-    """For each number of steps, how many merges had it."""
+    """The number of merges for each staleness value."""
 
 
 class RankRecord(_Record):
-    """What one rank did. `waited_s` is a part of the run's `wall_s`.
+    """The counters of one rank in run.json. `waited_s` is included in the run's `wall_s`.
 
-    The ranks' `samples` add up to a little more than the run's: the run counts those up to the round in which the ranks
-    agreed on the end, and each rank also counts the local steps that it finished during that round.
+    The ranks' `samples` add up to slightly more than the run's, because each rank also counts the local steps that it
+    completed during the last round.
     """
 
     rank: int
@@ -79,37 +80,37 @@ class RankRecord(_Record):
 
 
 class HealthEvent(_Record):
-    """A rank that held NaN or Inf or had run away from the others, and the round whose mean it took instead."""
+    """Records that a rank diverged or had non-finite parameters, and the round whose mean replaced them."""
 
     rank: int
     round: int
-    found: Literal["not_finite", "diverged"] = "not_finite"
+    names: Literal["not_finite", "diverged"] = "not_finite"
 
 
 class MemberEvent(_Record):
-    """A rank of an elastic run that came or went."""
+    """Records that a rank joined, left or returned to an elastic run."""
 
     rank: int
     round: int
-    """The rounds that were finished by then."""
+    """The number of averaging rounds completed before the event."""
     what: Literal["joined", "returned", "gone"]
 
 
 class FaultRecord(_Record):
-    """A fault that `--faults` asked for."""
+    """Records whether and when a fault requested with `--faults` was injected."""
 
     fault: str
-    """As `--faults` writes it."""
+    """The fault in the syntax of `--faults`."""
     happened_s: float | None = None
-    """Seconds from the first local step until it happened; None if it did not."""
+    """Seconds from the first local step until the fault was injected, or None if it was not."""
     round: int | None = None
-    """The rounds that were finished by then."""
+    """The number of averaging rounds completed before the event."""
     why_not: str | None = None
-    """Why it did not happen."""
+    """The reason why the fault was not injected."""
 
 
 class RunRecord(_Record):
-    """The contents of run.json. `wall_s` is the time from the first local step to the agreed end."""
+    """The contents of run.json. `wall_s` is the time from the first local step to the end of training."""
 
     status: Status
     algorithm: str
@@ -120,74 +121,71 @@ class RunRecord(_Record):
     samples: int = 0
     wall_s: float = 0.0
     virtual_s: float | None = None
-    """In a simulated run, the same time on the virtual clock. The ranks' times are on that clock, too."""
+    """The training time of a simulated run in virtual seconds, in which its ranks' times are measured as well."""
     start_s: float = 0.0
-    """Seconds from the start of rank 0 to the first local step."""
+    """Seconds from the start of the leader to the first local step."""
     finish_s: float = 0.0
-    """Seconds from the agreed end until the results were written, evaluation included."""
+    """Seconds from the end of training until the results were written, evaluation included."""
     final: EvalResult | None = None
-    """None if the run has no averaged model to evaluate."""
+    """The validation results of the final model, or None if it was not evaluated."""
     moving_average: EvalResult | None = None
-    """The same of the moving average that `--ema` asks for."""
+    """The validation results of the exponential moving average of the model (`--ema`)."""
     replicas_identical: bool | None = None
-    """None if the replicas were not compared."""
+    """Whether all replicas were bitwise equal at the end, or None if they were not compared."""
     link_emulation: LinkEmulation = "none"
     padding_overrun: float = 0.0
-    """The share of the padded steps that computed for longer than they should last."""
+    """The fraction of local steps that computed for longer than their emulated duration."""
     fragments: int | None = None
-    """Parts into which the model was cut at the end."""
+    """The number of fragments into which the model was split at the end of the run."""
     wire: str | None = None
-    """The format in which averages travelled at the end."""
+    """The wire format (fp32, bf16 or int8) in use at the end of the run."""
     ranks: list[RankRecord] = []
     error: str | None = None
     health: list[HealthEvent] = []
     counted: dict[int, int] = {}
     """The samples of each rank, as of the latest round in which it took part; they add up to `samples`."""
     members: list[MemberEvent] = []
-    """Who came and went, in an elastic run."""
+    """The membership changes of an elastic run."""
     faults: list[FaultRecord] = []
-    """What `--faults` asked for, in that order."""
+    """The faults requested with `--faults`, in the given order."""
     skipped_images: list[str] = []
     """The images that could not be decoded, each named once."""
     notes: list[str] = []
-    """Problems that did not end the run, such as a checkpoint that found the disk full, each with its rank."""
+    """Warnings about non-fatal problems, such as a skipped checkpoint, each prefixed with its rank."""
     resumed_from_samples: int | None = None
     """The number of samples at which this run continued from a checkpoint."""
 
 
-def has_checkpoint(out: Path, on_several_hosts: bool = False) -> bool:
-    """Whether the folder holds a checkpoint with the parts of all ranks, so that the run can be resumed.
+def has_checkpoint(out: Path, multi_host: bool = False) -> bool:
+    """Returns whether the run folder contains a checkpoint with the shards of all ranks.
 
-    `on_several_hosts`: some parts are enough, because the others may be on other hosts' disks.
+    With `multi_host`, one shard is enough, because the others may be on other hosts' disks.
     """
     folder = out / "checkpoints"
-    return bool(complete_checkpoints(folder)) or (on_several_hosts and any(folder.glob("*/rank-*-of-*.pt")))
+    return bool(complete_checkpoints(folder)) or (multi_host and any(folder.glob("*/rank-*-of-*.pt")))
 
 
 def is_safe_to_overwrite(out: Path) -> bool:
-    """Whether the folder is empty, or holds only the traces of a run that ended before it had any results."""
-    found = {entry.name for entry in out.iterdir() if not entry.name.endswith(".tmp")}
-    if not found <= {"settings.json", "logs", "ranks", "run.json", "progress.jsonl"}:
-        return False
-    if "settings.json" in found and not _holds_settings(out / "settings.json"):
+    """Returns whether the folder is empty or contains only the files of a run that ended without any results."""
+    names = {entry.name for entry in out.iterdir() if not entry.name.endswith(".tmp")}
+    if not names <= {"settings.json", "logs", "ranks", "run.json", "progress.jsonl"}:
         return False
     try:
-        return "run.json" not in found or read_run(out).status != "finished"
+        if "settings.json" in names and not _is_lasgd_settings(out / "settings.json"):
+            return False
+        return "run.json" not in names or read_run(out).status != "finished"
     except ConfigurationError:
         return False
 
 
-def _holds_settings(path: Path) -> bool:
-    """Whether lasgd wrote the file, in this version or another; users may have a settings.json of their own."""
-    try:
-        values = read_json(path)
-    except ConfigurationError:
-        return False
+def _is_lasgd_settings(path: Path) -> bool:
+    """Returns whether a settings.json was written by any version of lasgd, rather than by the user."""
+    values = read_json(path)
     return isinstance(values, dict) and {"data", "model", "algorithm", "condition"} <= values.keys()
 
 
 def write_json_atomically(path: Path, obj: Any) -> None:
-    """Writes `obj` as JSON, by `atomic_write` the file. NaN and infinities become null. Raises LasgdError."""
+    """Atomically writes `obj` to a JSON file, with NaN and infinities as null. Raises LasgdError."""
     text = json.dumps(as_json(obj), indent=2, allow_nan=False, ensure_ascii=False) + "\n"
     with atomic_write(path) as temporary:
         temporary.write_text(text, encoding="utf-8")
@@ -207,14 +205,13 @@ def write_unfinished(
     error: str,
     faults: Sequence[FaultRecord] = (),
 ) -> None:
-    """Writes the run.json of a run that ended before it had results. Raises LasgdError.
+    """Writes the run.json of a run that failed or was interrupted before it had results. Raises LasgdError.
 
-    If this was an attempt to resume a run, what that run had reached before stays in run.json. The run.json of a
-    finished run does not change.
+    If the run was being resumed, the counters of the previous attempt are kept. A finished run is left unchanged.
     """
     if is_finished(out):
         return
-    ended = {
+    fields = {
         "status": status,
         "algorithm": settings["algorithm"],
         "condition": settings["condition"],
@@ -225,14 +222,14 @@ def write_unfinished(
         "error": error,
         "faults": [record.model_dump() for record in faults],
     }
-    reached: dict[str, Any] = {}
-    with contextlib.suppress(ConfigurationError):  # there is no run.json, or nobody can read it
-        reached = read_run(out).model_dump()
-    write_run(out, RunRecord.model_validate(reached | ended))
+    previous: dict[str, Any] = {}
+    with contextlib.suppress(ConfigurationError):  # run.json is missing or unreadable
+        previous = read_run(out).model_dump()
+    write_run(out, RunRecord.model_validate(previous | fields))
 
 
 def is_finished(out: Path) -> bool:
-    """Whether the folder holds a finished run."""
+    """Returns whether the folder contains a run.json with the status `finished`."""
     try:
         return read_run(out).status == "finished"
     except ConfigurationError:
@@ -245,10 +242,10 @@ def read_run(out: Path) -> RunRecord:
     try:
         return RunRecord.model_validate(read_json(path))
     except ValidationError as error:
-        first = error.errors()[0]
-        where = ".".join(str(part) for part in first["loc"])
+        detail = error.errors()[0]
+        location = ".".join(str(key) for key in detail["loc"])
         raise ConfigurationError(
-            f"{path} is not the run.json of this version of lasgd: {where}: {first['msg']}."
+            f"{path} is not the run.json of this version of lasgd: {location}: {detail['msg']}."
         ) from error
 
 
@@ -281,8 +278,8 @@ def append_metrics(
     Only simulated runs have `virtual_s`; `consensus`, the distance between the replicas, may not have been measured.
     """
     line = {"wall_s": wall_s, "samples": samples, "top1": top1, "loss": loss}
-    measured = {"virtual_s": virtual_s, "consensus": consensus}
-    line |= {name: value for name, value in measured.items() if value is not None}
+    optional = {"virtual_s": virtual_s, "consensus": consensus}
+    line |= {name: value for name, value in optional.items() if value is not None}
     data = (json.dumps(as_json(line), allow_nan=False) + "\n").encode()
     try:
         with open(path, "ab", buffering=0) as file:
@@ -302,7 +299,7 @@ def append_metrics(
 
 
 def read_metrics(path: Path) -> list[dict[str, Any]]:
-    """Reads metrics.jsonl; without the file, the list is empty. Raises a ConfigurationError that names a wrong line."""
+    """Returns the lines of metrics.jsonl, or an empty list without the file. Raises ConfigurationError if malformed."""
     if not path.exists():
         return []
     lines = []
@@ -315,7 +312,7 @@ def read_metrics(path: Path) -> list[dict[str, Any]]:
 
 
 def environment() -> dict[str, Any]:
-    """The versions and the machine on which a run's results depend; contains neither host names nor paths."""
+    """Returns the software versions and the hardware of this machine, without host names or paths."""
     return {
         "lasgd": _version("lasgd"),
         "torch": _version("torch"),
@@ -343,7 +340,7 @@ def _cpu_name() -> str:
 
 
 def as_json(obj: Any) -> Any:
-    """The same values with NaN and infinities as None, which JSON can express, and with text as keys."""
+    """Returns a JSON-compatible copy of nested data, with string keys and with None for NaN and infinities."""
     if isinstance(obj, dict):
         return {str(key): as_json(value) for key, value in obj.items()}
     if isinstance(obj, list | tuple):

@@ -1,7 +1,7 @@
-"""The local steps of each rank, written one by one: what a rank that is killed has still to say for itself.
+"""A binary log of every local step of a rank, which remains complete if the rank is killed.
 
-Only runs with faults on purpose keep these logs, in logs/steps-RANK.bin. An entry has 32 bytes, and takes some tens of
-microseconds to hand to the system, which keeps it when the rank is gone.
+Only runs with injected faults write these logs, to logs/steps-RANK.bin. An entry has 32 bytes and is written without
+buffering, which takes some tens of microseconds.
 """
 
 from __future__ import annotations
@@ -21,64 +21,59 @@ _NAME = re.compile(r"steps-(\d+)\.bin")
 
 
 class StepRecord(NamedTuple):
-    """One local step, as the rank saw it at the step boundary."""
+    """The time and the progress of a rank at the end of one local step."""
 
     at: float
-    """Wall-clock time."""
+    """Unix time at which the step ended."""
     samples: int
-    """Samples that the rank has processed by then."""
+    """Number of samples that the rank has processed so far."""
     round: int
-    """Rounds that were finished by then."""
+    """Number of averaging rounds completed so far."""
     cpu_wait_s: float = 0.0
-    """Seconds for which its threads could have gone on by then, but had no core, added up. 0 where no Linux tells.
-
-    All that run Python count, because the training thread also waits for those that hold the interpreter's lock."""
+    """Total seconds that the rank's Python threads, which share the GIL, have waited for a CPU. 0 except on Linux."""
 
 
 class StepLog:
-    """Writes the log of one rank."""
+    """Appends a record of each local step to the step log of one rank. Not thread-safe."""
 
     def __init__(self, out: Path, rank: int):
         self._file = os.open(out / "logs" / f"steps-{rank}.bin", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
         weakref.finalize(self, os.close, self._file)
-        self._files: dict[int, int] = {}
-        self._no_core_ns: dict[int, int] = {}  # of each thread that runs Python, since it began
+        self._schedstats: dict[int, int] = {}
+        self._cpu_wait_ns: dict[int, int] = {}  # cumulative, by thread id
 
     def add(self, samples: int, round_: int) -> None:
-        """Adds a step that has just been taken. For one thread.
-
-        Errors of the disk do not end the run: the log has a gap then.
-        """
+        """Logs the local step that has just ended. I/O errors are ignored and leave a gap in the log."""
         with contextlib.suppress(OSError):
-            os.write(self._file, _ENTRY.pack(time.time(), samples, round_, self._no_core_s()))
+            os.write(self._file, _ENTRY.pack(time.time(), samples, round_, self._cpu_wait_s()))
 
-    def _no_core_s(self) -> float:
-        # Of itself the thread asks the system: after a fork, `native_id` is still that of the parent's thread.
-        for number in {threading.get_native_id(), *(thread.native_id or 0 for thread in threading.enumerate())}:
-            with contextlib.suppress(OSError, IndexError, ValueError):  # it has just ended, or this is no Linux
-                self._no_core_ns[number] = int(os.pread(self._waits_of(number), 100, 0).split()[1])
-        return sum(self._no_core_ns.values()) / 1e9
+    def _cpu_wait_s(self) -> float:
+        # After a fork, `native_id` still refers to the parent's thread, so query the current thread's id.
+        for thread_id in {threading.get_native_id(), *(thread.native_id or 0 for thread in threading.enumerate())}:
+            with contextlib.suppress(OSError, IndexError, ValueError):  # the thread has exited, or this is not Linux
+                self._cpu_wait_ns[thread_id] = int(os.pread(self._schedstat(thread_id), 100, 0).split()[1])
+        return sum(self._cpu_wait_ns.values()) / 1e9
 
-    def _waits_of(self, thread: int) -> int:
-        """The file in which the system says how long a thread has waited for a core."""
-        if thread not in self._files:
-            self._files[thread] = os.open(f"/proc/self/task/{thread}/schedstat", os.O_RDONLY)
-            weakref.finalize(self, os.close, self._files[thread])
-        return self._files[thread]
+    def _schedstat(self, thread: int) -> int:
+        """Returns a descriptor of the Linux file that reports how long a thread has waited for a CPU."""
+        if thread not in self._schedstats:
+            self._schedstats[thread] = os.open(f"/proc/self/task/{thread}/schedstat", os.O_RDONLY)
+            weakref.finalize(self, os.close, self._schedstats[thread])
+        return self._schedstats[thread]
 
 
 def read_steps(out: Path) -> dict[int, list[StepRecord]]:
-    """The steps of every rank that has taken any, by rank."""
-    found = {}
+    """Returns the logged local steps in the run folder `out`, by rank."""
+    steps = {}
     for path in (out / "logs").glob("steps-*.bin"):
         name, data = _NAME.fullmatch(path.name), path.read_bytes()
-        whole = len(data) // _ENTRY.size * _ENTRY.size
-        if name is not None and whole:
-            found[int(name[1])] = [StepRecord(*entry) for entry in _ENTRY.iter_unpack(data[:whole])]
-    return dict(sorted(found.items()))
+        size = len(data) // _ENTRY.size * _ENTRY.size
+        if name is not None and size:
+            steps[int(name[1])] = [StepRecord(*entry) for entry in _ENTRY.iter_unpack(data[:size])]
+    return dict(sorted(steps.items()))
 
 
 def remove_step_logs(out: Path) -> None:
-    """Removes the logs of an earlier run in this folder."""
+    """Deletes the step logs that an earlier run has left in the run folder `out`."""
     for path in (out / "logs").glob("steps-*.bin"):
         path.unlink(missing_ok=True)

@@ -1,7 +1,7 @@
-"""The timeline of a run, which shows what each rank did when, for Perfetto or chrome://tracing.
+"""Records when each rank computes and communicates, as a trace for Perfetto or chrome://tracing.
 
-A rank's two threads add intervals to its `Timeline`. At the end, each rank sends it to rank 0 (`to_bytes`), and rank 0
-writes timeline.json.gz: one process per rank, with a row for each thread.
+At the end of a run the leader gathers the `Timeline` of every rank and writes timeline.json.gz, which has one process
+per rank and one row per thread.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ _THREADS = ("compute", "communicate")
 
 
 class Timeline:
-    """The intervals of one rank. It keeps `capacity` of them, and only counts those that come later.
+    """The compute and communication intervals of one rank. Intervals beyond `capacity` are counted but not stored.
 
-    Two threads add intervals without a lock: appending to a list is atomic, and each kind of interval, with its count,
-    has only one thread that adds it. The list may exceed `capacity` by one.
+    Two threads add intervals without a lock. This is safe because appending to a list is atomic and each kind of
+    interval is added by only one thread. The list may exceed `capacity` by one.
     """
 
     def __init__(self, rank: int, capacity: int = 100_000) -> None:
@@ -52,11 +52,11 @@ class Timeline:
 
     @property
     def dropped(self) -> int:
-        """The number of intervals that came too late to be kept."""
+        """The number of intervals that were not stored because the timeline was full."""
         return sum(self._dropped.copy().values())
 
     def to_bytes(self) -> bytes:
-        """The timeline as compressed bytes, about 5 for each interval. Times are rounded to microseconds."""
+        """Serializes the timeline to about 5 bytes per interval. Times are rounded to microseconds."""
         intervals = self.intervals
         begins_us = [round(begin_s * 1e6) for _, begin_s, _ in intervals]
         fields = {
@@ -65,7 +65,7 @@ class Timeline:
             "start_s": self.start_s,
             "dropped": self._dropped.copy(),
             "kinds": [kind for kind, _, _ in intervals],
-            # The differences between successive begins are small numbers, which compress well.
+            # The differences between successive start times are small numbers, which compress well.
             "steps_us": [begin_us - before_us for before_us, begin_us in pairwise([0, *begins_us])],
             "durations_us": [round((end_s - begin_s) * 1e6) for _, begin_s, end_s in intervals],
         }
@@ -73,7 +73,7 @@ class Timeline:
 
     @classmethod
     def from_bytes(cls, data: bytes) -> Timeline:
-        """Reads what `to_bytes` wrote. Raises ProtocolError for anything else."""
+        """Deserializes a timeline produced by `to_bytes`. Raises ProtocolError if the data is malformed."""
         try:
             fields = json.loads(zlib.decompress(data))
             timeline = cls(fields["rank"], fields["capacity"])
@@ -82,17 +82,17 @@ class Timeline:
             for kind, begin_us, duration_us in zip(fields["kinds"], begins_us, fields["durations_us"], strict=True):
                 timeline._intervals.append((kind, begin_us / 1e6, (begin_us + duration_us) / 1e6))
         except (zlib.error, ValueError, KeyError) as error:
-            raise ProtocolError(f"{len(data)} bytes are no timeline: {error}") from error
+            raise ProtocolError(f"{len(data)} bytes are not a serialized timeline: {error}") from error
         return timeline
 
 
 def write_chrome_trace(path: Path, timelines: Iterable[Timeline]) -> None:
     """Writes timeline.json.gz, with times in microseconds since the common start. Raises LasgdError."""
     timelines = list(timelines)
-    same_clock_s = min((begin for t in timelines if t.start_s is None for _, begin, _ in t.intervals), default=0.0)
+    earliest_s = min((begin for t in timelines if t.start_s is None for _, begin, _ in t.intervals), default=0.0)
     events: list[dict] = []
     for timeline in sorted(timelines, key=lambda t: t.rank):
-        events += _events(timeline, same_clock_s if timeline.start_s is None else timeline.start_s)
+        events += _trace_events(timeline, earliest_s if timeline.start_s is None else timeline.start_s)
     trace = {
         "traceEvents": events,
         "displayTimeUnit": "ms",
@@ -104,7 +104,7 @@ def write_chrome_trace(path: Path, timelines: Iterable[Timeline]) -> None:
 
 
 def read_chrome_trace(path: Path) -> list[dict[str, Any]]:
-    """The events in a timeline.json.gz; those with `ph` X are intervals. Raises DataError, naming the file."""
+    """Returns the trace events of a timeline.json.gz. Raises DataError if the file is missing or malformed."""
     try:
         events = json.loads(gzip.decompress(path.read_bytes()))["traceEvents"]
         for event in events:
@@ -113,12 +113,12 @@ def read_chrome_trace(path: Path) -> list[dict[str, Any]]:
             if event["ph"] == "X" and not all(isinstance(event[key], int | float) for key in ("ts", "dur")):
                 raise ValueError(f"rank {event['pid']} has a `{event['name']}` interval without a duration")
     except (OSError, EOFError, zlib.error, ValueError, KeyError, TypeError) as error:
-        why = f"no {error}" if isinstance(error, KeyError) else error
-        raise DataError(f"{path} is not a timeline that a run has written: {why}.") from error
+        reason = f"no {error}" if isinstance(error, KeyError) else error
+        raise DataError(f"{path} is not a timeline that a run has written: {reason}.") from error
     return events
 
 
-def _events(timeline: Timeline, start_s: float) -> list[dict]:
+def _trace_events(timeline: Timeline, start_s: float) -> list[dict]:
     rank = timeline.rank
     name = f"rank {rank}"
     if timeline.dropped:

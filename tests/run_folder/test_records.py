@@ -170,7 +170,7 @@ def test_a_full_disk_takes_back_the_half_line_and_names_the_file(tmp_path):
     assert path.read_bytes() == before
 
 
-def test_reading_what_is_no_run_says_so(tmp_path):
+def test_reading_an_invalid_run_folder_raises(tmp_path):
     with pytest.raises(ConfigurationError, match="is not a run folder"):
         read_run(tmp_path)
     (tmp_path / "run.json").write_text('{\n"status": }')
@@ -185,7 +185,7 @@ def test_reading_what_is_no_run_says_so(tmp_path):
 
 
 @pytest.mark.parametrize("content", ['{"theme": "dark"}', "[]", "// comments\n{}"])
-def test_a_settings_file_of_somebody_elses_is_something_to_lose(tmp_path, content):
+def test_a_foreign_settings_file_is_not_safe_to_overwrite(tmp_path, content):
     (tmp_path / "logs").mkdir()
     assert is_safe_to_overwrite(tmp_path)
     (tmp_path / "settings.json").write_text(Settings().model_dump_json())
@@ -200,7 +200,7 @@ def unfinished(out, error: str) -> RunRecord:
     return read_run(out)
 
 
-def test_an_attempt_that_fails_tells_why_and_keeps_what_the_earlier_one_had_reached(tmp_path):
+def test_a_failed_attempt_records_its_error_and_keeps_the_earlier_counters(tmp_path):
     assert unfinished(tmp_path, "no GPU").samples == 0
     reached = record(status="interrupted", error=None)
     write_run(tmp_path, reached)

@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 from test_display import HALF
 
-from lasgd.recipe.display.progress_view import ProgressView, curve
+from lasgd.recipe.display.progress_view import ProgressView, render_curve
 
 
 def ranks(n: int) -> dict:
@@ -42,14 +42,14 @@ def test_a_run_fits_the_terminal(n, width, height):
 
 
 def test_a_curve_falls_from_the_upper_left_to_the_lower_right():
-    lines = [line.plain for line in curve([(at, 8.0 - at) for at in range(8)], width=14, height=2)]
+    lines = [line.plain for line in render_curve([(at, 8.0 - at) for at in range(8)], width=14, height=2)]
     assert lines == ["    8 █▆▄▂    ", "    1 ████▇▅▃▁"]
 
 
 def test_a_curve_is_as_wide_as_the_terminal_however_many_points_it_has():
     for n in (2, 30, 3000):
-        assert {len(line.plain) for line in curve([(at, at % 7) for at in range(n)], width=80, height=4)} == {80}
+        assert {len(line.plain) for line in render_curve([(at, at % 7) for at in range(n)], width=80, height=4)} == {80}
 
 
 def test_a_terminal_without_block_characters_gets_a_curve_too():
-    assert all(line.plain.isascii() for line in curve([(0, 1.0), (1, 2.0)], width=20, height=3, ascii_only=True))
+    assert all(line.plain.isascii() for line in render_curve([(0, 1.0), (1, 2.0)], width=20, height=3, ascii_only=True))

@@ -18,7 +18,7 @@ def test_jobs_are_done_in_order_before_the_wait_ends():
     assert writer.wait_written(10)  # twice is harmless
 
 
-def test_a_slow_disk_refuses_jobs_at_once_and_takes_one_from_whoever_waits():
+def test_a_full_queue_rejects_jobs_unless_the_caller_waits():
     is_free, reported, done = threading.Event(), [], []
     writer = BackgroundWriter(reported.append, capacity=1)
     writer.submit(is_free.wait)

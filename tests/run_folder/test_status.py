@@ -33,7 +33,7 @@ def test_a_run_that_writes_is_running_and_one_that_has_ended_says_how(tmp_path):
     assert read_status(tmp_path).status == "failed"
 
 
-def test_how_the_part_before_a_resumed_one_has_ended_is_no_longer_true(tmp_path):
+def test_the_record_of_an_earlier_attempt_is_ignored_after_a_resume(tmp_path):
     (tmp_path / "run.json").write_text(json.dumps({"status": "interrupted"}))
     age(tmp_path / "run.json", 60)
     write_line(tmp_path, started_at=time.time())
@@ -47,7 +47,7 @@ def test_the_settings_of_a_resumed_run_are_newer_than_its_record(tmp_path):
     assert read_status(tmp_path).status == "running"
 
 
-def test_a_silent_run_has_vanished_unless_a_process_is_at_work_in_its_folder(tmp_path, monkeypatch):
+def test_a_silent_run_has_vanished_unless_its_folder_is_locked(tmp_path, monkeypatch):
     write_line(tmp_path)
     age(tmp_path / PROGRESS_FILE, 100)
     with lock_folder(tmp_path):
@@ -64,7 +64,7 @@ def test_a_silent_run_has_vanished_unless_a_process_is_at_work_in_its_folder(tmp
     )
 
 
-def test_a_silent_run_of_another_host_may_still_be_at_work(tmp_path, monkeypatch):
+def test_a_silent_run_of_another_host_counts_as_running(tmp_path, monkeypatch):
     write_line(tmp_path)
     age(tmp_path / PROGRESS_FILE, 100)
     assert read_status(tmp_path).status == "vanished"

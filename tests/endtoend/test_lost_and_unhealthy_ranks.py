@@ -26,7 +26,7 @@ in_proc = pytest.mark.skipif(not os.path.isdir("/proc/self"), reason="looks for 
 
 
 @in_proc
-def test_a_rank_that_is_killed_ends_the_run_at_once_and_the_run_can_go_on(tmp_path):
+def test_a_rank_that_is_killed_ends_the_run_at_once_and_the_run_can_resume(tmp_path):
     out = tmp_path / "run"
     with running(Command("--ranks", "2", *SLOW, "--out", "run", cwd=tmp_path)) as command:
         wait_checkpoint(out, 2, 2)
@@ -53,7 +53,7 @@ def test_a_rank_that_is_killed_ends_the_run_at_once_and_the_run_can_go_on(tmp_pa
 
 
 @in_proc
-def test_under_torchrun_a_signal_ends_the_run_cleanly_and_it_can_go_on(tmp_path):
+def test_under_torchrun_a_signal_ends_the_run_cleanly_and_it_can_resume(tmp_path):
     torchrun = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "-m", "lasgd", "train")
     out = tmp_path / "run"
     with running(Command(*SLOW, "--out", "run", cwd=tmp_path, command=torchrun)) as command:
@@ -188,8 +188,8 @@ def uneven(num_classes):
     return Net(num_classes, width=32 + int(os.environ["RANK"]))
 
 
-class Sick(Net):
-    """On the ranks in UNHEALTHY its weights turn NaN with the 20th training batch, and with every later one in INCURABLE.
+class Unhealthy(Net):
+    """Gets NaN weights on the ranks in UNHEALTHY at the 20th batch, and at every later one if PERMANENT is set.
 
     With FACTOR given they are multiplied by it instead, once, when the usual drift of four fragments is known.
     """
@@ -197,14 +197,14 @@ class Sick(Net):
     def __init__(self, num_classes):
         super().__init__(num_classes)
         self.batches = 0
-        self.was_ill = False
+        self.was_corrupted = False
 
     def forward(self, images):
         self.batches += self.training
         is_time = len(examined) >= 20 if "FACTOR" in os.environ else self.batches >= 20
-        falls_ill = is_time and (not self.was_ill or "INCURABLE" in os.environ)
-        if self.training and falls_ill and os.environ["RANK"] in os.environ["UNHEALTHY"]:
-            self.was_ill = True
+        corrupts = is_time and (not self.was_corrupted or "PERMANENT" in os.environ)
+        if self.training and corrupts and os.environ["RANK"] in os.environ["UNHEALTHY"]:
+            self.was_corrupted = True
             with torch.no_grad():
                 self[1].weight.mul_(float(os.environ.get("FACTOR", "nan")))
         return super().forward(images)
@@ -228,7 +228,17 @@ def test_a_model_that_differs_between_ranks_is_refused_with_the_rank_and_the_par
         assert "Traceback" not in said
 
 
-UNHEALTHY = ("--model", "my_models:Sick", "--samples", "6000", *QUICK[4:], "--condition", "step=5ms", "--out", "run")
+UNHEALTHY = (
+    "--model",
+    "my_models:Unhealthy",
+    "--samples",
+    "6000",
+    *QUICK[4:],
+    "--condition",
+    "step=5ms",
+    "--out",
+    "run",
+)
 
 
 def test_nan_on_one_rank_is_reported_and_the_run_finishes(models):
@@ -242,7 +252,7 @@ def test_nan_on_one_rank_is_reported_and_the_run_finishes(models):
     assert record.final.top1 > 0.5
 
 
-def test_a_rank_that_runs_away_is_reported_and_the_run_finishes(models):
+def test_a_diverged_rank_is_reported_and_the_run_finishes(models):
     options = (*UNHEALTHY[:3], "20000", *UNHEALTHY[4:], "--fragments", "4")  # enough to know the usual drift first
     with running(Ranks(*options, cwd=models, UNHEALTHY="1", FACTOR="10000")) as ranks:
         assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
@@ -255,7 +265,7 @@ def test_a_rank_that_runs_away_is_reported_and_the_run_finishes(models):
 
 
 def test_nan_on_all_ranks_ends_the_run_with_the_round_and_no_traceback(models):
-    with running(Ranks(*UNHEALTHY, cwd=models, UNHEALTHY="0,1", INCURABLE="yes")) as ranks:
+    with running(Ranks(*UNHEALTHY, cwd=models, UNHEALTHY="0,1", PERMANENT="yes")) as ranks:
         assert ranks.wait() == [1, 1]
     for rank in range(2):
         assert "every rank holds NaN or Inf" in ranks.output(rank)

@@ -13,16 +13,16 @@ from lasgd.errors import ConfigurationError
 from lasgd.run_folder.lock import lock_folder, prepare_run_folder
 
 
-def test_a_folder_that_is_claimed_is_refused_to_others_until_it_is_given_back(tmp_path):
-    at_work = pytest.raises(ConfigurationError, match="another lasgd process is at work in")
-    with lock_folder(tmp_path), at_work, lock_folder(tmp_path):
+def test_a_locked_folder_is_refused_until_it_is_released(tmp_path):
+    in_use = pytest.raises(ConfigurationError, match="another lasgd process is at work in")
+    with lock_folder(tmp_path), in_use, lock_folder(tmp_path):
         pass
     with lock_folder(tmp_path):
         pass
     assert not list(tmp_path.iterdir())
 
 
-def test_a_claim_ends_with_its_process_and_its_children_do_not_keep_it(tmp_path):
+def test_a_lock_ends_with_its_process_and_is_not_inherited(tmp_path):
     program = (
         "import subprocess, sys\n"
         "from pathlib import Path\n"
@@ -51,14 +51,14 @@ def test_a_claim_ends_with_its_process_and_its_children_do_not_keep_it(tmp_path)
 
 
 def test_two_runs_that_start_together_do_not_both_take_an_empty_folder(tmp_path):
-    at_work = pytest.raises(ConfigurationError, match="at work")
-    with prepare_run_folder(tmp_path / "run", None), at_work, prepare_run_folder(tmp_path / "run", None):
+    in_use = pytest.raises(ConfigurationError, match="at work")
+    with prepare_run_folder(tmp_path / "run", None), in_use, prepare_run_folder(tmp_path / "run", None):
         pass
     with prepare_run_folder(tmp_path / "run", None):
         pass
 
 
-def test_where_a_file_system_has_no_locks_nobody_is_kept_out(tmp_path, monkeypatch):
+def test_locking_does_nothing_on_a_file_system_without_locks(tmp_path, monkeypatch):
     def refuse(*_):
         raise OSError(errno.ENOTSUP, "not supported")
 

@@ -31,7 +31,7 @@ def test_the_final_model_may_be_evaluated_after_the_end(tmp_path):
     assert [line["top1"] for line in read_metrics(tmp_path / "metrics.jsonl")] == [0.1, 0.9]
 
 
-def test_a_run_of_ones_own_loop_leaves_what_lasgd_train_leaves(tmp_path):
+def test_a_custom_loop_writes_the_same_files_as_lasgd_train(tmp_path):
     def loop(rank, model, averaging, optimizer):
         averaging.log(loss=1.0 + rank, val_loss=2.0)
         until_finished(rank, model, averaging, optimizer)
@@ -96,7 +96,7 @@ def test_a_folder_with_a_finished_run_or_other_things_is_refused_before_training
 
 
 @pytest.mark.parametrize("run", ["", 7, True])
-def test_what_is_no_path_is_refused(run):
+def test_a_run_that_is_not_a_path_is_refused(run):
     with pytest.raises(ConfigurationError, match="run should be the path of a folder"):
         attach(run)
 

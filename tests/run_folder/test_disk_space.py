@@ -23,18 +23,18 @@ def disk(monkeypatch):
     return disk
 
 
-def test_a_disk_with_room_for_everything_is_worth_no_word(disk, tmp_path):
+def test_enough_free_space_gives_no_warning(disk, tmp_path):
     notes: list[str] = []
     DiskSpaceMonitor(tmp_path, PLANNED, notes.append).add(None)
     assert notes == []
 
 
-def test_too_little_room_is_said_before_the_run_and_once_when_it_gets_dangerous(disk, tmp_path):
+def test_low_disk_space_warns_once_before_and_once_during_the_run(disk, tmp_path):
     notes: list[str] = []
     disk.free = 500 * MB
     room = DiskSpaceMonitor(tmp_path, PLANNED, notes.append)
     assert len(notes) == 1
-    assert "has 500 MB left, and this run may need 100 MB for the model, 800 MB for checkpoints. Make room" in notes[0]
+    assert "has 500 MB left, and this run may need 100 MB for the model, 800 MB for checkpoints. Free space" in notes[0]
     room.add(None)
     assert len(notes) == 1
     disk.free = 90 * MB
@@ -44,7 +44,7 @@ def test_too_little_room_is_said_before_the_run_and_once_when_it_gets_dangerous(
     assert "is nearly full: 90 MB left, and the results need 105 MB" in notes[1]
 
 
-def test_a_file_system_that_does_not_say_is_left_alone(tmp_path):
+def test_unknown_free_space_gives_no_warning(tmp_path):
     notes: list[str] = []
     DiskSpaceMonitor(tmp_path / "missing", PLANNED, notes.append).add(None)
     assert notes == []
@@ -62,7 +62,7 @@ def full(*places: Path):
     return write
 
 
-def test_what_the_run_folder_cannot_take_goes_home_and_so_does_the_rest(tmp_path, monkeypatch):
+def test_results_fall_back_to_the_home_directory(tmp_path, monkeypatch):
     home, out = tmp_path / "home", tmp_path / "run"
     home.mkdir(), out.mkdir()
     monkeypatch.setenv("HOME", str(home))
@@ -81,7 +81,7 @@ def test_what_the_run_folder_cannot_take_goes_home_and_so_does_the_rest(tmp_path
     ]
 
 
-def test_if_home_is_full_too_the_temporary_folder_takes_it_and_then_nobody(tmp_path, monkeypatch):
+def test_results_fall_back_to_the_temporary_directory_and_then_fail(tmp_path, monkeypatch):
     home, temporary, out = (tmp_path / name for name in ("home", "temporary", "run"))
     for place in (home, temporary, out):
         place.mkdir()
@@ -96,7 +96,7 @@ def test_if_home_is_full_too_the_temporary_folder_takes_it_and_then_nobody(tmp_p
     assert len(notes) == 1
 
 
-def test_no_place_for_temporary_files_is_no_reason_to_leave_out_the_home_folder(tmp_path, monkeypatch):
+def test_the_home_fallback_works_without_a_temporary_directory(tmp_path, monkeypatch):
     home, out = tmp_path / "home", tmp_path / "run"
     home.mkdir(), out.mkdir()
     monkeypatch.setenv("HOME", str(home))
@@ -109,7 +109,7 @@ def test_no_place_for_temporary_files_is_no_reason_to_leave_out_the_home_folder(
     assert len(list(home.glob("lasgd-run-*/result"))) == 1
 
 
-def test_a_small_last_file_is_in_the_run_folder_too_where_that_had_no_room_for_the_others(tmp_path, monkeypatch):
+def test_the_last_file_is_also_written_to_the_run_folder_after_a_fallback(tmp_path, monkeypatch):
     home, out = tmp_path / "home", tmp_path / "run"
     home.mkdir(), out.mkdir()
     monkeypatch.setenv("HOME", str(home))
