@@ -1,1 +1,1 @@
-"""The processes of one machine: how they are started, watched, interrupted and ended together."""
+"""Local process management: child processes, signal handling and safe terminal output."""

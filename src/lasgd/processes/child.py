@@ -1,74 +1,69 @@
-"""Runs one command as a child process, writes its output to a log, and passes Ctrl-C on to it.
+"""Starts, signals and stops child processes: the ranks of a run, and the runs of `lasgd compare` and `lasgd chaos`.
 
-The child has a session of its own, so a terminal's Ctrl-C reaches only this process, which passes it on:
-
-    first     SIGINT: the child ends its run cleanly, and no further run is started
-    second    SIGINT again: `lasgd train` ends its ranks at once
-    third     SIGKILL
+Each child has its own process group, so the terminal's Ctrl-C reaches only the parent, which forwards it.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import subprocess
-import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection, Sequence
+from contextlib import nullcontext, suppress
 from pathlib import Path
-from types import FrameType
+from typing import Any
 
 from lasgd.errors import LasgdError
+from lasgd.processes.signals import InterruptCounter, signal_handler
 
-POLL_S = 0.1
-TAIL_BYTES = 4096  # of a log, in which the last line is looked for
+POLL_INTERVAL_S = 0.05
+LOG_TAIL_BYTES = 4096
 
-_OF_A_RANK = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
-"""Environment variables that would make the child believe to be a rank."""
+_TORCHRUN_VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 
 
-class InterruptCounter:
-    """Counts Ctrl-C, and the first SIGTERM or SIGHUP, and passes each of them on to the present child."""
+class ChildProcess(subprocess.Popen[bytes]):
+    """A subprocess without stdin whose output is appended to `log`, or inherited if `log` is None.
 
-    def __init__(self) -> None:
-        self.count = 0
-        self._child: subprocess.Popen[bytes] | None = None
+    `options` are passed to `Popen` and must create a process group. Raises LasgdError if the command cannot be started.
+    """
 
-    @contextmanager
-    def install(self) -> Iterator[InterruptCounter]:
-        """Within the block, these signals are counted and do not end this process. Ignored signals stay ignored."""
-        if threading.current_thread() is not threading.main_thread():
-            yield self
-            return
-        numbers = [n for n in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP) if signal.getsignal(n) != signal.SIG_IGN]
-        before = {number: signal.signal(number, self._handle) for number in numbers}
-        try:
-            yield self
-        finally:
-            for number, handler in before.items():
-                signal.signal(number, handler)
+    def __init__(self, argv: Sequence[str], log: Path | None, **options: Any) -> None:
+        # The child must receive SIGINT even if this process ignores it (`nohup ... &`). exec resets only handlers.
+        with signal_handler(lambda *_: None, [signal.SIGINT], replaces=signal.SIG_IGN):
+            try:
+                with open(log, "ab") if log else nullcontext() as output:
+                    super().__init__(argv, stdin=subprocess.DEVNULL, stdout=output, stderr=output, **options)
+            except OSError as error:
+                raise LasgdError(f"{argv[0]} could not be started: {error}.") from error
 
-    @contextmanager
-    def reaching(self, child: subprocess.Popen[bytes]) -> Iterator[None]:
-        """Within the block, signals are passed on to `child`; if one has come before, it is passed on at once."""
-        self._child = child
-        try:
-            if self.count:
-                self._pass_on()
-            yield
-        finally:
-            self._child = None
+    def signal_group(self, signum: int) -> None:
+        """Sends a signal to every process in the child's process group, if any is left."""
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(self.pid, signum)
 
-    def _handle(self, number: int, frame: FrameType | None) -> None:
-        if number == signal.SIGINT or not self.count:  # `timeout` sends SIGTERM twice, and a closed terminal SIGHUP
-            self.count += 1
-            self._pass_on()
 
-    def _pass_on(self) -> None:
-        if self._child is not None:
-            with suppress(ProcessLookupError):
-                self._child.send_signal(signal.SIGINT if self.count < 3 else signal.SIGKILL)
+def wait_stopped(
+    children: Collection[ChildProcess], signum: int, grace_s: float, should_kill: Callable[[], bool] = lambda: False
+) -> None:
+    """Sends `signum` to the children, and kills those still running after `grace_s` or once `should_kill()` is true."""
+    for child in children:
+        child.send_signal(signum)
+    deadline_s = time.monotonic() + grace_s
+    while any(child.poll() is None for child in children) and time.monotonic() < deadline_s and not should_kill():
+        time.sleep(POLL_INTERVAL_S)
+    for child in children:
+        child.kill()
+        with suppress(subprocess.TimeoutExpired):  # a process can be stuck in the kernel
+            child.wait(grace_s)
+
+
+def describe_exit(code: int) -> str:
+    """Formats a return code as `exited with code 3` or, if it is negative, as `was killed by SIGKILL`."""
+    names = {-signum: signum.name for signum in signal.Signals}
+    return f"was killed by {names.get(code, f'signal {-code}')}" if code < 0 else f"exited with code {code}"
 
 
 def run_child(
@@ -79,71 +74,37 @@ def run_child(
     keep_open: Sequence[int] = (),
     limit_s: float | None = None,
 ) -> int:
-    """Runs the command `argv` and returns its exit code, or minus the signal's number if a signal ended it.
+    """Runs a command with its output in `log` and returns its exit code, which is negative if a signal killed it.
 
-    `watch` is called a few times a second meanwhile, and the child inherits the file descriptors `keep_open`. After
-    `limit_s` seconds the child is interrupted, and killed if it has not ended half a minute later.
-    Raises LasgdError where the command cannot be started.
+    The first two `interrupts` are forwarded as SIGINT and the third as SIGKILL. `watch` is called ten times per second.
+    The child inherits the file descriptors `keep_open`. After `limit_s` seconds it is interrupted, and killed 30 s
+    later. Raises LasgdError if the command cannot be started.
     """
-    environment = {name: value for name, value in os.environ.items() if name not in _OF_A_RANK}
+    environment = {name: value for name, value in os.environ.items() if name not in _TORCHRUN_VARIABLES}
+    log.unlink(missing_ok=True)
+    child = ChildProcess(argv, log, env=environment, start_new_session=True, pass_fds=keep_open)
+    deadline_s = math.inf if limit_s is None else time.monotonic() + limit_s
+    forwarded = 0
     try:
-        with open(log, "wb") as output, _not_deaf_to_interrupts():
-            child = subprocess.Popen(
-                argv,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-                env=environment,
-                start_new_session=True,
-                pass_fds=keep_open,
-            )
-    except OSError as error:
-        raise LasgdError(f"{argv[0]} could not be started: {error.strerror or error}.") from error
-    deadline_s = None if limit_s is None else time.monotonic() + limit_s
-    try:
-        with interrupts.reaching(child):
-            while True:
-                with suppress(subprocess.TimeoutExpired):
-                    return child.wait(POLL_S)
-                if deadline_s is not None and time.monotonic() > deadline_s:
-                    return _end(child)
-                watch()
-    finally:
-        if child.poll() is None:  # an error in this process must not leave the child running
-            _end(child, grace_s=5.0)
-
-
-@contextmanager
-def _not_deaf_to_interrupts() -> Iterator[None]:
-    """A child that is started within the block receives SIGINT, even if `nohup ... &` makes this process ignore it."""
-    is_ignored = signal.getsignal(signal.SIGINT) is signal.SIG_IGN
-    if not is_ignored or threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    signal.signal(signal.SIGINT, lambda *_: None)  # the child's exec resets a handler, but not SIG_IGN
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGINT, signal.SIG_IGN)
-
-
-def _end(child: subprocess.Popen[bytes], grace_s: float = 30.0) -> int:
-    child.send_signal(signal.SIGINT)
-    try:
-        return child.wait(grace_s)
-    except subprocess.TimeoutExpired:
-        child.kill()
+        while time.monotonic() < deadline_s:
+            if forwarded < interrupts.count:
+                forwarded += 1
+                child.send_signal(signal.SIGINT if forwarded < 3 else signal.SIGKILL)
+            with suppress(subprocess.TimeoutExpired):
+                return child.wait(2 * POLL_INTERVAL_S)
+            watch()
+        wait_stopped([child], signal.SIGINT, 30.0, lambda: interrupts.count > forwarded)
         return child.wait()
+    finally:
+        wait_stopped([child], signal.SIGINT, 5.0)  # an error in this process must not leave the child running
 
 
 def last_line(log: Path) -> str:
-    """The last line of a log that is not blank; an empty text where there is none."""
+    """Returns the last non-blank line of a log file, or an empty string if there is none."""
     try:
         with open(log, "rb") as file:
-            file.seek(0, os.SEEK_END)
-            file.seek(max(0, file.tell() - TAIL_BYTES))
-            text = file.read().decode(errors="replace")
+            file.seek(max(0, log.stat().st_size - LOG_TAIL_BYTES))
+            lines = file.read().decode(errors="replace").strip().splitlines()
     except OSError:
         return ""
-    lines = [line.strip() for line in text.splitlines() if line.strip()]
-    return lines[-1] if lines else ""
+    return lines[-1].strip() if lines else ""

@@ -1,4 +1,4 @@
-"""Text on its way to a terminal: what a file's name holds is shown there, and never obeyed."""
+"""A rich console that is safe for untrusted text. It is a separate module because the library must not import rich."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from lasgd.processes.output import escape_controls
 
 
 class EscapingConsole(Console):
-    """A rich console that shows control characters in texts as `escape_controls` writes them."""
+    """A rich console that escapes control characters, so that file names cannot inject terminal commands."""
 
-    def render(self, *given: Any, **options: Any) -> Iterator[Segment]:
-        """What rich makes of something printable. Its own control codes pass, because they are marked."""
-        for text, style, control in super().render(*given, **options):
+    def render(self, *args: Any, **kwargs: Any) -> Iterator[Segment]:
+        """Renders an object to segments and escapes their text. Rich's own control codes are left unchanged."""
+        for text, style, control in super().render(*args, **kwargs):
             yield Segment(text if control else escape_controls(text), style, control)

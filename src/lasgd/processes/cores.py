@@ -1,4 +1,4 @@
-"""The cores that this process may use, and who shares them."""
+"""Counts the CPU cores available to this process and the ranks that share them."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from collections.abc import Mapping
 
 
 def ranks_sharing_cores(environment: Mapping[str, str] = os.environ) -> int:
-    """How many of the ranks that a launcher has started share this process' cores, this one included.
+    """Returns how many ranks, including this one, run on the CPU cores of this process.
 
-    torchrun lets all of a host share them, and srun gives each rank its own.
+    Under torchrun all ranks of a host share its cores. Slurm's srun gives each rank its own.
     """
     if environment.get("SLURM_NTASKS") == environment.get("WORLD_SIZE", ""):
         return 1
@@ -17,5 +17,5 @@ def ranks_sharing_cores(environment: Mapping[str, str] = os.environ) -> int:
 
 
 def usable_cores() -> int:
-    """The number of cores on which this process may run."""
+    """Returns the number of CPU cores in the affinity mask of this process."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1

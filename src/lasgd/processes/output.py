@@ -1,4 +1,4 @@
-"""Standard output that may be closed during a run without ending it: `lasgd train | head`, or a log on a full disk."""
+"""Safe printing: escapes control characters, and keeps a run alive if stdout fails, as in `lasgd train | head`."""
 
 from __future__ import annotations
 
@@ -11,40 +11,39 @@ from typing import Any, TextIO
 
 from lasgd.errors import LasgdError
 
+_CONTROL_CHARACTERS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+
 
 class FailSafeStream:
-    """A text stream that never fails: after the first error of the system it drops what is written to it.
-
-    Everything else is as in the stream that it wraps.
-    """
+    """Wraps a text stream and discards all output after the first OSError instead of raising it."""
 
     def __init__(self, stream: TextIO):
         self._stream = stream
         self.lost: str | None = None
-        """The reason why the stream cannot be written any more; None if it can."""
+        """The error message of the first failed write, or None if all writes have succeeded."""
 
     def write(self, text: str) -> int:
-        """Writes `text`, or drops it if the system does not take it."""
+        """Writes `text`, or discards it if the underlying stream fails."""
         try:
             return self._stream.write(text)
         except OSError as error:
-            self._lose(error)
+            self._discard_output(error)
             return len(text)
 
     def flush(self) -> None:
-        """Writes what the stream has buffered, or drops it if the system does not take it."""
+        """Flushes buffered text, or discards it if the underlying stream fails."""
         try:
             self._stream.flush()
         except OSError as error:
-            self._lose(error)
+            self._discard_output(error)
 
-    def _lose(self, error: OSError) -> None:
+    def _discard_output(self, error: OSError) -> None:
         self.lost = self.lost or error.strerror or str(error)
         # Python flushes the stream at exit. If that failed, the exit code would be 120.
         with contextlib.suppress(OSError, ValueError):
-            nowhere = os.open(os.devnull, os.O_WRONLY)
-            os.dup2(nowhere, self._stream.fileno())
-            os.close(nowhere)
+            devnull = os.open(os.devnull, os.O_WRONLY)
+            os.dup2(devnull, self._stream.fileno())
+            os.close(devnull)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
@@ -52,29 +51,29 @@ class FailSafeStream:
 
 @contextlib.contextmanager
 def fail_safe_output() -> Iterator[FailSafeStream | None]:
-    """Within the block, errors of `sys.stdout` and `sys.stderr` do not end the process.
+    """Suppresses write errors on `sys.stdout` and `sys.stderr` within the block.
 
-    Yields the new `sys.stdout`; None if this process was started without standard output.
+    Yields the wrapped `sys.stdout`, or None if the process has no standard output.
     """
-    before = sys.stdout, sys.stderr
-    sys.stdout, sys.stderr = (_lasting(stream) for stream in before)
+    original = sys.stdout, sys.stderr
+    sys.stdout, sys.stderr = (_wrap(stream) for stream in original)
     try:
         yield sys.stdout
     finally:
         for stream in (sys.stdout, sys.stderr):
             if stream is not None:
                 stream.flush()
-        sys.stdout, sys.stderr = before
+        sys.stdout, sys.stderr = original
 
 
-def _lasting(stream: TextIO | None) -> Any:
+def _wrap(stream: TextIO | None) -> Any:
     return stream if stream is None or isinstance(stream, FailSafeStream) else FailSafeStream(stream)
 
 
 def print_line(line: str) -> None:
-    """Prints a line, made `escape_controls`.
+    """Prints and flushes a line, with control characters escaped.
 
-    Raises BrokenPipeError if nobody reads standard output, and LasgdError if it cannot be written.
+    Raises BrokenPipeError if the reader has closed the pipe, and LasgdError for other write errors.
     """
     try:
         print(escape_controls(line), flush=True)
@@ -84,13 +83,9 @@ def print_line(line: str) -> None:
         raise LasgdError(f"standard output cannot be written: {error.strerror or error}") from error
 
 
-_OBEYED = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
-
-
 def escape_controls(text: str) -> str:
-    r"""The text with control characters written out, such as \x1b. Line ends and tabs stay as they are.
+    """Replaces control characters, except newlines and tabs, with backslash escapes that are safe to print.
 
-    The same goes for characters that turn the direction of writing around, and for bytes of a name that are no text,
-    which could not be printed at all.
+    Bidirectional overrides and the surrogates of undecodable file names are escaped too.
     """
-    return _OBEYED.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
+    return _CONTROL_CHARACTERS.sub(lambda match: match[0].encode("unicode_escape").decode(), text)

@@ -1,8 +1,7 @@
-"""The process of one rank, started by a supervisor: `python -m lasgd.processes.rank_process MODULE ARGUMENTS`.
+"""Entry point of a supervised rank: `python -m lasgd.processes.rank_process MODULE ARGUMENTS`.
 
-It runs MODULE, and ends when its supervisor does. Until MODULE installs its own handler, Ctrl-C ends it without a
-traceback. If MODULE fails, the process writes the reason into an error file. That file has torchelastic's format and
-place (TORCHELASTIC_ERROR_FILE), so under torchrun the reason appears in torchrun's own report.
+It runs MODULE and dies with its supervisor. Until MODULE installs a handler, Ctrl-C terminates it without a traceback.
+An exception is written to TORCHELASTIC_ERROR_FILE in torchelastic's format, which torchrun can also report.
 """
 
 from __future__ import annotations
@@ -25,14 +24,14 @@ from lasgd.processes.output import escape_controls
 SUPERVISOR_PID_VARIABLE = "LASGD_SUPERVISOR_PID"
 ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
 INTERRUPTED = 130
-"""Exit code of a rank, or of a command, that ended cleanly after Ctrl-C; the same as in a shell."""
+"""Exit code after a graceful stop on Ctrl-C, following the shell convention of 128 + SIGINT."""
 
 _PR_SET_PDEATHSIG = 1  # linux/prctl.h
 
 
 @dataclass(frozen=True)
 class RecordedError:
-    """The contents of a failed rank's error file."""
+    """The exception of a failed rank, as read from its error file."""
 
     kind: str
     """The exception's class name."""
@@ -43,19 +42,18 @@ class RecordedError:
 
 
 def die_with_parent(parent: int) -> None:
-    """Makes the kernel kill this process when process `parent`, which started it, ends. Linux only.
+    """Makes the kernel kill this process when its parent, whose process ID is `parent`, exits. Linux only.
 
-    What counts is the end of the *thread* that started this process, so that thread should live as long as the parent.
-    Children do not inherit this; DataLoader workers can call it in `worker_init_fn`.
+    The signal is sent when the *thread* that started this process exits. Child processes do not inherit the setting.
     """
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent:  # the parent ended before this call
+    if os.getppid() != parent:  # the parent exited before this call
         os._exit(1)
 
 
 def record_error(error: BaseException) -> None:
-    """Writes `error` into the error file, if the environment names one; never raises. Torchrun prints it as it is."""
+    """Writes `error` to the file named by TORCHELASTIC_ERROR_FILE, if that is set. Never raises."""
     path = os.environ.get(ERROR_FILE)
     if not path:
         return
@@ -75,34 +73,34 @@ def record_error(error: BaseException) -> None:
 
 
 def read_error(path: Path) -> RecordedError | None:
-    """The error that `record_error` wrote; None if the rank could not write one."""
+    """Returns the exception stored in a rank's error file, or None if the file is missing or incomplete."""
     try:
         report = json.loads(path.read_text(encoding="utf-8"))
-        ours = report["lasgd"]
+        details = report["lasgd"]
         return RecordedError(
-            ours["kind"], ours["text"], report["message"]["extraInfo"]["py_callstack"], time_s=ours["time_s"]
+            details["kind"], details["text"], report["message"]["extraInfo"]["py_callstack"], time_s=details["time_s"]
         )
     except (OSError, ValueError, KeyError, TypeError):
         return None
 
 
 def main(argv: list[str]) -> None:
-    """Runs module `argv[0]` as `__main__` with the remaining arguments, and ends the process if the module fails."""
+    """Runs module `argv[0]` as `__main__` with the remaining arguments, and exits immediately if it fails."""
     supervisor = os.environ.get(SUPERVISOR_PID_VARIABLE)
     if supervisor:
         die_with_parent(int(supervisor))
     signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # ranks run in the terminal's background, but may write to it
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # before training there is nothing to save: end without a traceback
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # before training there is nothing to save: exit without a traceback
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # the supervisor blocked SIGINT while Python started
     faulthandler.enable()
     sys.argv = list(argv)
     try:
         runpy.run_module(argv[0], run_name="__main__", alter_sys=True)
         return
-    except SystemExit as stop:
-        code = stop.code if isinstance(stop.code, int) else int(stop.code is not None)
-        if isinstance(stop.code, str):
-            print(stop.code, file=sys.stderr)
+    except SystemExit as exit_request:
+        code = exit_request.code if isinstance(exit_request.code, int) else int(exit_request.code is not None)
+        if isinstance(exit_request.code, str):
+            print(exit_request.code, file=sys.stderr)
         if code == 0:
             raise
     except BaseException as error:

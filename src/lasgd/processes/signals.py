@@ -1,9 +1,8 @@
-"""What Ctrl-C does: the first asks all ranks to end cleanly, the second ends this process at once.
+"""Context managers that control how a process reacts to Ctrl-C, SIGTERM and SIGHUP.
 
-Before training there is nothing to save, so Ctrl-C may end a command at once, by `exit_on_sigint`. Python's own answer,
-a KeyboardInterrupt wherever the process happens to be, does not: within `import numpy` or `import torch` it is
-swallowed, or becomes an ImportError. A command uses `raise_on_sigint` where it must remove something before it ends,
-such as a half unpacked archive or an emulated network.
+Before training starts there is nothing to save, so commands run under `exit_on_sigint`. KeyboardInterrupt is unreliable
+at that stage: inside `import numpy` or `import torch` it can be swallowed or turned into an ImportError. Code that must
+clean up, such as archive extraction, uses `raise_on_sigint`. Training uses `graceful_stop`.
 """
 
 from __future__ import annotations
@@ -12,65 +11,71 @@ import os
 import signal
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-"""The signals that ask a process to end."""
+
+
+@contextmanager
+def signal_handler(handler: Any, signals: Iterable[int], replaces: Any = None) -> Iterator[None]:
+    """Installs `handler` for `signals` within the block. Does nothing outside the main thread.
+
+    Ignored signals, such as SIGHUP under nohup, stay ignored. If `replaces` is given, exactly the signals that
+    currently have that handler are changed instead.
+    """
+    with ExitStack() as stack:
+        if threading.current_thread() is threading.main_thread():
+            for signum in signals:
+                previous = signal.getsignal(signum)
+                if previous is replaces or (replaces is None and previous is not signal.SIG_IGN):
+                    signal.signal(signum, handler)
+                    stack.callback(signal.signal, signum, previous)
+        yield
 
 
 def exit_on_sigint() -> AbstractContextManager[None]:
-    """Within the block, SIGINT ends the process at once; a shell then shows exit code 130.
-
-    If SIGINT is ignored or has a handler other than Python's own, nothing changes.
-    """
-    return _replacing_handler(signal.default_int_handler, signal.SIG_DFL)
+    """Makes SIGINT terminate the process within the block, unless it is ignored or has a custom handler."""
+    return signal_handler(signal.SIG_DFL, [signal.SIGINT], replaces=signal.default_int_handler)
 
 
 def raise_on_sigint() -> AbstractContextManager[None]:
-    """Within the block, SIGINT raises KeyboardInterrupt, if it would end the process outside."""
-    return _replacing_handler(signal.SIG_DFL, signal.default_int_handler)
+    """Makes SIGINT raise KeyboardInterrupt within the block, unless it is ignored or has a custom handler."""
+    return signal_handler(signal.default_int_handler, [signal.SIGINT], replaces=signal.SIG_DFL)
 
 
 @contextmanager
-def _replacing_handler(expected: Any, handler: Any) -> Iterator[None]:
-    is_expected = signal.getsignal(signal.SIGINT) is expected
-    if not is_expected or threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    signal.signal(signal.SIGINT, handler)
+def block_sigint() -> Iterator[None]:
+    """Blocks SIGINT in this thread. Processes started within the block inherit the signal mask."""
+    previous = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
         yield
     finally:
-        signal.signal(signal.SIGINT, expected)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous)
 
 
-@contextmanager
-def graceful_stop(ask: Callable[[], None], signals: Iterable[signal.Signals]) -> Iterator[None]:
-    """Within the block, the first of the `signals` calls `ask`, and a later Ctrl-C ends the process.
+class InterruptCounter:
+    """A signal handler that counts requests to stop, so that a repeated Ctrl-C can escalate.
 
-    Other signals are ignored after the first: `timeout` sends SIGTERM twice, and a closed terminal SIGHUP.
-    Signals that are ignored, such as SIGHUP under nohup, stay ignored. Only the main thread can install handlers; in
-    another thread, nothing changes.
+    SIGTERM and SIGHUP count only as the first request, because `timeout` and closing terminals send them twice.
     """
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    was_asked = False
 
-    def handle(signal_number: int, frame: object) -> None:
-        nonlocal was_asked
-        if not was_asked:
-            was_asked = True
-            ask()
-        elif signal_number == signal.SIGINT:
-            os._exit(128 + signal_number)
+    def __init__(self, on_interrupt: Callable[[int], None] = lambda count: None) -> None:
+        self.count = 0
+        self._on_interrupt = on_interrupt
 
-    before = {
-        number: signal.signal(number, handle) for number in signals if signal.getsignal(number) is not signal.SIG_IGN
-    }
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
+    def __call__(self, signum: int, frame: object) -> None:
+        """Counts the signal and calls `on_interrupt` with the new count."""
+        if signum == signal.SIGINT or not self.count:
+            self.count += 1
+            self._on_interrupt(self.count)
+
+    def install(self, signals: Iterable[int] = STOP_SIGNALS) -> AbstractContextManager[None]:
+        """Returns a context manager within which `signals` are counted instead of terminating the process."""
+        return signal_handler(self, signals)
+
+
+def graceful_stop(request_stop: Callable[[], None], signals: Iterable[int]) -> AbstractContextManager[None]:
+    """Within the block, the first of `signals` calls `request_stop`, and a later Ctrl-C exits immediately."""
+    counter = InterruptCounter(lambda count: request_stop() if count == 1 else os._exit(128 + signal.SIGINT))
+    return counter.install(signals)

@@ -1,283 +1,196 @@
-"""Starts the ranks of one machine and watches them: if one fails, all end; Ctrl-C reaches each of them exactly once.
+"""Starts and monitors the rank processes of one machine.
 
-    starting -> running -> ended                    all ranks exit with 0 or 130
-                running -> terminating -> ended     one fails: the others get SIGTERM, and some seconds later SIGKILL
-                running -> interrupting -> ended    Ctrl-C: each gets SIGINT; after a second Ctrl-C, SIGKILL
-
-Where ranks may be lost (`Supervisor.tolerate_failure`), a failure ends the others only if nothing else can follow from it.
-
-Why not torch.distributed.elastic.multiprocessing? Its `SubprocessContext` takes every exit code but 0 for a failure, so
-if a rank ended cleanly after Ctrl-C, the others would be terminated during their own clean end. It reports the first
-failure that it sees, which is often a peer's "connection closed" and not the cause. It always waits 30 s before it
-sends SIGKILL. A rank that is killed leaves its DataLoader workers behind, and a parent that is killed leaves the ranks.
+If a rank fails, the others receive SIGTERM and, a few seconds later, SIGKILL, unless `Supervisor.tolerate_failure`
+accepts the failure. The first Ctrl-C is forwarded to each rank exactly once, and the second kills all ranks.
+docs/design/0001-process-supervisor.md explains why torch.distributed.elastic.multiprocessing is not used.
 """
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
-import subprocess
-import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import FrameType
 
+from lasgd.processes.child import POLL_INTERVAL_S, ChildProcess, describe_exit, wait_stopped
 from lasgd.processes.rank_process import ERROR_FILE, INTERRUPTED, SUPERVISOR_PID_VARIABLE, RecordedError, read_error
+from lasgd.processes.signals import STOP_SIGNALS, InterruptCounter, block_sigint, signal_handler
 
-_POLL_S = 0.05
-_CAUSE_GRACE_S = 2.0  # if a rank blames another one, the time in which that one's own error may appear
+_ROOT_CAUSE_TIMEOUT_S = 2.0  # after a PeerError, how long to wait for the error of the rank that caused it
 
 
 @dataclass(frozen=True)
 class RankCommand:
-    """How to start one rank."""
+    """The command line, environment and output files of one rank process."""
 
     argv: Sequence[str]
-    environment: dict[str, str]
-    """Variables beside the supervisor's own."""
+    environment: dict[str, str]  # added to the supervisor's environment
     error_file: Path
-    log: Path | None
-    """The file for stdout and stderr; None if the rank shares the supervisor's."""
+    log: Path | None  # receives stdout and stderr; None inherits the supervisor's streams
 
 
 @dataclass(frozen=True)
 class RankExit:
-    """How one rank ended."""
+    """The exit status of one rank process, with the exception that it recorded, if any."""
 
     rank: int
-    code: int
-    """The exit code; if a signal killed the rank, minus the signal's number."""
-    time_s: float
-    """Wall-clock time of the error that the rank recorded; without one, the time at which its end was noticed."""
+    code: int  # the negated signal number if a signal killed the rank
+    time_s: float  # wall-clock time of the recorded error, or else of noticing the exit
     error: RecordedError | None
 
     @property
-    def blames_a_peer(self) -> bool:
-        """Whether the rank's error only says that another rank is lost or late, or disagrees."""
+    def is_peer_error(self) -> bool:
+        """Whether the rank failed only because another rank was lost, timed out or was configured differently."""
         return self.error is not None and self.error.kind == "PeerError"
 
     @property
     def description(self) -> str:
-        """The end of a sentence that begins with the rank."""
-        if self.error is not None:
-            return f"failed: {self.error.text.strip().partition(chr(10))[0] or self.error.kind}"
-        return f"was killed by {_signal_name(-self.code)}" if self.code < 0 else f"exited with code {self.code}"
+        """A phrase for messages, such as `was killed by SIGKILL` or `failed: out of memory`."""
+        if self.error is None:
+            return describe_exit(self.code)
+        return "failed: " + (self.error.text.strip().partition("\n")[0] or self.error.kind)
 
 
 @dataclass
 class SupervisorResult:
-    """How all ranks ended."""
+    """The exit statuses of all local ranks, and the root cause if the run failed."""
 
     ended: dict[int, RankExit] = field(default_factory=dict)
-    cause: RankExit | None = None
-    """The first failure that does not blame another rank, else the first of all; None if no rank failed."""
+    cause: RankExit | None = None  # the earliest failure, preferring those that are not a PeerError
     interrupted: bool = False
 
 
 class Supervisor:
-    """Runs the ranks within a `with` block. After the block none of their processes is left, whatever happened.
+    """A context manager that runs one process per rank and leaves none of them running on exit.
 
-    Within the block, SIGINT, SIGTERM and SIGHUP to this process count as Ctrl-C, unless they were ignored, as SIGHUP is
-    under nohup. This works in the main thread only. Each rank has its own process group, so a terminal's Ctrl-C reaches
-    only this process.
+    Within the block, SIGTERM and SIGHUP are treated like Ctrl-C. `grace_s` is the time between SIGTERM and SIGKILL.
     """
 
     def __init__(self, commands: Mapping[int, RankCommand], grace_s: float = 5.0) -> None:
-        """`commands`: by rank. `grace_s` is the time between SIGTERM and SIGKILL."""
         self.poll_callbacks: list[Callable[[], None]] = []
-        """Called some twenty times a second, as long as ranks run and none of them has failed."""
-        self.tolerate_failure: Callable[[RankExit], bool] = lambda end: False
-        """Asked once about each rank that is lost: whether the others go on without it. May `start` another one."""
+        """Functions that are called about 20 times per second while ranks are running."""
+        self.tolerate_failure: Callable[[RankExit], bool] = lambda status: False
+        """Called once per failed rank. Returns whether the other ranks continue, and may `start` a replacement."""
         self.forwards_sigterm = False
-        """SIGTERM to this process goes to the ranks, which may leave a run that others go on with."""
+        """If true, SIGTERM is forwarded unchanged, so that the local ranks leave a run that continues elsewhere."""
         self._commands, self._grace_s = dict(commands), grace_s
-        self._running: dict[int, subprocess.Popen[bytes]] = {}
-        self._outcome = SupervisorResult()
-        self._outlived: set[int] = set()
-        self._interrupts = 0
+        self._running: dict[int, ChildProcess] = {}
+        self._result = SupervisorResult()
+        self._tolerated: set[int] = set()
+        self._interrupts = InterruptCounter()
         self._is_leaving = False
-        self._previous_handlers: dict[int, object] = {}
 
     def __enter__(self) -> Supervisor:
-        self._catch_interrupts()
-        try:
+        with ExitStack() as stack:
+            stack.enter_context(signal_handler(self._handle_signal, STOP_SIGNALS))
+            stack.callback(self._wait_stopped, signal.SIGKILL)
             for rank, command in self._commands.items():
-                self._running[rank] = _start(command)
-        except BaseException:
-            self.close()
-            raise
+                self._running[rank] = _start_rank(command)
+            self._cleanup = stack.pop_all()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.close()
+        self._cleanup.close()
 
     def wait_ended(self, timeout_s: float | None = None) -> SupervisorResult:
-        """Waits until all ranks have ended. Raises TimeoutError; None sets no limit, as runs have none."""
-        deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
+        """Waits until all ranks have exited and returns their statuses. Raises TimeoutError after `timeout_s`."""
+        start_s = time.monotonic()
         first_failure_s: float | None = None
         while self._running:
-            for end in self._reap():
-                if end.code not in (0, INTERRUPTED) and self.tolerate_failure(end):
-                    self._outlived.add(end.rank)
-            if self._killed_by_hand() or self._nothing_to_wait_for():
+            for status in self._reap():
+                if status.code not in (0, INTERRUPTED) and self.tolerate_failure(status):
+                    self._tolerated.add(status.rank)
+            if self._interrupts.count and not self._result.interrupted:
+                self._result.interrupted = True
+                self._signal_all(signal.SIGINT)
+            if self._interrupts.count > 1 or self._was_interrupted_during_startup():
                 break
-            failures = self._failures()
-            if failures:
+            if failures := self._fatal_failures():
                 first_failure_s = first_failure_s or time.monotonic()
-                cause = min(failures, key=lambda end: (end.blames_a_peer, end.time_s))
-                self._outcome.cause = cause
-                if not cause.blames_a_peer or time.monotonic() - first_failure_s >= _CAUSE_GRACE_S:
+                cause = self._result.cause = min(failures, key=lambda status: (status.is_peer_error, status.time_s))
+                if not cause.is_peer_error or time.monotonic() - first_failure_s >= _ROOT_CAUSE_TIMEOUT_S:
                     break
-            if deadline_s is not None and time.monotonic() > deadline_s:
-                raise TimeoutError(f"ranks {sorted(self._running)} still run after {timeout_s} s")
+            if timeout_s is not None and time.monotonic() - start_s > timeout_s:
+                raise TimeoutError(f"ranks {sorted(self._running)} are still running after {timeout_s} s")
             if self._running:
-                for look in self.poll_callbacks:
-                    look()
-                time.sleep(_POLL_S)
-        self._terminate()
-        return self._outcome
+                for callback in self.poll_callbacks:
+                    callback()
+                time.sleep(POLL_INTERVAL_S)
+        self._wait_stopped(signal.SIGKILL if self._interrupts.count > 1 else signal.SIGTERM)
+        return self._result
 
     @property
     def is_ending(self) -> bool:
-        """Whether Ctrl-C or SIGTERM has asked all ranks to end."""
-        return self._interrupts > 0 or self._is_leaving
+        """Whether Ctrl-C or SIGTERM has requested all local ranks to stop."""
+        return self._interrupts.count > 0 or self._is_leaving
 
     def start(self, rank: int, command: RankCommand) -> None:
-        """Starts one more rank, with a number that none has had, unless all are asked to end."""
+        """Starts an additional rank under an unused rank number. Does nothing if the ranks are stopping."""
         if not self.is_ending:
             self._commands[rank] = command
-            self._running[rank] = _start(command)
+            self._running[rank] = _start_rank(command)
 
     def signal_rank(self, rank: int, signum: int) -> bool:
-        """Sends a signal to all processes of a rank. Returns False if it does not run."""
+        """Sends a signal to the process group of a rank. Returns False if the rank is not running."""
         process = self._running.get(rank)
         if process is None or process.poll() is not None:
             return False
-        _signal_group(process.pid, signum)
+        process.signal_group(signum)
         return True
 
-    def close(self) -> None:
-        """Kills ranks that still run; a second call does nothing."""
-        self._kill()
-        for signum, handler in self._previous_handlers.items():
-            signal.signal(signum, handler)  # type: ignore[arg-type]
-        self._previous_handlers.clear()
+    def _handle_signal(self, signum: int, frame: object) -> None:
+        if signum != signal.SIGTERM or not self.forwards_sigterm:
+            self._interrupts(signum, frame)  # `wait_ended` acts on the count
+        elif not self._is_leaving:
+            self._is_leaving = True
+            self._signal_all(signal.SIGTERM)
 
-    def _catch_interrupts(self) -> None:
-        if threading.current_thread() is not threading.main_thread():
-            return
-        for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            if signal.getsignal(signum) is not signal.SIG_IGN:
-                self._previous_handlers[signum] = signal.signal(signum, self._count_interrupt)
+    def _was_interrupted_during_startup(self) -> bool:
+        """Returns whether Ctrl-C killed a rank before it started training, so the others cannot stop gracefully."""
+        killed = {status.rank for status in self._result.ended.values() if status.code == -signal.SIGINT}
+        return self._result.interrupted and bool(killed - self._tolerated)
 
-    def _count_interrupt(self, signum: int, frame: FrameType | None) -> None:
-        # Only Ctrl-C counts again: `timeout` sends SIGTERM twice, and a closed terminal SIGHUP.
-        if signum == signal.SIGTERM and self.forwards_sigterm:
-            if not self._is_leaving:
-                self._is_leaving = True
-                self._signal(signal.SIGTERM)
-        elif signum == signal.SIGINT or not self._interrupts:
-            self._interrupts += 1  # the loop in `wait_ended` does the rest
-
-    def _killed_by_hand(self) -> bool:
-        """Sends SIGINT to the ranks after the first interrupt. After the second, kills them and returns True."""
-        if self._interrupts and not self._outcome.interrupted:
-            self._outcome.interrupted = True
-            self._signal(signal.SIGINT)
-        if self._interrupts > 1 and self._running:
-            self._kill()
-            return True
-        return False
-
-    def _nothing_to_wait_for(self) -> bool:
-        """Whether SIGINT killed a rank. It had not begun to train, so the others cannot agree on a clean end."""
-        killed = {end.rank for end in self._outcome.ended.values() if end.code == -signal.SIGINT}
-        return self._outcome.interrupted and bool(killed - self._outlived)
-
-    def _failures(self) -> list[RankExit]:
-        """Those that end the run: of ranks that the others do not outlive, or of all, if none has ended well."""
-        ended = self._outcome.ended.values()
-        failures = [end for end in ended if self._has_failed(end)]
-        if self._running or len(failures) < len(ended):
-            return [end for end in failures if end.rank not in self._outlived]
+    def _fatal_failures(self) -> list[RankExit]:
+        """Returns the rank failures that were not tolerated, or all of them if every rank has failed."""
+        # A forwarded signal kills a rank that has not started training yet, which is not a failure.
+        forwarded = signal.SIGINT if self._result.interrupted else signal.SIGTERM if self._is_leaving else 0
+        failures = [status for status in self._result.ended.values() if status.code not in (0, INTERRUPTED, -forwarded)]
+        if self._running or len(failures) < len(self._result.ended):
+            return [status for status in failures if status.rank not in self._tolerated]
         return failures
 
-    def _has_failed(self, end: RankExit) -> bool:
-        """SIGINT and SIGTERM kill a rank that has not begun to train. That is no failure if this process sent them."""
-        sent = -signal.SIGINT if self._outcome.interrupted else -signal.SIGTERM if self._is_leaving else 0
-        return end.code not in (0, INTERRUPTED, sent)
-
     def _reap(self) -> list[RankExit]:
-        """Notes the ranks that have ended since the last call, and returns them."""
-        found = []
+        """Records and returns the statuses of the ranks that have exited since the last call."""
+        statuses = []
         for rank, process in list(self._running.items()):
-            code = process.poll()
-            if code is not None:
+            if (code := process.poll()) is not None:
                 del self._running[rank]
-                # Kill the rank's DataLoader workers, if it left any. No other process can have this number: it is not
-                # given away while the group has members, and without members it was free for microseconds only.
-                _signal_group(process.pid, signal.SIGKILL)
+                # Kill any children that the rank left. A process group ID is not reused while the group has members.
+                process.signal_group(signal.SIGKILL)
                 error = read_error(self._commands[rank].error_file)
-                seen_s = time.time() if error is None else error.time_s
-                found.append(RankExit(rank, code, seen_s, error))
-                self._outcome.ended[rank] = found[-1]
-        return found
+                statuses.append(RankExit(rank, code, time.time() if error is None else error.time_s, error))
+                self._result.ended[rank] = statuses[-1]
+        return statuses
 
-    def _terminate(self) -> None:
-        """Sends SIGTERM, and SIGKILL to ranks that still run after the grace period or after another Ctrl-C."""
-        self._signal(signal.SIGTERM)
-        deadline_s = time.monotonic() + self._grace_s
-        interrupts = self._interrupts
-        while self._running and time.monotonic() < deadline_s and self._interrupts == interrupts:
-            self._reap()
-            if self._running:
-                time.sleep(_POLL_S)
-        self._kill()
-
-    def _kill(self) -> None:
-        for process in self._running.values():
-            _signal_group(process.pid, signal.SIGKILL)
-        for process in self._running.values():
-            with contextlib.suppress(subprocess.TimeoutExpired):  # a process may be stuck in the kernel
-                process.wait(timeout=self._grace_s)
+    def _wait_stopped(self, signum: int) -> None:
+        """Sends `signum` to all ranks, and kills those still running after the grace period or another Ctrl-C."""
+        count = self._interrupts.count
+        wait_stopped(self._running.values(), signum, self._grace_s, lambda: self._interrupts.count > count)
         self._reap()
 
-    def _signal(self, signum: int) -> None:
+    def _signal_all(self, signum: int) -> None:
         for process in self._running.values():
             process.send_signal(signum)
 
 
-def _start(command: RankCommand) -> subprocess.Popen[bytes]:
+def _start_rank(command: RankCommand) -> ChildProcess:
     command.error_file.unlink(missing_ok=True)
     environment = os.environ | command.environment
     environment |= {SUPERVISOR_PID_VARIABLE: str(os.getpid()), ERROR_FILE: str(command.error_file)}
-    # If SIGINT came while the rank's Python starts, it would end with a traceback. So the rank starts with the signal
-    # blocked, until rank_process unblocks it.
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
-    try:
-        with open(command.log, "ab") if command.log else contextlib.nullcontext() as output:
-            return subprocess.Popen(
-                command.argv,
-                env=environment,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT if output else None,
-                process_group=0,  # no new session, because Linux gives each session its own share of the cores
-            )
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
-
-
-def _signal_name(number: int) -> str:
-    try:
-        return signal.Signals(number).name
-    except ValueError:
-        return f"signal {number}"
-
-
-def _signal_group(leader: int, signum: int) -> None:
-    with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.killpg(leader, signum)
+    # SIGINT during interpreter startup would print a traceback, so it stays blocked until rank_process unblocks it.
+    # Ranks stay in this session because Linux divides CPU time between sessions first.
+    with block_sigint():
+        return ChildProcess(command.argv, command.log, env=environment, process_group=0)
