@@ -118,7 +118,7 @@ def test_the_command_line_wins_over_the_config_file(launched, tmp_path):
         ("--condition stpe=10ms", "Did you mean 'step'?"),
         ("--condition straggler=4:2x", "no rank 4 among 4 ranks"),
         ("--data digit", "Did you mean 'digits'?"),
-        ("--data ./missing", "data set './missing' is not known"),
+        ("--data ./missing", "dataset './missing' is not known"),
         ("--image-size 16", "the digits always have 8x8 pixels"),
         ("--model resnt20", "Did you mean 'resnet20'?"),
         ("--model no.such:model", "there is no module 'no'"),

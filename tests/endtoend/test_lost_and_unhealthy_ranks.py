@@ -118,7 +118,7 @@ def test_a_worker_that_is_killed_costs_no_sample_and_is_noted(tmp_path):
     for rank in record.ranks:
         assert positions(tmp_path, rank.rank) == list(range(0, rank.samples, 32))
     assert record.notes == [
-        "rank 1: a worker process that reads images was ended by SIGKILL; a new one goes on, and no sample is lost"
+        "rank 1: a data loader worker was killed by SIGKILL; it was restarted and no sample was lost"
     ]
 
 
@@ -126,7 +126,7 @@ def test_workers_that_die_again_and_again_end_all_ranks_with_the_reason(tmp_path
     with running(Ranks(*WITH_WORKERS, cwd=tmp_path, before=f"{__name__}:lose_all_workers")) as ranks:
         assert ranks.wait() == [1, 2], ranks.output(0) + ranks.output(1)
     for rank in range(2):
-        assert "3 worker processes in a row died" in ranks.output(rank)
+        assert "workers failed 3 times in a row;" in ranks.output(rank)
         assert "Traceback" not in ranks.output(rank)
 
 

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from lasgd.recipe.data.batches import validation_batches
+from lasgd.recipe.data.batches import ValidationLoader
 from lasgd.recipe.data.dataset import DEFAULT_IMAGE_SIZE, ImageData
 from lasgd.run_folder.files import atomic_write
 from lasgd.run_folder.records import EvalResult
@@ -96,7 +96,7 @@ def evaluate(
         for model in models:
             model.eval()
         at_once = max(1, min(BATCH, BATCH * DEFAULT_IMAGE_SIZE**2 // data.image_size**2))
-        with validation_batches(data, at_once, workers, device) as batches:
+        with ValidationLoader(data, at_once, workers, device) as batches:
             for images, labels in batches:
                 for model, counters in zip(models, tallies, strict=True):
                     counters.count(model(images).float(), labels)

@@ -35,7 +35,6 @@ from lasgd.processes.rank_process import INTERRUPTED, SUPERVISOR_PID_VARIABLE
 from lasgd.processes.signals import STOP_SIGNALS, graceful_stop
 from lasgd.recipe import nodes
 from lasgd.recipe.data.batches import training_batches
-from lasgd.recipe.data.pinned import PinnedBatches
 from lasgd.recipe.display.display_sink import Shown
 from lasgd.recipe.display.live import ProgressDisplay, print_summary
 from lasgd.recipe.eval_snapshots import KeptModels
@@ -219,10 +218,9 @@ class _Run:
             batch_size=self.settings.batch_size,
             position=self.state.position,
             workers=self.settings.workers,
+            pin_memory=self.device.type == "cuda",
             note=self.notes.add,
         )
-        if self.device.type == "cuda" and self.settings.workers:
-            batches = PinnedBatches(batches)
         trainer = Trainer(
             self.settings,
             self.model,

@@ -22,9 +22,8 @@ from lasgd.lab.simulator.conditions import from_condition
 from lasgd.lab.simulator.recipe_run import SimulatedRun, run_simulation
 from lasgd.lab.simulator.simulation import simulate
 from lasgd.recipe import local_step
-from lasgd.recipe.data.batches import training_batches
+from lasgd.recipe.data.batches import MultiRankBatchLoader, training_batches
 from lasgd.recipe.data.dataset import open_data
-from lasgd.recipe.data.shared_batches import MultiRankBatchLoader
 from lasgd.recipe.display.live import ProgressDisplay
 from lasgd.recipe.settings import SimulationSettings
 from lasgd.recipe.setup import make_model, make_optimizer

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from lasgd.errors import DataError
-from lasgd.recipe.data.archive import data_name, default_cache, unpacked, wait_lock
+from lasgd.recipe.data.archive import archive_stem, default_cache, unpack_cached, wait_lock
 
 FILES = {f"set/train/cat/{number}.txt": os.urandom(1500) for number in range(20)}
 
@@ -30,19 +30,19 @@ def content(folder: Path) -> dict[str, bytes]:
     ("name", "mode"), [("set.tar", "w"), ("set.tar.gz", "w:gz"), ("set.tgz", "w:gz"), ("set.tar.xz", "w:xz")]
 )
 def test_an_archive_is_unpacked_into_a_folder_named_after_it(tmp_path, name, mode):
-    folder = unpacked(make_tar(tmp_path / name, mode), tmp_path / "cache")
+    folder = unpack_cached(make_tar(tmp_path / name, mode), tmp_path / "cache")
     assert content(folder) == FILES
     assert folder.name.startswith("set-")
     assert [path.name for path in (tmp_path / "cache").iterdir()] == [folder.name]
 
 
 def test_an_archive_that_would_grow_out_of_all_proportion_is_refused_before_it_does(tmp_path, monkeypatch):
-    monkeypatch.setattr("lasgd.recipe.data.archive.ALWAYS_FINE", 10_000)
+    monkeypatch.setattr("lasgd.recipe.data.archive.MIN_SIZE_LIMIT_BYTES", 10_000)
     written = []
     monkeypatch.setattr("tarfile.TarFile.makefile", lambda tar, member, path: written.append(member.name))
     files = {"set/few": b"few", "set/zeros": bytes(1_000_000)}
-    with pytest.raises(DataError, match=r"would become more than .* with 'set/zeros'. .* unpack it by hand"):
-        unpacked(make_tar(tmp_path / "set.tar.xz", "w:xz", files), tmp_path / "cache")
+    with pytest.raises(DataError, match=r"would become more than .* with 'set/zeros'. .* unpack it manually"):
+        unpack_cached(make_tar(tmp_path / "set.tar.xz", "w:xz", files), tmp_path / "cache")
     assert written == ["set/few"]
     assert not any((tmp_path / "cache").iterdir())
 
@@ -50,13 +50,13 @@ def test_an_archive_that_would_grow_out_of_all_proportion_is_refused_before_it_d
 def test_an_archive_is_unpacked_only_once(tmp_path):
     archive = make_tar(tmp_path / "set.tar")
     seen = []
-    folders = [unpacked(archive, tmp_path / "cache", check=seen.append) for _ in range(3)]
+    folders = [unpack_cached(archive, tmp_path / "cache", check=seen.append) for _ in range(3)]
     assert len(set(folders)) == len(seen) == 1
 
 
 def test_a_changed_archive_is_unpacked_anew(tmp_path):
-    first = unpacked(make_tar(tmp_path / "set.tar"), tmp_path / "cache")
-    second = unpacked(make_tar(tmp_path / "set.tar", files={"other": b"x"}), tmp_path / "cache")
+    first = unpack_cached(make_tar(tmp_path / "set.tar"), tmp_path / "cache")
+    second = unpack_cached(make_tar(tmp_path / "set.tar", files={"other": b"x"}), tmp_path / "cache")
     assert first != second
     assert content(second) == {"other": b"x"}
 
@@ -68,7 +68,7 @@ def test_a_truncated_archive_is_refused_and_leaves_nothing_behind(tmp_path, mode
     data = archive.read_bytes()
     archive.write_bytes(data[: int(share * len(data))])
     with pytest.raises(DataError, match=r"set.tar: is .*(damaged|truncated)"):
-        unpacked(archive, tmp_path / "cache")
+        unpack_cached(archive, tmp_path / "cache")
     assert not any((tmp_path / "cache").iterdir())
 
 
@@ -78,7 +78,7 @@ def test_an_archive_cut_exactly_between_two_files_is_refused_too(tmp_path):
         boundary = tar.getmembers()[7].offset
     archive.write_bytes(archive.read_bytes()[:boundary])
     with pytest.raises(DataError, match="truncated"):
-        unpacked(archive, tmp_path / "cache")
+        unpack_cached(archive, tmp_path / "cache")
 
 
 def test_a_damaged_header_in_the_middle_is_refused(tmp_path):
@@ -89,7 +89,7 @@ def test_a_damaged_header_in_the_middle_is_refused(tmp_path):
     data[boundary : boundary + 512] = b"?" * 512
     archive.write_bytes(data)
     with pytest.raises(DataError, match=f"at byte {boundary}"):
-        unpacked(archive, tmp_path / "cache")
+        unpack_cached(archive, tmp_path / "cache")
 
 
 @pytest.mark.parametrize("mode", ["w:gz", "w:xz"])
@@ -99,21 +99,21 @@ def test_a_flipped_bit_in_a_compressed_archive_is_refused(tmp_path, mode):
     data[len(data) // 2] ^= 16
     archive.write_bytes(data)
     with pytest.raises(DataError, match="damaged"):
-        unpacked(archive, tmp_path / "cache")
+        unpack_cached(archive, tmp_path / "cache")
     assert not any((tmp_path / "cache").iterdir())
 
 
 def test_a_file_that_is_no_archive_is_refused(tmp_path):
     (tmp_path / "notes.txt").write_text("not an archive" * 100)
     with pytest.raises(DataError, match=r"notes.txt: is not a tar archive"):
-        unpacked(tmp_path / "notes.txt", tmp_path / "cache")
+        unpack_cached(tmp_path / "notes.txt", tmp_path / "cache")
 
 
 @pytest.mark.parametrize("name", ["../outside", "/absolute/../../outside"])
 def test_a_member_that_would_land_outside_is_refused(tmp_path, name):
     archive = make_tar(tmp_path / "set.tar", files={name: b"x"})
     with pytest.raises(DataError, match="a member is unsafe"):
-        unpacked(archive, tmp_path / "a" / "cache")
+        unpack_cached(archive, tmp_path / "a" / "cache")
     assert not any((tmp_path / "a" / "cache").iterdir())
 
 
@@ -123,24 +123,24 @@ def test_a_failed_or_interrupted_check_leaves_nothing_behind(tmp_path, error):
         raise error
 
     with pytest.raises(type(error)):
-        unpacked(make_tar(tmp_path / "set.tar"), tmp_path / "cache", check)
+        unpack_cached(make_tar(tmp_path / "set.tar"), tmp_path / "cache", check)
     assert not any((tmp_path / "cache").iterdir())
 
 
 def test_what_a_killed_process_left_is_cleared_away(tmp_path):
     archive = make_tar(tmp_path / "set.tar")
-    name = unpacked(archive, tmp_path / "elsewhere").name
+    name = unpack_cached(archive, tmp_path / "elsewhere").name
     left = tmp_path / "cache" / f".{name}-abc"
     left.mkdir(parents=True)
     (left / "half").write_bytes(b"x")
-    unpacked(archive, tmp_path / "cache")
+    unpack_cached(archive, tmp_path / "cache")
     assert not left.exists()
 
 
 def test_a_cache_that_cannot_be_written_is_an_error_that_names_it(tmp_path):
     (tmp_path / "cache").write_text("a file where the folder should be")
     with pytest.raises(DataError, match=r"cannot be unpacked into .*cache.*XDG_CACHE_HOME"):
-        unpacked(make_tar(tmp_path / "set.tar"), tmp_path / "cache")
+        unpack_cached(make_tar(tmp_path / "set.tar"), tmp_path / "cache")
 
 
 def test_waiting_for_the_lock_ends_with_an_error_that_names_it(tmp_path):
@@ -164,7 +164,7 @@ def _unpack_and_note(archive: Path, cache: Path, notes: Path, start) -> None:
             file.write("unpacked\n")
 
     start.wait(20)
-    assert content(unpacked(archive, cache, note)) == FILES
+    assert content(unpack_cached(archive, cache, note)) == FILES
 
 
 @pytest.mark.processes
@@ -194,4 +194,4 @@ def test_the_default_cache_follows_the_environment(monkeypatch, tmp_path):
 
 @pytest.mark.parametrize("name", ["cifar10.tar.xz", "cifar10.tgz", "cifar10.tar", "cifar10"])
 def test_a_data_set_is_named_after_its_archive(name):
-    assert data_name(Path("somewhere") / name) == "cifar10"
+    assert archive_stem(Path("somewhere") / name) == "cifar10"

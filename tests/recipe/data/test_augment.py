@@ -4,8 +4,8 @@ import torch
 from PIL import Image
 
 from lasgd.recipe.data import augment
-from lasgd.recipe.data.augment import augmenter, drawing_from, stack_images
-from lasgd.recipe.data.dataset import Scale, open_data
+from lasgd.recipe.data.augment import build_transform, seeded_rng, stack_images
+from lasgd.recipe.data.dataset import Normalization, open_data
 
 KINDS = ["shift", "shift and flip", "crop and flip", "large crop and flip"]
 
@@ -18,8 +18,8 @@ def pictures(count: int, side: int, channels: int = 3) -> list[np.ndarray]:
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_same_seed_gives_the_same_pixels_and_another_seed_others(kind):
     def draw(seed: int) -> torch.Tensor:
-        with drawing_from(seed):
-            return augmenter(kind, 16)(pictures(8, 16))
+        with seeded_rng(seed):
+            return build_transform(kind, 16)(pictures(8, 16))
 
     assert torch.equal(draw(5), draw(5))
     assert not torch.equal(draw(5), draw(6))
@@ -30,14 +30,14 @@ def test_the_training_thread_s_random_numbers_are_left_alone(kind):
     torch.manual_seed(1)
     undisturbed = torch.rand(3)
     torch.manual_seed(1)
-    with drawing_from(99):
-        augmenter(kind, 16)(pictures(2, 16))
+    with seeded_rng(99):
+        build_transform(kind, 16)(pictures(2, 16))
     assert torch.equal(torch.rand(3), undisturbed)
 
 
 def test_a_failure_inside_gives_the_generator_back_too():
     before = torch.get_rng_state()
-    with pytest.raises(ZeroDivisionError), drawing_from(1):
+    with pytest.raises(ZeroDivisionError), seeded_rng(1):
         raise ZeroDivisionError
     assert torch.equal(torch.get_rng_state(), before)
 
@@ -45,8 +45,8 @@ def test_a_failure_inside_gives_the_generator_back_too():
 @pytest.mark.parametrize(("kind", "flips"), [("shift", {False}), ("shift and flip", {False, True})])
 def test_a_shifted_image_is_a_window_of_the_zero_padded_one(kind, flips):
     images = pictures(64, 8, 1)
-    with drawing_from(3):
-        result = augmenter(kind, 8)(images)
+    with seeded_rng(3):
+        result = build_transform(kind, 8)(images)
     assert result.shape == (64, 1, 8, 8)
     assert result.dtype == torch.uint8
     seen = set()
@@ -66,8 +66,8 @@ def test_a_shifted_image_is_a_window_of_the_zero_padded_one(kind, flips):
 
 def test_images_of_different_shapes_become_parts_of_one_size():
     images = [np.full((height, width, 3), 200, np.uint8) for height, width in ((50, 70), (90, 40), (64, 64))]
-    with drawing_from(0):
-        result = augmenter("crop and flip", 32)(images)
+    with seeded_rng(0):
+        result = build_transform("crop and flip", 32)(images)
     assert result.shape == (3, 3, 32, 32)
     assert (result == 200).all(), "a part of a plain image is plain"
 
@@ -79,10 +79,10 @@ def test_a_part_of_a_photograph_is_what_pillow_alone_makes_of_the_file(tmp_path,
         (tmp_path / split / "one").mkdir(parents=True)
         photograph = Image.fromarray(noise).resize((500, 375), Image.Resampling.BICUBIC).convert(mode)
         photograph.save(tmp_path / split / "one" / "0.jpg", quality=95)
-    monkeypatch.setattr(augment, "_place", lambda *_: (20, 30, 400, 300))
+    monkeypatch.setattr(augment, "_sample_crop_box", lambda *_: (20, 30, 400, 300))
     monkeypatch.setattr(torch, "rand", lambda size: torch.ones(size))  # no flip
     data = open_data(str(tmp_path))
-    found = augmenter(data.augmentation, 224)([data.train[0][0]])[0]
+    found = build_transform(data.augmentation, 224)([data.train[0][0]])[0]
     with Image.open(tmp_path / "train/one/0.jpg") as image:
         expected = image.crop((20, 30, 420, 330)).resize((224, 224), Image.Resampling.BILINEAR)
     difference = found.permute(1, 2, 0).numpy() - np.asarray(expected, np.float32).reshape(224, 224, -1)
@@ -93,8 +93,8 @@ def test_a_part_of_a_photograph_is_what_pillow_alone_makes_of_the_file(tmp_path,
 @pytest.mark.parametrize("shape", [(500, 375), (224, 224), (3000, 2), (1, 1)])
 def test_a_part_lies_within_the_image_and_has_the_area_and_sides_that_are_asked_for(shape, least):
     width, height = shape
-    with drawing_from(0):
-        parts = np.array([augment._place(width, height, least) for _ in range(2000)])
+    with seeded_rng(0):
+        parts = np.array([augment._sample_crop_box(width, height, least) for _ in range(2000)])
     left, top, wide, high = parts.T
     assert (left >= 0).all() and (top >= 0).all() and (wide > 0).all() and (high > 0).all()
     assert (left + wide <= width).all() and (top + high <= height).all()
@@ -114,4 +114,4 @@ def test_stacking_keeps_every_pixel_and_makes_a_contiguous_copy():
 
 def test_normalising_takes_each_channel_s_own_constants():
     batch = torch.stack([torch.full((2, 2), 10), torch.full((2, 2), 20)])[None].to(torch.uint8)
-    assert Scale((8.0, 20.0), (2.0, 5.0))(batch)[0, :, 0, 0].tolist() == [1.0, 0.0]
+    assert Normalization((8.0, 20.0), (2.0, 5.0))(batch)[0, :, 0, 0].tolist() == [1.0, 0.0]

@@ -11,11 +11,11 @@ import torch
 from PIL import Image
 
 from lasgd.errors import DataError
-from lasgd.recipe.data import augment
+from lasgd.recipe.data import augment, dataset
 from lasgd.recipe.data import batches as data_module
-from lasgd.recipe.data.batches import Batch, training_batches, validation_batches
+from lasgd.recipe.data.batches import Batch, ValidationLoader, training_batches
 from lasgd.recipe.data.dataset import ImageData, open_data
-from lasgd.recipe.data.images import Fit, Listing, list_images
+from lasgd.recipe.data.images import FolderImageFiles, ImageDecoder, list_images
 
 EXAMPLES = Path(os.environ.get("LASGD_TEST_DATA", Path(__file__).parents[4] / "shared" / "data"))
 
@@ -71,7 +71,7 @@ def test_the_digits_are_split_four_to_one_in_every_class():
 def test_the_digits_are_those_of_scikit_learn():
     from sklearn.datasets import load_digits
 
-    for ours, theirs in zip(data_module._load_digits(), load_digits(return_X_y=True), strict=True):
+    for ours, theirs in zip(dataset._load_digits(), load_digits(return_X_y=True), strict=True):
         assert np.array_equal(ours, theirs)
         assert ours.dtype == theirs.dtype
 
@@ -84,7 +84,9 @@ def test_the_digits_are_split_the_same_way_every_time_and_share_no_image():
 
 def test_the_digits_are_normalised_to_zero_mean_and_unit_variance():
     data = open_data("digits")
-    values = (np.concatenate([data.train.pixels, data.val.pixels]) - data.scale.mean[0]) / data.scale.std[0]
+    values = (
+        np.concatenate([data.train.pixels, data.val.pixels]) - data.normalization.mean[0]
+    ) / data.normalization.std[0]
     assert abs(values.mean()) < 1e-3
     assert abs(values.std() - 1) < 1e-3
 
@@ -125,7 +127,7 @@ def test_an_archive_of_something_else_is_refused_and_not_kept(tmp_path):
     [
         (
             "digitz",
-            r"data set 'digitz' is not known. Known: digits. Did you mean 'digits'\? There is no file or folder",
+            r"dataset 'digitz' is not known. Known: digits. Did you mean 'digits'\? There is no file or folder",
         ),
         ("{tmp}/pet", r"There is no file or folder 'pet' in .* either. The nearest name there is '.*/pets'"),
         ("{tmp}/nowhere/pets", r"There is no folder '.*/nowhere' either"),
@@ -151,7 +153,7 @@ def test_a_folder_of_another_structure_is_refused_with_what_was_found(tmp_path):
 def test_two_data_sets_in_one_folder_are_not_chosen_between(tmp_path):
     for name in ("a", "b"):
         make_folder(tmp_path / name, train=1, val=1)
-    with pytest.raises(DataError, match=r"of which 'a', 'b' hold both"):
+    with pytest.raises(DataError, match=r"of which 'a', 'b' contain both"):
         open_data(str(tmp_path))
 
 
@@ -172,7 +174,7 @@ def test_an_empty_class_is_named(folder, split):
 def test_a_split_without_class_folders_is_refused(tmp_path):
     (tmp_path / "train").mkdir()
     (tmp_path / "val").mkdir()
-    with pytest.raises(DataError, match=r"train: holds no class folders. Expected train/<class>"):
+    with pytest.raises(DataError, match=r"train: contains no class folders. Expected train/<class>"):
         open_data(str(tmp_path))
 
 
@@ -197,13 +199,13 @@ def test_names_of_any_bytes_are_found_again_and_shown(tmp_path):
     name = os.fsencode(tmp_path) + b"/train/cat/\xff\xfe.png"
     make_folder(tmp_path, train=1, val=1)
     os.rename(tmp_path / "train" / "cat" / "0.png", name)
-    listing = Listing(tmp_path / "train", ["cat", "dog"])
+    listing = FolderImageFiles(tmp_path / "train", ["cat", "dog"])
     assert listing.path(0) == name
     assert listing.name(0) == r"train/cat/\xff\xfe.png"
 
 
 def test_a_listing_holds_no_python_object_per_file(folder):
-    listing = Listing(folder / "train", ["cat", "dog"])
+    listing = FolderImageFiles(folder / "train", ["cat", "dog"])
     attributes = [value for value in vars(listing).values() if isinstance(value, list | tuple | dict | set)]
     assert max(map(len, attributes)) == 2  # the class folders
 
@@ -226,7 +228,7 @@ def test_the_image_size_is_the_files_own_or_that_of_photographs(tmp_path, size, 
     assert (data.image_size, data.augmentation) == (expected, augmentation)
     (batch,) = batches(data, 1)
     assert batch.pixels.shape == (4, 3, expected, expected)
-    for images, labels in validation_batches(data, 2, 0):
+    for images, labels in ValidationLoader(data, 2, 0):
         assert images.shape == (len(labels), 3, expected, expected)
 
 
@@ -268,12 +270,12 @@ def test_a_large_photograph_is_decoded_at_reduced_size(tmp_path, suffix, shape):
 def test_a_small_jpeg_has_the_pixels_that_pillow_gives(monkeypatch, mode, times, how):
     file = io.BytesIO()
     picture(32 * times, 32 * times, seed=times, mode=mode).save(file, "JPEG", **how)
-    fit = Fit("square", 32, mode)
-    assert fit._jpeg_pixels(file.getvalue()) is not None
-    pixels = fit.pixels(file.getvalue())
+    fit = ImageDecoder("square", 32, mode)
+    assert fit._decode_jpeg(file.getvalue()) is not None
+    pixels = fit.decode(file.getvalue())
     assert pixels.shape == (32, 32, len(mode))
     monkeypatch.setattr("simplejpeg.is_jpeg", lambda file: False)  # so that Pillow decodes it
-    assert np.array_equal(pixels, fit.pixels(file.getvalue()))
+    assert np.array_equal(pixels, fit.decode(file.getvalue()))
 
 
 @pytest.mark.parametrize(("size", "passes", "shown"), [(128, 29, 0.35), (128, 30, 0.08), (32, 5, None)])
@@ -288,7 +290,7 @@ def test_validation_shows_the_middle_where_training_shows_parts(tmp_path, train,
     image = np.zeros((70, 140, 3), np.uint8)
     image[4:66, 39:101] = 255  # a little more than the middle 224/256 of the shorter side
     Image.fromarray(image).save(folder / "val" / "cat" / "0.png")
-    ((images, labels),) = validation_batches(open_data(str(folder), 32, augmentation), 8, 0)
+    ((images, labels),) = ValidationLoader(open_data(str(folder), 32, augmentation), 8, 0)
     assert labels.tolist() == [0, 1]
     assert torch.allclose(images[0].mean((1, 2)), torch.tensor([(1 - 0.485) / 0.229, 0.544 / 0.224, 0.594 / 0.225]))
 
@@ -306,7 +308,7 @@ def test_the_number_of_workers_changes_no_bit(tmp_path, kind):
         size = (16, 16) if kind == "small" else [(60, 44), (50, 70)]
         data = open_data(str(make_folder(tmp_path, size=size, suffix="jpg")), None if kind == "small" else 32)
     assert same(batches(data, 5, workers=0), batches(data, 5, workers=2))
-    inside, outside = (list(validation_batches(data, 100, workers)) for workers in (0, 2))
+    inside, outside = (list(ValidationLoader(data, 100, workers)) for workers in (0, 2))
     assert all(
         torch.equal(a, b) for left, right in zip(inside, outside, strict=True) for a, b in zip(left, right, strict=True)
     )
@@ -340,7 +342,7 @@ def test_making_batches_leaves_the_training_thread_s_random_numbers_alone(folder
 
 
 def test_validation_shows_every_image_once_in_order_and_unchanged(folder):
-    shown = list(validation_batches(open_data(str(folder)), 4, 0))
+    shown = list(ValidationLoader(open_data(str(folder)), 4, 0))
     assert [len(labels) for _, labels in shown] == [4, 2]
     assert torch.cat([labels for _, labels in shown]).tolist() == [0, 0, 0, 1, 1, 1]
     expected = np.asarray(Image.open(folder / "val" / "dog" / "2.png")) / 255
@@ -407,7 +409,7 @@ def test_an_unreadable_validation_image_is_left_out_and_named(folder):
     data = open_data(str(folder))
     for index in range(3):
         damage(folder / "val" / "cat" / f"{index}.png", "truncated")
-    shown = validation_batches(data, 3, 0)
+    shown = ValidationLoader(data, 3, 0)
     assert [labels.tolist() for _, labels in shown] == [[1, 1, 1]]
     assert [name.split(":")[0] for name in shown.skipped] == [f"val/cat/{index}.png" for index in range(3)]
 
@@ -422,11 +424,11 @@ def test_a_data_set_of_which_nothing_can_be_read_is_an_error(folder, workers):
     with pytest.raises(DataError, match=r"^12 training images in a row cannot be read: .*train/.*and 9 more"):
         batches(data, 1, workers=workers)
     with pytest.raises(DataError, match=r"no validation image can be read: 'val/cat/0.png"):
-        list(validation_batches(data, 4, workers))
+        list(ValidationLoader(data, 4, workers))
 
 
 def test_looking_for_a_readable_image_ends_after_a_hundred(folder, monkeypatch):
-    monkeypatch.setattr(data_module, "GIVE_UP_AFTER", 2)
+    monkeypatch.setattr(data_module, "MAX_CONSECUTIVE_UNREADABLE", 2)
     data = open_data(str(folder))
     for index in range(6):
         damage(folder / "train" / "cat" / f"{index}.png", "text")
@@ -446,7 +448,7 @@ def test_who_has_imagenet_as_it_comes_is_told_how_to_sort_it(folder):
     shutil.rmtree(folder / "val")
     (folder / "val").mkdir()
     (folder / "val" / "ILSVRC2012_val_00000001.JPEG").touch()
-    with pytest.raises(DataError, match=r"val: holds no class folders.*imagenet.md has the lines that sort them"):
+    with pytest.raises(DataError, match=r"val: contains no class folders.*imagenet.md shows how to sort them"):
         open_data(str(folder))
 
 

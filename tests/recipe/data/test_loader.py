@@ -2,14 +2,18 @@ import multiprocessing
 import os
 import select
 import signal
+import threading
 from itertools import count
+from types import SimpleNamespace
 
 import pytest
 import torch
 
 from lasgd.errors import DataError
-from lasgd.recipe.data import workers
-from lasgd.recipe.data.workers import InOrder
+from lasgd.recipe.data import loader
+from lasgd.recipe.data.batches import Batch, training_batches
+from lasgd.recipe.data.dataset import RGB, open_data
+from lasgd.recipe.data.loader import RestartingDataLoader
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
 
@@ -44,20 +48,20 @@ def workers_alive() -> list[int]:
 
 @pytest.mark.parametrize("number", [0, 1, 3])
 def test_results_come_in_order_whatever_the_number_of_workers(number):
-    with InOrder(Squares(), range(10), number) as results:
+    with RestartingDataLoader(Squares(), range(10), number) as results:
         assert list(results) == [key * key for key in range(10)]
 
 
 def test_work_is_done_by_processes_of_one_thread_each():
-    with InOrder(Pids(), range(20), 2) as results:
-        seen = set(results)
+    with RestartingDataLoader(Pids(), range(20), 2) as results:
+        seen = set(map(tuple, results))
     assert {threads for _, threads in seen} == {1}
     assert os.getpid() not in {pid for pid, _ in seen}
 
 
 @pytest.mark.parametrize("workers", [0, 2])
 def test_an_error_of_the_source_arrives_as_itself_and_in_its_place(workers):
-    results = InOrder(Squares(), count(11), workers)
+    results = RestartingDataLoader(Squares(), count(11), workers)
     assert [next(results), next(results)] == [121, 144]
     with pytest.raises(DataError, match=r"^no square for 13$"):
         next(results)
@@ -66,7 +70,7 @@ def test_an_error_of_the_source_arrives_as_itself_and_in_its_place(workers):
 
 @pytest.mark.parametrize("error", [ValueError, KeyboardInterrupt])
 def test_no_worker_outlives_a_block_that_fails(error):
-    with pytest.raises(error), InOrder(Squares(), count(20), 2) as results:
+    with pytest.raises(error), RestartingDataLoader(Squares(), count(20), 2) as results:
         next(results)
         assert len(workers_alive()) == 2
         raise error
@@ -74,7 +78,7 @@ def test_no_worker_outlives_a_block_that_fails(error):
 
 
 def test_closing_twice_is_harmless_and_ends_the_iteration():
-    results = InOrder(Squares(), count(20), 1)
+    results = RestartingDataLoader(Squares(), count(20), 1)
     next(results)
     results.close()
     results.close()
@@ -83,7 +87,7 @@ def test_closing_twice_is_harmless_and_ends_the_iteration():
 
 
 def test_workers_leave_ctrl_c_to_the_main_process():
-    with InOrder(Squares(), count(20), 2, ahead=2) as results:
+    with RestartingDataLoader(Squares(), count(20), 2, prefetch=2) as results:
         for pid in workers_alive():  # before the first result: perhaps before their first instruction, too
             os.kill(pid, signal.SIGINT)
         assert [next(results) for _ in range(20)] == [key * key for key in range(20, 40)]
@@ -92,27 +96,55 @@ def test_workers_leave_ctrl_c_to_the_main_process():
         assert [next(results) for _ in range(20)] == [key * key for key in range(40, 60)]
 
 
+@pytest.fixture
+def fake_accelerator(monkeypatch):
+    """Makes the DataLoader run its pinning thread without a GPU."""
+    monkeypatch.setattr(torch.accelerator, "is_available", lambda: True)
+    monkeypatch.setattr(torch.accelerator, "current_device_index", lambda: 0)
+    monkeypatch.setattr(torch.accelerator, "set_device_index", lambda index: None)
+
+
+def test_batches_are_pinned_before_they_are_requested(fake_accelerator, monkeypatch):
+    pinned = threading.Semaphore(0)
+    monkeypatch.setattr(torch.Tensor, "pin_memory", lambda tensor: pinned.release() or tensor.clone())
+    data, options = open_data("digits"), {"seed": 0, "rank": 0, "batch_size": 4, "position": 0}
+    with training_batches(data, workers=1, pin_memory=True, **options) as batches:
+        assert all(pinned.acquire(timeout=30) for _ in range(4))  # pixels and labels of two batches
+        batch, expected = next(batches), next(training_batches(data, workers=0, **options))
+        thread = batches._iterator._pin_memory_thread
+    assert torch.equal(batch.pixels, expected.pixels) and torch.equal(batch.labels, expected.labels)
+    assert not thread.is_alive() and not workers_alive()
+
+
+@pytest.mark.parametrize("free_bytes", [0, 2**30])
+def test_large_batches_arrive_unchanged_even_if_shared_memory_is_full(monkeypatch, free_bytes):
+    monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=free_bytes))
+    pixels = torch.randint(256, (8, 224, 224, 3), dtype=torch.uint8).permute(0, 3, 1, 2)
+    [batch] = RestartingDataLoader([Batch(pixels, torch.arange(8), 0, (), RGB)], [0], 1)
+    assert torch.equal(batch.pixels, pixels) and batch.pixels.stride() == pixels.stride()
+    assert batch.pixels.is_shared() == bool(free_bytes)
+
+
+@pytest.mark.parametrize("pin_memory", [False, True])
 @pytest.mark.parametrize("source", [Squares(), Large()])
-def test_a_worker_that_is_killed_is_replaced_and_no_result_is_lost(source):
+def test_a_killed_worker_is_restarted_and_no_item_is_lost(source, pin_memory, fake_accelerator, capfd):
     notes: list[str] = []
-    with InOrder(source, range(20, 40), 2, ahead=2, note=notes.append) as results:
+    with RestartingDataLoader(source, range(20, 40), 2, 2, pin_memory, notes.append) as results:
         seen = [next(results)]
-        for pid in workers_alive():  # one of them, with large results, in the middle of handing one over
-            os.kill(pid, signal.SIGKILL)
-            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)  # no exception comes out of the blue
+        pid = workers_alive()[0]
+        os.kill(pid, signal.SIGKILL)  # with large items, the pipe now contains part of one
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)  # SIGCHLD must not raise here
         seen += results
+    assert capfd.readouterr().err == ""
     assert seen == [source[key] for key in range(20, 40)]
-    assert (
-        notes
-        == ["a worker process that reads images was ended by SIGKILL; a new one goes on, and no sample is lost"] * 2
-    )
+    assert notes == ["a data loader worker was killed by SIGKILL; it was restarted and no sample was lost"]
     assert not workers_alive()
 
 
 def test_a_worker_that_is_stuck_is_replaced_too(monkeypatch):
-    monkeypatch.setattr(workers, "HEARTBEAT_TIMEOUT_S", 5.0)
+    monkeypatch.setattr(loader, "STALL_TIMEOUT_S", 3.0)
     notes: list[str] = []
-    with InOrder(Squares(), range(10), workers=1, ahead=1, note=notes.append) as results:
+    with RestartingDataLoader(Squares(), range(10), workers=1, prefetch=1, note=notes.append) as results:
         seen = [next(results)]
         os.kill(workers_alive()[0], signal.SIGSTOP)
         seen += results
@@ -122,26 +154,27 @@ def test_a_worker_that_is_stuck_is_replaced_too(monkeypatch):
 
 def test_workers_that_die_again_and_again_end_with_an_error():
     notes: list[str] = []
-    results = InOrder(Deadly(), count(11), 1, note=notes.append)
+    results = RestartingDataLoader(Deadly(), count(11), 1, prefetch=1, note=notes.append)
     assert [next(results), next(results)] == [121, 144]
-    with pytest.raises(DataError, match=r"3 worker processes in a row died .* SIGKILL.* too little memory .*--workers"):
+    with pytest.raises(DataError, match=r"workers failed 3 times in a row; .* SIGKILL.* too little memory .*--workers"):
         next(results)
     assert not workers_alive()
 
 
-def test_an_exception_in_a_worker_is_its_death(capfd):
-    with pytest.raises(DataError, match=r"the last one failed with exit code 1"):
-        next(InOrder(range(3), [7], 1))
-    assert "IndexError: range object index out of range" in capfd.readouterr().err
+def test_an_exception_in_a_worker_is_raised_in_the_main_process():
+    with pytest.raises(IndexError, match="range object index out of range"):
+        next(RestartingDataLoader(range(3), [7], 1))
+    assert not workers_alive()
 
 
 def test_the_training_s_generator_and_signals_are_left_alone():
     def signals() -> tuple:
-        return *map(signal.getsignal, signal.valid_signals()), signal.pthread_sigmask(signal.SIG_BLOCK, [])
+        numbers = signal.valid_signals() - {signal.SIGCHLD}  # every DataLoader installs a handler for it
+        return *map(signal.getsignal, numbers), signal.pthread_sigmask(signal.SIG_BLOCK, [])
 
     torch.manual_seed(0)
     before = torch.get_rng_state(), signals()
-    with InOrder(Squares(), count(20), 1) as results:
+    with RestartingDataLoader(Squares(), count(20), 1) as results:
         next(results)
         assert torch.equal(torch.get_rng_state(), before[0])
         assert signals() == before[1]
@@ -162,7 +195,7 @@ def test_workers_die_with_a_main_process_that_is_killed():
 
 
 def _start_workers_and_wait(sender) -> None:
-    results = InOrder(Squares(), count(20), 2)
+    results = RestartingDataLoader(Squares(), count(20), 2)
     next(results)
     sender.send(workers_alive())
     signal.pause()

@@ -49,7 +49,7 @@ def folder(tmp_path) -> Path:
     return tmp_path / "shards"
 
 
-def opened(folder: Path) -> ImageData:
+def open_image(folder: Path) -> ImageData:
     return open_data(str(folder), cache=folder.parent / "cache")
 
 
@@ -59,7 +59,7 @@ def test_they_give_the_same_batches_as_class_folders(folder, tmp_path):
         place.mkdir(parents=True, exist_ok=True)
         (place / f"{number:03}.png").write_bytes(image(number))
     found = []
-    for data in (opened(folder), opened(tmp_path / "folders")):
+    for data in (open_image(folder), open_image(tmp_path / "folders")):
         assert data.classes == ("0", "1") and (len(data.train), len(data.val)) == (16, 8)
         with training_batches(data, seed=3, rank=0, batch_size=5, position=0, workers=0) as batches:
             found.append([next(batches) for _ in range(5)])
@@ -69,27 +69,27 @@ def test_they_give_the_same_batches_as_class_folders(folder, tmp_path):
 
 def test_the_index_is_made_once_and_again_where_a_shard_has_changed(folder, monkeypatch):
     read = []
-    images_in = shards_module._images_in
-    monkeypatch.setattr(shards_module, "_images_in", lambda path: read.append(path.name) or images_in(path))
-    first, again = opened(folder), opened(folder)
+    images_in = shards_module._scan_shard
+    monkeypatch.setattr(shards_module, "_scan_shard", lambda path: read.append(path.name) or images_in(path))
+    first, again = open_image(folder), open_image(folder)
     assert sorted(read) == ["set-train-0.tar", "set-train-1.tar", "set-validation-0.tar"]
     assert descriptions(first) == descriptions(again)
     pack(folder / "set-validation-0.tar", examples(16) | examples(24))
-    assert len(opened(folder).val) == 16
+    assert len(open_image(folder).val) == 16
     assert read[3:] == ["set-validation-0.tar"]
 
 
 def test_an_index_that_is_damaged_is_made_anew(folder, tmp_path):
-    opened(folder)
+    open_image(folder)
     for kept in (tmp_path / "cache").iterdir():
         kept.write_bytes(kept.read_bytes()[:99])
-    assert len(opened(folder).train) == 16
+    assert len(open_image(folder).train) == 16
     assert all(kept.stat().st_size > 99 for kept in (tmp_path / "cache").iterdir())
 
 
 def test_without_a_place_for_the_index_it_works_too(folder, tmp_path):
     (tmp_path / "cache").write_bytes(b"a file where the folder should be")
-    assert len(opened(folder).train) == 16
+    assert len(open_image(folder).train) == 16
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,7 @@ def test_without_a_place_for_the_index_it_works_too(folder, tmp_path):
     [
         ({"0.png": image(0)}, "w", r"set-train-0.tar: 0.png has no label: there is no 0.cls"),
         ({"0.png": image(0), "0.cls": b"cat"}, "w", r"set-train-0.tar: 0.cls: expected the number .* found b'cat'"),
-        ({"0.png": image(0), "0.cls": b"1440764"}, "w", r"the number of a class, from 0 to 99,999, found b'1440764'"),
+        ({"0.png": image(0), "0.cls": b"1440764"}, "w", r"a class index from 0 to 99,999, found b'1440764'"),
         (examples(0), "w:gz", r"set-train-0.tar: cannot be read as a shard, which is a tar file without compression"),
         (examples(0, lambda number: 0), "w", r"need the same classes, but train lacks '1'"),
         ({"notes.txt": b"nothing"}, "w", r"the shards hold no images"),
@@ -107,7 +107,7 @@ def test_what_cannot_be_read_is_named(folder, files, mode, words):
     (folder / "set-train-1.tar").unlink()
     pack(folder / "set-train-0.tar", files, mode)
     with pytest.raises(DataError, match=words):
-        opened(folder)
+        open_image(folder)
 
 
 def test_a_folder_without_shards_of_both_splits_is_refused(folder):
@@ -115,13 +115,13 @@ def test_a_folder_without_shards_of_both_splits_is_refused(folder):
     with pytest.raises(
         DataError, match=r"with 'val' as a word in their names; none has 'val'. Found 'set-train-0.tar'"
     ):
-        opened(folder)
+        open_image(folder)
 
 
 def test_a_split_is_known_by_the_beginning_of_a_word_and_an_image_by_its_own_name(folder):
     (folder / "set-train-1.tar").unlink()
     pack(folder / "retrieval-train-1.tar", examples(8) | {"008.mask.png": b"no image of its own"})
-    data = opened(folder)
+    data = open_image(folder)
     assert (len(data.train), len(data.val)) == (16, 8)
     assert data.train[4][0].shape == (16, 16, 3)
 
@@ -132,7 +132,7 @@ def test_damage_in_the_middle_of_a_shard_is_not_taken_for_its_end(folder):
     content[1024 * 3 : 1024 * 3 + 512] = b"x" * 512
     shard.write_bytes(content)
     with pytest.raises(DataError, match=r"set-train-1.tar: cannot be read as a shard"):
-        opened(folder)
+        open_image(folder)
 
 
 def test_an_archive_beside_what_was_in_it_does_not_matter(tmp_path):
@@ -141,12 +141,12 @@ def test_an_archive_beside_what_was_in_it_does_not_matter(tmp_path):
         place.mkdir(parents=True)
         (place / "0.png").write_bytes(image(0))
     pack(tmp_path / "data" / "tiny.tar", {"tiny/train/cat/0.png": image(0)})
-    assert opened(tmp_path / "data").classes == ("cat",)
+    assert open_image(tmp_path / "data").classes == ("cat",)
 
 
 def test_an_image_whose_shard_was_cut_off_is_named(folder):
-    data = opened(folder)
+    data = open_image(folder)
     shard = folder / "set-train-1.tar"
     shard.write_bytes(shard.read_bytes()[:520])
-    with pytest.raises(DataError, match=r"set-train-1.tar/008.png: is cut off, because its shard ends too early"):
+    with pytest.raises(DataError, match=r"set-train-1.tar/008.png: is truncated because its shard ends too early"):
         data.train[4]

@@ -37,9 +37,8 @@ from lasgd.processes.cores import usable_cores
 from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.signals import STOP_SIGNALS, graceful_stop
 from lasgd.recipe import local_step
-from lasgd.recipe.data.batches import Batch
+from lasgd.recipe.data.batches import Batch, MultiRankBatchLoader
 from lasgd.recipe.data.dataset import ImageData
-from lasgd.recipe.data.shared_batches import MultiRankBatchLoader
 from lasgd.recipe.display.live import ProgressDisplay, print_summary
 from lasgd.recipe.display.progress_view import ProgressState
 from lasgd.recipe.evaluation import EvalSnapshot, EvalSnapshotStore

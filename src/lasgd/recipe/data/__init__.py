@@ -1,1 +1,1 @@
-"""The images of a run: found in folders or archives, decoded, augmented and delivered as batches."""
+"""Image datasets: listing, decoding, augmentation and batch loading."""

@@ -1,14 +1,13 @@
-"""Unpacks a tar archive of images once, into a cache folder, even if several ranks ask for it at the same moment.
+"""Unpacks a tar archive of images into a cache folder exactly once, even if several ranks request it concurrently.
 
-1. The folder's name holds a digest of the archive's path, size and time of change, so a changed archive is unpacked
-   again.
-2. The process that gets the lock unpacks into a hidden folder and then renames it. A folder with the final name is
-   therefore complete, and the processes that waited for the lock find it.
-3. After an error the hidden folder is removed. If a process is killed, the next one that gets the lock removes it.
+1. The folder name includes a digest of the archive's path, size and mtime, so a modified archive is unpacked again.
+2. The lock holder unpacks into a temporary folder and then renames it, so a folder with the final name is complete.
+3. The temporary folder is removed after an error. If the process is killed, the next lock holder removes it.
 """
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import lzma
 import os
@@ -24,39 +23,37 @@ from pathlib import Path
 from lasgd.errors import ConfigurationError, DataError
 
 LOCK_TIMEOUT_S = 600.0
-MAX_GROWTH, ALWAYS_FINE = 50, 100 * 10**6
-"""An archive may grow by this factor when it is unpacked, or to this many bytes. Images hardly shrink when packed."""
+MAX_GROWTH, MIN_SIZE_LIMIT_BYTES = 50, 100 * 10**6
+"""Guard against decompression bombs: an archive may expand by this factor or to this many bytes, whichever is more."""
 
 
 def default_cache() -> Path:
-    """The folder for unpacked archives: $XDG_CACHE_HOME/lasgd, else ~/.cache/lasgd."""
+    """Returns the dataset cache folder: $XDG_CACHE_HOME/lasgd, or ~/.cache/lasgd."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "lasgd"
 
 
-def data_name(archive: Path) -> str:
-    """The archive's name without .tar, .tar.xz, .tgz and the like: `cifar10` for cifar10.tar.xz."""
+def archive_stem(archive: Path) -> str:
+    """Returns the file name of an archive without its suffixes, such as `cifar10` for cifar10.tar.xz."""
     name = archive.name
     for suffix in (".gz", ".xz", ".bz2", ".tar", ".tgz", ".txz"):
         name = name.removesuffix(suffix)
     return name or archive.name
 
 
-def unpacked(
+def unpack_cached(
     archive: Path,
     cache: Path | None = None,
     check: Callable[[Path], object] = lambda folder: None,
     timeout_s: float = LOCK_TIMEOUT_S,
 ) -> Path:
-    """The folder with the content of `archive`, unpacked now or by an earlier call.
+    """Returns the cache folder with the contents of `archive`, unpacking it first if necessary.
 
-    `check` is called with the unpacked folder; if it raises an error, nothing is kept and the error is passed on.
-
-    Raises DataError where the archive is damaged or of another kind, where a file in it would land outside the folder,
-    where the cache cannot be written, and where another process holds the lock for longer than `timeout_s`.
+    `check` validates a newly unpacked folder; if it raises, nothing is cached. Raises DataError if the archive is
+    damaged or unsafe, if the cache is not writable, or if another process holds the lock for more than `timeout_s`.
     """
     stat = archive.stat()
     identity = f"{archive.resolve()}\0{stat.st_size}\0{stat.st_mtime_ns}"
-    name = f"{data_name(archive)}-{hashlib.sha256(identity.encode(errors='surrogateescape')).hexdigest()[:16]}"
+    name = f"{archive_stem(archive)}-{hashlib.sha256(identity.encode(errors='surrogateescape')).hexdigest()[:16]}"
     cache = cache or default_cache()
     target = cache / name
     if target.is_dir():
@@ -68,7 +65,7 @@ def unpacked(
                 _unpack(archive, target, check)
     except OSError as error:
         raise DataError(
-            f"{archive}: cannot be unpacked into {cache}: {error}. Make room or make it writable, or choose another "
+            f"{archive}: cannot be unpacked into {cache}: {error}. Free space or make it writable, or choose another "
             "cache folder with the environment variable XDG_CACHE_HOME."
         ) from error
     return target
@@ -76,25 +73,25 @@ def unpacked(
 
 def _unpack(archive: Path, target: Path, check: Callable[[Path], object]) -> None:
     if not hasattr(tarfile, "data_filter"):
-        raise ConfigurationError("unpacking an archive safely needs Python 3.11.4 or newer; unpack it by hand instead")
+        raise ConfigurationError("unpacking an archive safely needs Python 3.11.4 or newer; unpack it manually")
     prefix = f".{target.name}-"
     for stale in target.parent.glob(f"{prefix}*"):
         shutil.rmtree(stale, ignore_errors=True)
-    hidden = Path(tempfile.mkdtemp(prefix=prefix, dir=target.parent))
+    temporary = Path(tempfile.mkdtemp(prefix=prefix, dir=target.parent))
     try:
-        _extract(archive, hidden)
-        check(hidden)
-        hidden.rename(target)
-    except BaseException:  # a KeyboardInterrupt leaves nothing behind either
-        shutil.rmtree(hidden, ignore_errors=True)
+        _extract(archive, temporary)
+        check(temporary)
+        temporary.rename(target)
+    except BaseException:  # also clean up after KeyboardInterrupt
+        shutil.rmtree(temporary, ignore_errors=True)
         raise
 
 
 def _extract(archive: Path, folder: Path) -> None:
     try:
         with tarfile.open(archive, tarinfo=StrictTarInfo) as tar:
-            tar.extractall(folder, filter=_safe_and_small(archive))
-            while tar.fileobj and tar.fileobj.read(2**20):  # to the end, where decompressors compare their checksums
+            tar.extractall(folder, filter=_member_filter(archive))
+            while tar.fileobj and tar.fileobj.read(2**20):  # decompressors verify their checksum at the end
                 pass
     except tarfile.FilterError as error:
         raise DataError(f"{archive}: refused, because a member is unsafe: {error}") from error
@@ -104,38 +101,37 @@ def _extract(archive: Path, folder: Path) -> None:
             ".tar.gz, .tar.bz2 or .tar.xz. If it is one of these, download it again."
         ) from error
     except OSError as error:
-        # Decompressors report damage as an OSError without a number; a full disk or a missing right has one.
+        # Decompressors report damage as an OSError without errno, unlike a full disk or a permission error.
         if error.errno is None:
             raise DataError(f"{archive}: is damaged ({_first_line(error)}); download it again.") from error
         raise
 
 
-def _safe_and_small(archive: Path) -> Callable[[tarfile.TarInfo, str], tarfile.TarInfo | None]:
-    """A filter for members: raises DataError before one is written that makes the whole too large."""
-    packed = archive.stat().st_size
-    most = max(MAX_GROWTH * packed, ALWAYS_FINE)
+def _member_filter(archive: Path) -> Callable[[tarfile.TarInfo, str], tarfile.TarInfo | None]:
+    """Returns a tarfile extraction filter that rejects unsafe members and archives that expand too much."""
+    archive_bytes = archive.stat().st_size
+    max_bytes = max(MAX_GROWTH * archive_bytes, MIN_SIZE_LIMIT_BYTES)
 
-    def checked(member: tarfile.TarInfo, path: str) -> tarfile.TarInfo | None:
-        if member.offset_data + member.size > most:
+    def check_member(member: tarfile.TarInfo, path: str) -> tarfile.TarInfo | None:
+        if member.offset_data + member.size > max_bytes:
             raise DataError(
-                f"{archive}: refused, because its {packed / 1e6:,.1f} MB would become more than {most / 1e6:,.0f} MB, "
-                f"with {member.name!r}. If it is right that it grows so much, unpack it by hand and name the folder in "
-                "its place."
+                f"{archive}: refused, because its {archive_bytes / 1e6:,.1f} MB would become more than "
+                f"{max_bytes / 1e6:,.0f} MB, with {member.name!r}. If that is expected, unpack it manually."
             )
         return tarfile.data_filter(member, path)
 
-    return checked
+    return check_member
 
 
 class StrictTarInfo(tarfile.TarInfo):
-    """Raises an error for damage between two files in the archive, which tarfile would take for the end of it."""
+    """A TarInfo that raises on a corrupt member header, which tarfile would treat as the end of the archive."""
 
     @classmethod
     def fromtarfile(cls, tarfile_: tarfile.TarFile) -> tarfile.TarInfo:  # type: ignore[override]
-        """The next file, as tarfile asks for it. Raises ReadError."""
+        """Reads the next member header from the archive. Raises ReadError if it is corrupt."""
         try:
             return super().fromtarfile(tarfile_)
-        except tarfile.EOFHeaderError:  # type: ignore[attr-defined]  # the proper end: a block of zeros
+        except tarfile.EOFHeaderError:  # type: ignore[attr-defined]  # the regular end marker, a block of zeros
             raise
         except tarfile.HeaderError as error:
             raise tarfile.ReadError(f"{error} at byte {tarfile_.offset}") from error
@@ -143,42 +139,30 @@ class StrictTarInfo(tarfile.TarInfo):
 
 @contextmanager
 def wait_lock(path: Path, timeout_s: float) -> Iterator[None]:
-    """Holds an exclusive lock between processes. The lock file is removed when the last process is done with it.
+    """Holds an exclusive inter-process file lock within the block. Raises DataError after waiting for `timeout_s`."""
 
-    Raises DataError where another process holds the lock for longer than `timeout_s`.
-    """
-    import fcntl
-
-    release_process_group = time.monotonic() + timeout_s
+    deadline_s = time.monotonic() + timeout_s
     while True:
-        file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
-        try:
-            while True:
-                try:
-                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    break
-                except BlockingIOError:
-                    if time.monotonic() > release_process_group:
-                        raise DataError(
-                            f"{path}: another process has been unpacking for {timeout_s:.0f} s. If it is stuck, end "
-                            "it; or unpack the archive by hand and name the folder in its place."
-                        ) from None
-                    time.sleep(0.05)
-            # The previous holder has removed the file. A lock on a removed file excludes nobody, so try again.
-            if _same_file(file, path):
+        with open(os.open(path, os.O_RDWR | os.O_CREAT, 0o600)) as file:
+            if _try_lock(file.fileno(), path):
                 try:
                     yield
                 finally:
                     path.unlink(missing_ok=True)
                 return
-        finally:
-            os.close(file)
+        if time.monotonic() > deadline_s:
+            raise DataError(
+                f"{path}: another process has been unpacking for {timeout_s:.0f} s. Stop it if it is stuck, or unpack "
+                "the archive manually and pass the folder instead."
+            )
+        time.sleep(0.05)
 
 
-def _same_file(file: int, path: Path) -> bool:
+def _try_lock(file: int, path: Path) -> bool:
     try:
-        return os.path.samestat(os.fstat(file), path.stat())
-    except FileNotFoundError:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return os.path.samestat(os.fstat(file), path.stat())  # the previous holder may have removed the locked file
+    except (BlockingIOError, FileNotFoundError):
         return False
 
 

@@ -1,99 +1,67 @@
-"""Opens a data set and delivers its batches, which depend on seed, rank and position alone.
-
-`open_data` finds the images and decides their size, channels and augmentation. `training_batches` and
-`validation_batches` deliver them. images.py lists and decodes files, archive.py unpacks archives, order.py says which
-image comes when, and workers.py runs the worker processes.
-"""
+"""Training and validation batches. A training batch depends only on the seed, the rank and the sample position."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager
-from dataclasses import dataclass
+import shutil
+import sys
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass, replace
 from itertools import count
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils.data import Dataset
 
 from lasgd.errors import DataError
 from lasgd.processes.output import escape_controls
-from lasgd.recipe.data import augment
-from lasgd.recipe.data import sample_order as order
-from lasgd.recipe.data.dataset import ImageData, Scale
-from lasgd.recipe.data.images import (
-    Images,
-    Label,
-    Pixels,
-    some,
-)
-from lasgd.recipe.data.workers import InOrder
+from lasgd.recipe.data import augment, sample_order
+from lasgd.recipe.data.dataset import ImageData, Normalization
+from lasgd.recipe.data.images import Images, Label, Pixels, format_names
+from lasgd.recipe.data.loader import RestartingDataLoader
 
-GIVE_UP_AFTER = 100  # unreadable images in a row
-PIPED_BYTES = 2**20  # larger batches travel from the worker in shared memory
-PREFETCHED_BYTES = 64 * 2**20  # about the most that one worker prepares ahead
+MAX_CONSECUTIVE_UNREADABLE = 100
+MAX_PIPED_BYTES = 2**20  # larger batches are sent from the worker in shared memory
+MAX_PREFETCH_BYTES = 64 * 2**20  # per worker, approximately
 
 
 @dataclass(frozen=True)
 class Batch:
-    """A batch of one rank. The receiver owns the tensors.
-
-    Images travel as bytes, and become floats on the device that trains: there it is quicker, and less is copied.
-    """
+    """A batch of uint8 images and labels. Conversion to float happens on the training device, to copy fewer bytes."""
 
     pixels: Tensor  # (B, C, H, W) uint8
     labels: Tensor  # (B,) int64
-    position: int
-    """How many samples the rank had drawn before this batch since the start of the run."""
-    skipped: tuple[str, ...]
-    """Files that could not be read and were replaced by the next one, each with the reason."""
-    scale: Scale
+    position: int  # number of samples that the rank drew before this batch
+    skipped: tuple[str, ...]  # names of unreadable files, each with the reason
+    normalization: Normalization
 
     def on(self, device: torch.device | str) -> tuple[Tensor, Tensor]:
-        """Copies the images (B, C, H, W) float32, normalised, and the labels (B,) int64 to `device`."""
-        return self.scale(self.pixels.to(device, non_blocking=True)), self.labels.to(device, non_blocking=True)
+        """Returns the normalized float32 images and the labels on `device`."""
+        return self.normalization(self.pixels.to(device, non_blocking=True)), self.labels.to(device, non_blocking=True)
+
+    def pin_memory(self) -> Batch:
+        """Returns a copy of the batch in pinned memory. Called by the DataLoader's pinning thread."""
+        return replace(self, pixels=self.pixels.pin_memory(), labels=self.labels.pin_memory())
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Sends large batches from the worker in shared memory, and small ones through a pipe, which is quicker."""
-        rest = (self.position, self.skipped, self.scale)
-        if self.pixels.nbytes > PIPED_BYTES:
-            return Batch, (self.pixels, self.labels, *rest)
-        return _from_arrays, (self.pixels.numpy(), self.labels.numpy(), *rest)
+        """Pickles a small batch by value, which is faster, and a large one as shared memory if /dev/shm has space."""
+        fields = (self.labels.numpy(), self.position, self.skipped, self.normalization)
+        if self.pixels.nbytes <= MAX_PIPED_BYTES:
+            return _rebuild_batch, (self.pixels.numpy(), None, *fields)
+        with suppress(OSError, RuntimeError):  # other workers compete for the space
+            if sys.platform != "linux" or shutil.disk_usage("/dev/shm").free > 4 * self.pixels.nbytes:
+                return _rebuild_batch, (self.pixels.share_memory_(), None, *fields)
+        return _rebuild_batch, (self.pixels.numpy(), self.pixels.stride(), *fields)
 
 
-def _from_arrays(pixels: np.ndarray, labels: np.ndarray, *rest: Any) -> Batch:
-    return Batch(torch.from_numpy(pixels), torch.from_numpy(labels), *rest)
-
-
-class ValidationBatches(AbstractContextManager["ValidationBatches"]):
-    """An iterator over the validation images in order, made by `validation_batches`."""
-
-    def __init__(self, batches: InOrder[Batch], device: torch.device | str) -> None:
-        self.skipped: tuple[str, ...] = ()
-        """The files that have been left out so far because they could not be read, each with the reason."""
-        self._batches, self._device = batches, device
-        self._any_readable = False
-
-    def __iter__(self) -> ValidationBatches:
-        return self
-
-    def __next__(self) -> tuple[Tensor, Tensor]:
-        for batch in self._batches:
-            self.skipped += batch.skipped
-            if len(batch.labels):
-                self._any_readable = True
-                return batch.on(self._device)
-        if self.skipped and not self._any_readable:
-            raise DataError(f"no validation image can be read: {some(self.skipped, 3)}.")
-        raise StopIteration
-
-    def close(self) -> None:
-        """Ends the workers; needed only if the iteration stops early. May be called twice."""
-        self._batches.close()
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
+def _rebuild_batch(array: Any, stride: tuple[int, ...] | None, labels: np.ndarray, *fields: Any) -> Batch:
+    pixels = torch.as_tensor(array)
+    if stride is not None:  # the memory format selects the convolution kernels, so it must not depend on free space
+        pixels = pixels.new_empty_strided(pixels.shape, stride).copy_(pixels)
+    return Batch(pixels, torch.from_numpy(labels), *fields)
 
 
 def training_batches(
@@ -104,97 +72,154 @@ def training_batches(
     batch_size: int,
     position: int,
     workers: int,
-    note: Callable[[str], None] = lambda text: None,
-) -> InOrder[Batch]:
-    """An endless iterator over the batches of `rank`, which has drawn `position` samples so far. Close it after use.
+    pin_memory: bool = False,
+    note: Callable[[str], None] = lambda message: None,
+) -> RestartingDataLoader[Batch]:
+    """Returns an endless iterator over the batches of `rank`, starting after `position` samples. Close it after use.
 
-    Order and augmentation depend on seed, rank and position alone, and not on `workers` or on whether a run was
-    resumed. An image that cannot be read is replaced by the next readable one and named in `Batch.skipped`. `note` is
-    called with a message when a worker has died and been replaced.
-
-    The iterator raises DataError where 100 images in a row cannot be read, or where workers die again and again.
+    An unreadable image is replaced by the next readable one and listed in `Batch.skipped`. `note` receives a message
+    when a worker is restarted. The iterator raises DataError after 100 consecutive unreadable images.
     """
-    augment.augmenter(data.augmentation, data.image_size)  # so that kornia is imported once, not in each worker
-    source = TrainingBatchDataset(data, seed, rank, batch_size)
-    return InOrder(source, count(position, batch_size), workers, ahead=batches_ahead(data, batch_size), note=note)
+    dataset = TrainingBatchDataset(data, seed, rank, batch_size)
+    prefetch = _prefetch_factor(data, batch_size)
+    return RestartingDataLoader(dataset, count(position, batch_size), workers, prefetch, pin_memory, note)
 
 
-def validation_batches(
-    data: ImageData, batch_size: int, workers: int, device: torch.device | str = "cpu"
-) -> ValidationBatches:
-    """All validation images once, in order, on `device`: (B, C, H, W) float32, normalised, and their labels (B,) int64.
-
-    Images that cannot be read are left out of their batches and named in `skipped`. The iterator raises DataError where
-    none can be read, or where workers die again and again.
-    """
-    source = _ValidationSource(data, batch_size)
-    return ValidationBatches(
-        InOrder(source, range(0, len(data.val), batch_size), workers, ahead=batches_ahead(data, batch_size)), device
-    )
-
-
-def batches_ahead(data: ImageData, batch_size: int) -> int:
-    """How many batches a worker prepares before they are asked for."""
-    batch_bytes = batch_size * data.channels * data.image_size**2
-    return max(2, min(8, PREFETCHED_BYTES // batch_bytes))
-
-
-@dataclass(frozen=True)
-class TrainingBatchDataset:
-    """Makes the batch of a rank that begins at a given position."""
+@dataclass
+class TrainingBatchDataset(Dataset[Batch | DataError]):
+    """A map-style dataset of one rank's augmented training batches, indexed by the position of their first sample."""
 
     data: ImageData
     seed: int
     rank: int
     batch_size: int
 
-    def __getitem__(self, position: int) -> Batch | DataError:
+    def __post_init__(self) -> None:
+        augment.build_transform(self.data.augmentation, self.data.image_size)  # imports kornia before workers fork
+
+    def __getitem__(self, index: int) -> Batch | DataError:
         skipped: list[str] = []
+        indices = sample_order.sample_indices(len(self.data.train), self.seed, self.rank, index, self.batch_size)
         try:
-            drawn = order.indices(len(self.data.train), self.seed, self.rank, begin=position, count=self.batch_size)
-            examples = [_readable(self.data.train, index, skipped) for index in drawn]
+            examples = [_next_readable(self.data.train, image_index, skipped) for image_index in indices]
         except DataError as error:
-            return error  # raising it would end the worker
-        with augment.drawing_from(order.seed_of(order.AUGMENTATION, self.seed, self.rank, position)):
-            images = augment.augmenter(self.data.augmentation, self.data.image_size)([image for image, _ in examples])
-        return _batch(self.data, images, [label for _, label in examples], position, skipped)
+            return error
+        transform = augment.build_transform(self.data.augmentation, self.data.image_size)
+        with augment.seeded_rng(sample_order.derive_seed(sample_order.AUGMENTATION, self.seed, self.rank, index)):
+            return _collate(self.data, examples, transform, index, skipped)
 
 
-@dataclass(frozen=True)
-class _ValidationSource:
+class MultiRankBatchLoader:
+    """Loads the training batches of all simulated ranks with one shared pool of workers. Not thread-safe.
+
+    Each rank gets the same batches as in a real run. One batch per rank is prefetched, in the order of requests.
+    """
+
+    def __init__(
+        self,
+        data: ImageData,
+        *,
+        seed: int,
+        ranks: int,
+        batch_size: int,
+        workers: int,
+        note: Callable[[str], None] = lambda message: None,
+    ):
+        self._batch_size = batch_size
+        self._positions = [0] * ranks
+        self._requests = deque((rank, 0) for rank in range(ranks))  # (rank, position), not yet sent to a worker
+        self._loaded: dict[tuple[int, int], Batch] = {}
+        dataset = _MultiRankDataset([TrainingBatchDataset(data, seed, rank, batch_size) for rank in range(ranks)])
+        indices = (self._requests.popleft() if self._requests else None for _ in count())
+        workers = min(workers, ranks)
+        prefetch = min(_prefetch_factor(data, batch_size), ranks // max(1, workers))
+        self._loader = RestartingDataLoader(dataset, indices, workers, prefetch, note=note)
+
+    def take(self, rank: int) -> Batch:
+        """Returns the next batch of `rank`. Raises DataError if the images cannot be read."""
+        index = rank, self._positions[rank]
+        self._positions[rank] += self._batch_size
+        self._requests.append((rank, self._positions[rank]))
+        while index not in self._loaded:
+            self._loaded.update(next(self._loader))
+        return self._loaded.pop(index)
+
+    def close(self) -> None:
+        """Stops the workers. Safe to call more than once."""
+        self._loader.close()
+
+
+@dataclass
+class _MultiRankDataset(Dataset[Any]):
+    """Maps an index (rank, position) to {index: batch}. The index None, sent when no batch is needed, maps to {}."""
+
+    datasets: list[TrainingBatchDataset]
+
+    def __getitem__(self, index: tuple[int, int] | None) -> Any:
+        if index is None:
+            return {}
+        batch = self.datasets[index[0]][index[1]]
+        return batch if isinstance(batch, DataError) else {index: batch}
+
+
+class ValidationLoader(AbstractContextManager["ValidationLoader"]):
+    """Iterates once over the validation set, in order, yielding normalized images and labels on `device`.
+
+    Unreadable images are omitted and listed in `skipped`. Raises DataError if no image can be read.
+    """
+
+    def __init__(self, data: ImageData, batch_size: int, workers: int, device: torch.device | str = "cpu") -> None:
+        self.skipped: tuple[str, ...] = ()
+        self._device, self._num_images = device, len(data.val)
+        dataset, indices = _ValidationBatchDataset(data, batch_size), range(0, len(data.val), batch_size)
+        self._loader = RestartingDataLoader(dataset, indices, workers, _prefetch_factor(data, batch_size))
+
+    def __iter__(self) -> Iterator[tuple[Tensor, Tensor]]:
+        for batch in self._loader:
+            self.skipped += batch.skipped
+            if len(batch.labels):
+                yield batch.on(self._device)
+        if len(self.skipped) == self._num_images > 0:
+            raise DataError(f"no validation image can be read: {format_names(self.skipped, 3)}.")
+
+    def __exit__(self, *_: object) -> None:
+        self._loader.close()
+
+
+@dataclass
+class _ValidationBatchDataset(Dataset[Batch]):
     data: ImageData
     batch_size: int
 
-    def __getitem__(self, begin: int) -> Batch:
-        examples: list[tuple[Pixels, Label]] = []
-        skipped: list[str] = []
-        for index in range(begin, min(begin + self.batch_size, len(self.data.val))):
+    def __getitem__(self, index: int) -> Batch:
+        examples, skipped = [], []
+        for image_index in range(index, min(index + self.batch_size, len(self.data.val))):
             try:
-                examples.append(self.data.val[index])
+                examples.append(self.data.val[image_index])
             except DataError as error:
                 skipped.append(str(error))
-        pixels = (
-            augment.stack_images([image for image, _ in examples])
-            if examples
-            else torch.empty(0, self.data.channels, 1, 1, dtype=torch.uint8)
-        )
-        return _batch(self.data, pixels, [label for _, label in examples], position=begin, skipped=skipped)
+        return _collate(self.data, examples, augment.stack_images, index, skipped)
 
 
-def _batch(data: ImageData, pixels: Tensor, labels: list[Label], position: int, skipped: list[str]) -> Batch:
-    named = tuple(map(escape_controls, skipped))  # the names of files may be no text
-    return Batch(pixels, torch.tensor(labels, dtype=torch.int64), position, named, data.scale)
+def _prefetch_factor(data: ImageData, batch_size: int) -> int:
+    batch_bytes = batch_size * data.channels * data.image_size**2
+    return max(2, min(8, MAX_PREFETCH_BYTES // batch_bytes))
 
 
-def _readable(images: Images, index: int, skipped: list[str]) -> tuple[Pixels, Label]:
-    """Image `index`, or the next one that can be read; `skipped` gets the reasons of those that cannot."""
-    failures: list[str] = []
-    for step in range(min(GIVE_UP_AFTER, len(images))):
+def _collate(
+    data: ImageData, examples: list[tuple[Pixels, Label]], transform: augment.Transform, start: int, skipped: list[str]
+) -> Batch:
+    pixels = transform([image for image, _ in examples]) if examples else torch.empty(0, dtype=torch.uint8)
+    labels = torch.tensor([label for _, label in examples], dtype=torch.int64)
+    return Batch(pixels, labels, start, tuple(map(escape_controls, skipped)), data.normalization)
+
+
+def _next_readable(images: Images, index: int, skipped: list[str]) -> tuple[Pixels, Label]:
+    """Returns the first readable image at or after `index`, and appends the errors of unreadable ones to `skipped`."""
+    attempts = min(MAX_CONSECUTIVE_UNREADABLE, len(images))
+    for offset in range(attempts):
         try:
-            example = images[(index + step) % len(images)]
+            return images[(index + offset) % len(images)]
         except DataError as error:
-            failures.append(str(error))
-        else:
-            skipped += failures
-            return example
-    raise DataError(f"{len(failures)} training images in a row cannot be read: {some(failures, 3)}.")
+            skipped.append(str(error))
+    raise DataError(f"{attempts} training images in a row cannot be read: {format_names(skipped[-attempts:], 3)}.")

@@ -1,0 +1,187 @@
+"""Wraps torch's DataLoader so that a killed or stalled worker process is restarted without losing a batch."""
+
+from __future__ import annotations
+
+import math
+import os
+import queue
+import sys
+import threading
+import warnings
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
+from multiprocessing.connection import wait
+from typing import Any, Self, TypeVar
+
+import torch
+from torch.utils.data import DataLoader, Dataset
+from torch.utils.data._utils import signal_handling
+from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
+
+from lasgd.errors import DataError, LasgdError
+from lasgd.processes.child import describe_exit
+from lasgd.processes.rank_process import die_with_parent
+from lasgd.processes.signals import block_sigint
+
+Item = TypeVar("Item")
+
+MAX_CONSECUTIVE_FAILURES = 3
+STALL_TIMEOUT_S = 300.0  # for one batch
+EXIT_TIMEOUT_S = 5.0
+POLL_INTERVAL_S = 0.5
+
+
+class RestartingDataLoader(Iterator[Item]):
+    """An iterator over `dataset[index]` for all `indices`, in order, that restarts failed DataLoader workers.
+
+    Each of the `workers` processes loads `prefetch` items ahead. With 0 workers, items are loaded in the calling
+    process and not pinned. `note` receives a message for each restart. Workers ignore Ctrl-C and torchrun's SIGTERM,
+    because a rank needs batches until it has stopped gracefully. On Linux they die with the main process.
+
+    A LasgdError that the dataset returns as an item is raised; this keeps the worker's traceback out of its message.
+    Raises DataError after three consecutive worker failures.
+    """
+
+    def __init__(
+        self,
+        dataset: Dataset[Item | DataError],
+        indices: Iterable[Any],
+        workers: int,
+        prefetch: int = 4,
+        pin_memory: bool = False,
+        note: Callable[[str], None] = lambda message: None,
+    ) -> None:
+        self._dataset, self._indices, self._note = dataset, iter(indices), note
+        self._options: dict[str, Any] = {"num_workers": workers, "prefetch_factor": prefetch, "pin_memory": pin_memory}
+        self._pending: deque[Any] = deque()  # indices sent to workers whose items have not been returned yet
+        self._iterator = self._start_workers() if workers else None
+
+    def __next__(self) -> Item:
+        try:
+            item = self._wait_item()
+            if isinstance(item, LasgdError):
+                raise item
+        except Exception:
+            self.close()
+            raise
+        return item
+
+    def close(self) -> None:
+        """Stops the workers and ends the iteration. Safe to call more than once."""
+        iterator, self._iterator, self._indices = self._iterator, None, iter(())
+        if iterator is not None:
+            iterator._shutdown_workers()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _wait_item(self) -> Any:
+        if self._iterator is None:
+            return self._dataset[next(self._indices)]
+        for attempt in range(1, MAX_CONSECUTIVE_FAILURES + 1):
+            try:
+                item = next(self._iterator)
+            except ChildProcessError as failure:
+                if attempt == MAX_CONSECUTIVE_FAILURES:
+                    raise DataError(
+                        f"data loader workers failed {attempt} times in a row; the last one {failure}. The usual "
+                        "causes are too little memory and an unresponsive disk. Try fewer --workers (0 uses none) or a "
+                        "smaller --batch-size."
+                    ) from None
+                self._note(f"a data loader worker {failure}; it was restarted and no sample was lost")
+                self._iterator = self._start_workers()
+            else:
+                self._pending.popleft()
+                return item
+
+    def _sample_indices(self) -> Iterator[Any]:
+        yield from list(self._pending)
+        for index in self._indices:
+            self._pending.append(index)
+            yield index
+
+    def _start_workers(self) -> _MonitoredDataLoaderIter:
+        # The parent-death signal follows the forking thread, so it is usable only from the main thread.
+        parent = os.getpid() if threading.current_thread() is threading.main_thread() else None
+        with block_sigint(), warnings.catch_warnings():
+            # Forking is safe here because workers use no lock that the averaging threads could hold.
+            warnings.filterwarnings("ignore", ".*fork.*|This DataLoader will create")
+            loader = DataLoader(
+                self._dataset,
+                batch_size=None,
+                sampler=self._sample_indices(),
+                generator=torch.Generator(),  # otherwise the DataLoader draws a seed from the global generator
+                worker_init_fn=partial(_init_worker, parent),
+                multiprocessing_context="fork" if sys.platform == "linux" else None,
+                **self._options,
+            )
+            return _MonitoredDataLoaderIter(loader)
+
+
+def _init_worker(parent: int | None, worker_id: int) -> None:
+    if sys.platform == "linux" and parent is not None:
+        die_with_parent(parent)  # an orphan would keep the rank's sockets open, which hides its death from its peers
+        with suppress(OSError):
+            os.setpgid(0, 0)  # torchrun signals the rank's whole process group
+    warnings.filterwarnings("ignore", module=r"PIL\.")  # warnings about image metadata would repeat in every epoch
+
+
+class _MonitoredDataLoaderIter(_MultiProcessingDataLoaderIter):
+    """A DataLoader iterator that reports a dead or stalled worker as a ChildProcessError from `next`.
+
+    The base class raises from a SIGCHLD handler at an arbitrary point of the training step, which is not recoverable.
+    All uses of DataLoader internals are in this class.
+    """
+
+    def _reset(self, loader: DataLoader[Any], first_iter: bool = False) -> None:
+        signal_handling._remove_worker_pids(id(self))
+        self._worker_pids_set = False
+        if self._pin_memory:  # the pinning thread fails when a worker dies, and would print a traceback
+            self._pin_memory_thread._invoke_excepthook = lambda thread: None  # type: ignore[attr-defined]
+        self._sentinels = {worker.sentinel: worker for worker in self._workers}
+        self._watchdog = threading.Thread(target=self._watch_workers, name="lasgd-data-watchdog", daemon=True)
+        self._watchdog.start()
+        super()._reset(loader, first_iter)
+
+    def _watch_workers(self) -> None:
+        """Closes all write ends of the result pipe when a worker dies, so that reading a partial batch cannot hang."""
+        self._first_exited = self._sentinels[wait(self._sentinels)[0]]
+        if not self._shutdown:
+            for worker in self._workers:
+                worker.kill()
+            self._worker_result_queue._writer.close()  # type: ignore[attr-defined]
+
+    def _get_data(self) -> Any:
+        for _ in range(math.ceil(STALL_TIMEOUT_S / POLL_INTERVAL_S)):
+            try:
+                with suppress(queue.Empty):
+                    return self._data_queue.get(timeout=POLL_INTERVAL_S)
+            except (EOFError, OSError):
+                if not wait(self._sentinels, EXIT_TIMEOUT_S):
+                    raise  # the error is in this process, for example too many open files
+            if wait(self._sentinels, 0):
+                self._kill_workers()
+                raise ChildProcessError(describe_exit(self._first_exited.exitcode or 0))
+        self._kill_workers()
+        raise ChildProcessError(f"stalled for {STALL_TIMEOUT_S:g} s")
+
+    def _shutdown_workers(self) -> None:
+        if hasattr(self, "_watchdog") and not self._shutdown:
+            if not wait(self._sentinels, 0):  # a graceful shutdown needs locks that a dead worker may still hold
+                super()._shutdown_workers()
+            self._kill_workers()
+
+    def _kill_workers(self) -> None:
+        if wait(self._sentinels, 0):
+            self._watchdog.join()  # lets it record which worker exited first
+        for worker, index_queue in zip(self._workers, self._index_queues, strict=True):
+            worker.kill()
+            worker.join(EXIT_TIMEOUT_S)
+            index_queue.close()
+        self._watchdog.join(EXIT_TIMEOUT_S)
+        self._shutdown = True
