@@ -1,7 +1,7 @@
-"""Draws the pictures of the documents from the results that are stored.
+"""Draws the figures of the documentation from the stored results.
 
-python benchmarks/figures.py                 all of them
-python benchmarks/figures.py accuracy        one, by the name of its file in docs/images/
+python benchmarks/figures.py             all figures
+python benchmarks/figures.py accuracy    one figure, by name
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from accuracy import many_ranks
-from shared.contests import contests, target_of
+from shared.comparison_runs import group_runs, target_accuracy
 from shared.drawing import BLUE, GREEN, GREY, IMAGES, ORANGE, pyplot, save
 from shared.reporting import Result, read_results
 from simulator import calibrate, clusters, scale
@@ -34,10 +34,10 @@ SHOWN = {
 """The entries in the picture: synchronous SGD twice, the two that are at the target next, and `lasgd`."""
 
 
-def of_accuracy(result: Result) -> dict[str, Any]:
+def accuracy_data(result: Result) -> dict[str, Any]:
     """The target, the seconds to it, and for each entry the curve of every seed: (seconds, top-1 in per cent)."""
-    found = contests(result["figures"]["runs"])[SLOW]
-    target = target_of(found)
+    found = group_runs(result["figures"]["runs"])[SLOW]
+    target = target_accuracy(found)
     assert target is not None, "synchronous SGD sets the target, and its runs are stored"
     return {
         "target": 100 * target,
@@ -76,28 +76,28 @@ def draw_accuracy(shown: Mapping[str, Any]) -> None:
 
 # Accuracy against seconds with more and more ranks, for docs/results/many_ranks.md
 
-NAMES = {LASGD: "lasgd", SYNCHRONOUS: "synchronous SGD", "local_sgd": "local SGD", "osgp": "gossip (OSGP)"}
+NAMES = {LASGD: "lasgd", SYNCHRONOUS: "plain synchronous SGD", "local_sgd": "local SGD", "osgp": "gossip (OSGP)"}
 COLOURS = dict(zip(NAMES, (ORANGE, GREY, BLUE, GREEN), strict=True))
 
 
-def of_many_ranks(results: Mapping[str, Result]) -> dict[str, dict[str, list[list[float]]]]:
-    """By ranks and algorithm: (seconds, top-1 in per cent) of each run, the shortest first."""
-    found: dict[str, dict[str, list[list[float]]]] = {}
+def many_ranks_data(results: Mapping[str, Result]) -> dict[str, dict[str, list[list[float]]]]:
+    """Returns (seconds, top-1 in percent) of each run, by cluster and algorithm, sorted by time."""
+    panels: dict[str, dict[str, list[list[float]]]] = {}
     records = [*results["many_ranks"]["figures"]["records"], *results["straggler"]["figures"]["records"]]
     for run in sorted(records, key=lambda run: (run.get("slowest", 1), run["ranks"], run["seconds"])):
-        if run["delay"] == many_ranks.TEN:
+        if run["delay"] == many_ranks.REFERENCE_DELAY:
             slow = f", one {run['slowest']:g} times slower" if run.get("slowest", 1) > 1 else ""
-            curves = found.setdefault(f"{run['ranks']} ranks{slow}", {name: [] for name in NAMES})
+            curves = panels.setdefault(f"{run['ranks']} ranks{slow}", {name: [] for name in NAMES})
             curves[run["algorithm"]].append([run["seconds"], run["top1"]])
-    return found
+    return panels
 
 
-def draw_many_ranks(shown: Mapping[str, Mapping[str, Sequence[Sequence[float]]]]) -> None:
-    """A plot for each number of ranks, a dot for each run."""
+def draw_many_ranks(panels: Mapping[str, Mapping[str, Sequence[Sequence[float]]]]) -> None:
+    """Plots accuracy against time, with one panel per cluster and one point per run."""
     figure, plots = pyplot().subplots(
-        1, len(shown), sharex=True, sharey=True, figsize=(10.4, 3.4), layout="constrained"
+        1, len(panels), sharex=True, sharey=True, figsize=(10.4, 3.4), layout="constrained"
     )
-    for axes, (title, curves) in zip(plots, shown.items(), strict=True):
+    for axes, (title, curves) in zip(plots, panels.items(), strict=True):
         for name, runs in curves.items():
             axes.plot(*zip(*runs, strict=True), "o-", color=COLOURS[name], label=NAMES[name])
         axes.set(title=title, xscale="log", xlabel="seconds")
@@ -106,32 +106,32 @@ def draw_many_ranks(shown: Mapping[str, Mapping[str, Sequence[Sequence[float]]]]
         axes.grid(True)
     plots[0].set_ylabel("top-1, %")
     plots[0].legend(frameon=False, fontsize=8, labelcolor=GREY)
-    save(figure, IMAGES / "many_ranks.svg", shown)
+    save(figure, IMAGES / "many_ranks.svg", panels)
 
 
 # The command
 
-PICTURES: dict[str, Callable[[Mapping[str, Result]], None]] = {
-    "accuracy": lambda results: draw_accuracy(of_accuracy(results["comparison_cifar10"])),
+FIGURES: dict[str, Callable[[Mapping[str, Result]], None]] = {
+    "accuracy": lambda results: draw_accuracy(accuracy_data(results["comparison_cifar10"])),
     "calibration": lambda results: calibrate.draw(results["calibrate"]),
     "clusters": lambda results: clusters.draw(results["clusters"]),
-    "many_ranks": lambda results: draw_many_ranks(of_many_ranks(results)),
+    "many_ranks": lambda results: draw_many_ranks(many_ranks_data(results)),
     "scale": lambda results: scale.draw(results["scale"]),
 }
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Draws those that are asked for; returns the exit code."""
+    """Draws the requested figures and returns the exit code."""
     parser = argparse.ArgumentParser(
         prog="benchmarks/figures.py", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(PICTURES))
-    names = parser.parse_args(argv).names or list(PICTURES)
-    if unknown := [name for name in names if name not in PICTURES]:
-        parser.error(f"{unknown[0]!r} is not known; known: {', '.join(PICTURES)}")
+    parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(FIGURES))
+    names = parser.parse_args(argv).names or list(FIGURES)
+    if unknown := [name for name in names if name not in FIGURES]:
+        parser.error(f"{unknown[0]!r} is not known; known: {', '.join(FIGURES)}")
     results = read_results()
     for name in names:
-        PICTURES[name](results)
+        FIGURES[name](results)
     return 0
 
 

@@ -1,7 +1,7 @@
-"""Writes what the documents have between markers: tables from the benchmarks' stored JSON, and diffs of the examples.
+"""Regenerates the marked blocks of the documentation: tables of stored results and diffs of the examples.
 
-python benchmarks/render.py            writes them
-python benchmarks/render.py --check    exit code 1 if a page is not what it would write
+python benchmarks/render.py            update the pages
+python benchmarks/render.py --check    exit with code 1 if a page is out of date
 """
 
 from __future__ import annotations
@@ -15,32 +15,32 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from lasgd.lab.compare.results import is_at_edge
-from shared.answers import ANSWERS
-from shared.contests import REFERENCE, Cell, contests, target_of
+from shared.comparison_runs import REFERENCE, EntryRuns, group_runs, target_accuracy
 from shared.examples import diff
 from shared.reporting import FOLDER, Result, format_value, read_results
+from shared.tables import TABLES
 
 DOCS = FOLDER.parent / "docs"
 PAGES = tuple(sorted(DOCS.rglob("*.md")))
-OF_THE_LATEST = " This is the card of the latest runs."
+LATEST_RUNS_NOTE = " This is the card of the latest runs."
 _BLOCK = re.compile(r"(<!-- begin: (\w+) -->\n).*?(<!-- end: \2 -->)", re.DOTALL)
 
 
 def render(page: str, results: Mapping[str, Result]) -> str:
-    """The page with every marked block written anew; what is outside of the markers stays."""
+    """Returns the page with every marked block regenerated and all other text unchanged."""
     return _BLOCK.sub(lambda block: block[1] + _block(block[2], results) + block[3], page)
 
 
 def _block(name: str, results: Mapping[str, Result]) -> str:
-    if name in ANSWERS:
-        return ANSWERS[name](results)
+    if name in TABLES:
+        return TABLES[name](results)
     if name.startswith("diff_"):
         return diff(name.removeprefix("diff_"))
     if name == "crossover":
         return _crossover(results["clusters"]["figures"]["crossover"])
     result = results.get(name)
     if name == "gpu_check" and (result is None or result["card"]["settings"].get("device") != "cuda"):
-        return "**Not run on a GPU yet.** What is said of CUDA in these pages is by reading and by tests on a CPU.\n"
+        return "**Not run on a GPU yet.** Statements about CUDA are based on code inspection and on tests on a CPU.\n"
     if name.startswith("comparison_") and result is not None:
         return "\n".join(["", *_comparison(result)])
     if result is None:
@@ -51,16 +51,16 @@ def _block(name: str, results: Mapping[str, Result]) -> str:
 def _verdict(result: Result) -> list[str]:
     missed = sum(bar["holds"] is False for bar in result["bars"])
     unknown = sum(bar["holds"] is None for bar in result["bars"])
-    said = f"**{missed} of {len(result['bars'])} bars missed.**" if missed else "All bars hold."
+    summary = f"**{missed} of {len(result['bars'])} bars missed.**" if missed else "All bars hold."
     if unknown:
-        said = (said + " " if missed else "") + f"{unknown} of {len(result['bars'])} bars are not measured yet."
+        summary = (summary + " " if missed else "") + f"{unknown} of {len(result['bars'])} bars are not measured yet."
     if result["card"]["settings"].get("quick"):
-        said += " This was a `--quick` run: its figures stand for nothing."
-    return [said]
+        summary += " This was a `--quick` run: its measurements are not meaningful."
+    return [summary]
 
 
 def _table(bars: Sequence[Mapping[str, Any]]) -> list[str]:
-    lines = ["| what | measured | bar | |", "|---|---|---|---|"]
+    lines = ["| check | measured | bar | |", "|---|---|---|---|"]
     for bar in bars:
         measured = format_value(bar["value"]) + (bar["unit"] if bar["value"] is not None else "")
         if bar["among"] is not None and bar["among"][0] != bar["among"][1]:
@@ -71,26 +71,28 @@ def _table(bars: Sequence[Mapping[str, Any]]) -> list[str]:
 
 
 def _comparison(result: Result) -> list[str]:
-    """A table for each condition, the bars where there are any, and the cards of all parts."""
+    """Returns the lines for a comparison: one table per condition and budget, the bars and the run card."""
     runs, lines = result["figures"]["runs"], []
-    for (condition, budget), found in contests(runs).items():
-        target = target_of(found)
-        said = "no target" if target is None else f"target {target:.1%}"
-        lines += [f"**`{condition}`**, {budget}, {said}", ""]
-        lines += ["| | lr | seconds to target | sooner than DDP | samples to target | final top-1 | waits |"]
+    for (condition, budget), entries in group_runs(runs).items():
+        target = target_accuracy(entries)
+        summary = "no target" if target is None else f"target {target:.1%}"
+        lines += [f"**`{condition}`**, {budget}, {summary}", ""]
+        lines += ["| | lr | seconds to target | speedup over baseline | samples to target | final top-1 | waiting |"]
         lines += ["|---|---|---|---|---|---|---|"]
         edges = _at_edge(result["figures"]["grid"], condition, budget)
-        rows = {label: _comparison_row(cell, found, target, edges.get(label, "")) for label, cell in found.items()}
-        lines += [rows[label] for label in sorted(rows, key=lambda label: _when(found[label], target))]
-        lines += ["", f"These runs were made on {_made(found)}.", ""]
+        rows = {
+            label: _comparison_row(entry, entries, target, edges.get(label, "")) for label, entry in entries.items()
+        }
+        lines += [rows[label] for label in sorted(rows, key=lambda label: _sort_key(entries[label], target))]
+        lines += ["", f"These runs were made on {_provenance(entries)}.", ""]
     if result["bars"]:
         lines += [*_verdict(result), "", *_table(result["bars"]), ""]
-    return [*lines, *_notes(result), _card(result["card"]) + OF_THE_LATEST, ""]
+    return [*lines, *_notes(result), _card(result["card"]) + LATEST_RUNS_NOTE, ""]
 
 
-def _made(found: Mapping[str, Cell]) -> str:
-    """When and how the runs of one table were made: each in one of the calls named."""
-    runs = [run for cell in found.values() for run in cell.runs]
+def _provenance(entries: Mapping[str, EntryRuns]) -> str:
+    """Formats the dates, commits and commands that produced the runs of one table."""
+    runs = [run for entry in entries.values() for run in entry.runs]
     calls = dict.fromkeys((run["date"], run["commit"], run.get("command")) for run in runs)
     return "; ".join(
         f"{date} at commit {commit}" + (f", `{command}`" if command else "")
@@ -98,47 +100,47 @@ def _made(found: Mapping[str, Cell]) -> str:
     )
 
 
-def _when(cell: Cell, target: float | None) -> float:
-    return (cell.seconds_to(target) if target is not None else None) or math.inf
+def _sort_key(entry: EntryRuns, target: float | None) -> float:
+    return (entry.seconds_to(target) if target is not None else None) or math.inf
 
 
 def _at_edge(grid: Sequence[Mapping[str, Any]], condition: str, budget: str) -> dict[str, str]:
-    """Remarks on entries whose learning rate is at an end of the grid: a better one may lie beyond."""
-    tried: dict[str, list[Mapping[str, Any]]] = {}
+    """Returns a remark for each entry whose best learning rate is at an end of the grid."""
+    trials_by_label: dict[str, list[Mapping[str, Any]]] = {}
     for trial in grid:
         if (trial["condition"], trial["budget"]) == (condition, budget):
-            tried.setdefault(trial["algorithm"], []).append(trial)
-    found = {}
-    for label, trials in tried.items():
+            trials_by_label.setdefault(trial["algorithm"], []).append(trial)
+    remarks = {}
+    for label, trials in trials_by_label.items():
         rates = sorted(trial["lr"] for trial in trials)
-        chosen = next((trial["lr"] for trial in trials if trial["chosen"]), None)
-        if chosen is not None and is_at_edge(chosen, rates):
-            found[label] = " (lowest tried)" if chosen == rates[0] else " (highest tried)"
-    return found
+        best_lr = next((trial["lr"] for trial in trials if trial["chosen"]), None)
+        if best_lr is not None and is_at_edge(best_lr, rates):
+            remarks[label] = " (lowest tried)" if best_lr == rates[0] else " (highest tried)"
+    return remarks
 
 
-def _comparison_row(cell: Cell, found: Mapping[str, Cell], target: float | None, edge: str) -> str:
-    label = cell.runs[0]["algorithm"]
-    seconds = [None if target is None else Cell([run]).seconds_to(target) for run in cell.runs]
-    samples = [None if target is None else Cell([run]).samples_to(target) for run in cell.runs]
+def _comparison_row(entry: EntryRuns, entries: Mapping[str, EntryRuns], target: float | None, edge: str) -> str:
+    label = entry.runs[0]["algorithm"]
+    seconds = [None if target is None else EntryRuns([run]).seconds_to(target) for run in entry.runs]
+    samples = [None if target is None else EntryRuns([run]).samples_to(target) for run in entry.runs]
     reached = [value for value in seconds if value is not None]
-    reference = found[REFERENCE].seconds_to(target) if target is not None and REFERENCE in found else None
-    mean_s = cell.seconds_to(target) if target is not None else None
-    if len(reached) == len(cell.runs):
-        when = _range(reached)
+    reference = entries[REFERENCE].seconds_to(target) if target is not None and REFERENCE in entries else None
+    mean_s = entry.seconds_to(target) if target is not None else None
+    if len(reached) == len(entry.runs):
+        time_to_target = _range(reached)
     elif target is None:
-        when = "no target"
+        time_to_target = "no target"
     else:
-        when = f"{len(reached)} of {len(cell.runs)} seeds" if reached else "never"
-    top1 = [run["final_top1"] for run in cell.finished if run["final_top1"] is not None]
-    waits = [run["waited_s"] / run["wall_s"] for run in cell.finished if run["wall_s"]]
+        time_to_target = f"{len(reached)} of {len(entry.runs)} seeds" if reached else "never"
+    top1 = [run["final_top1"] for run in entry.finished if run["final_top1"] is not None]
+    waits = [run["waited_s"] / run["wall_s"] for run in entry.finished if run["wall_s"]]
     columns = [
         f"`{label}`",
-        ", ".join(sorted({f"{run['lr']:g}" for run in cell.runs})) + edge,
-        when,
+        ", ".join(sorted({f"{run['lr']:g}" for run in entry.runs})) + edge,
+        time_to_target,
         f"{reference / mean_s:.2f} x" if reference and mean_s else "",
         f"{statistics.fmean(s for s in samples if s is not None):,.0f}" if reached else "",
-        _range([100 * value for value in top1]) + " %" if top1 else cell.runs[0]["status"],
+        _range([100 * value for value in top1]) + " %" if top1 else entry.runs[0]["status"],
         f"{statistics.fmean(waits):.0%}" if waits else "",
     ]
     return "| " + " | ".join(columns) + " |"
@@ -151,12 +153,12 @@ def _range(values: Sequence[float]) -> str:
     return f"{mean:.3g} ({min(values):.3g} to {max(values):.3g})"
 
 
-def _crossover(found: Sequence[Mapping[str, Any]]) -> str:
-    """Ranks across, spreads of the step times down."""
-    ranks = list(dict.fromkeys(point["ranks"] for point in found))
+def _crossover(points: Sequence[Mapping[str, Any]]) -> str:
+    """Tabulates the crossover by step time variation (rows) and world size (columns)."""
+    ranks = list(dict.fromkeys(point["ranks"] for point in points))
     lines = ["| sigma | " + " | ".join(f"{n:,} ranks" for n in ranks) + " |", "|---" * (len(ranks) + 1) + "|"]
-    for sigma in dict.fromkeys(point["sigma"] for point in found):
-        longest = {point["ranks"]: point["round_steps"] for point in found if point["sigma"] == sigma}
+    for sigma in dict.fromkeys(point["sigma"] for point in points):
+        longest = {point["ranks"]: point["round_steps"] for point in points if point["sigma"] == sigma}
         cells = ["never" if longest[n] is None else f"{longest[n]:.2f}" for n in ranks]
         lines.append(f"| {sigma:g} | " + " | ".join(cells) + " |")
     return "\n".join([*lines, ""])
@@ -167,7 +169,7 @@ def _notes(result: Result) -> list[str]:
 
 
 def _card(card: Mapping[str, Any]) -> str:
-    """The run card: what it takes to measure this again."""
+    """Formats a run card, which holds the information needed to reproduce a measurement."""
     settings = ", ".join(
         f"{key} {_plain(value)}" for key, value in card["settings"].items() if key != "quick" and value is not None
     )
@@ -196,8 +198,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         before = path.read_text(encoding="utf-8")
         after = render(before, results)
         if arguments.check and before != after:
-            where = path.relative_to(FOLDER.parent)
-            print(f"{where} is not what the stored results and the examples say; run python benchmarks/render.py")
+            relative_path = path.relative_to(FOLDER.parent)
+            print(f"{relative_path} is out of date; run python benchmarks/render.py")
             code = 1
         elif before != after:
             path.write_text(after, encoding="utf-8")

@@ -1,17 +1,16 @@
-"""What do late averages cost with up to 64 ranks, and what do they gain? A very small network on CIFAR-10.
+"""Measures accuracy and training time with up to 64 simulated ranks, for a very small network on CIFAR-10.
 
-Ranks take equally many local steps, however many they are, on links over which the whole model travels for 1, 10 or 30
-local steps in fp32. `lasgd` runs as `lasgd.attach` sets it up. From five steps on it would choose int8, which is run
-here as links four times as fast: what int8 rounds off is not lost. Each run has the best of neighbouring learning
-rates; those of 64 ranks are the ones of 16, because they take so long. All happens in virtual time.
+The number of local steps per rank is the same for every world size. An fp32 all-reduce of the model takes 1, 10 or 30
+local steps (the delay). `lasgd` uses the defaults of `lasgd.attach`. From a delay of five it would select int8, which
+is modeled as a four times faster link, since error feedback preserves the quantization error. Learning rates are tuned
+by factors of two; 64 ranks reuse those of 16 to save time. The baselines get neither the boost nor compression.
 
-How much a sample is worth follows from synchronous SGD with all of the samples and with half of them: it is the share
-of the samples with which that would have the same loss. `lasgd simulate --advise` foretells accuracy with this. On the
-link that takes ten steps, `lasgd` also runs with twice the samples, and beside it local SGD, whose ranks average after
-every ten steps, and gossip (OSGP).
+Sample efficiency is the fraction of the samples with which synchronous SGD would reach the same loss, estimated from
+its runs with all and with half of the samples. `lasgd simulate --advise` uses it to predict accuracy. At a delay of
+ten, the benchmark also runs `lasgd` with twice the samples, local SGD with a period of ten, and gossip (OSGP).
 
-    python benchmarks/accuracy/many_ranks.py --data cifar10.tar.xz                  half an hour
-    python benchmarks/accuracy/many_ranks.py --data cifar10.tar.xz --slowest 4      16 ranks, one of them slow: 15 minutes
+    python benchmarks/accuracy/many_ranks.py --data cifar10.tar.xz                30 minutes
+    python benchmarks/accuracy/many_ranks.py --data cifar10.tar.xz --slowest 4    16 ranks with a straggler, 15 minutes
 """
 
 from __future__ import annotations
@@ -45,26 +44,26 @@ from lasgd.lab.simulator.simulation import SimulationConfig, simulate
 from lasgd.lab.simulator.timing_replica import VectorSize
 from lasgd.processes.cores import usable_cores
 from lasgd.recipe.data.dataset import open_data
-from shared.reporting import RESULTS, Bar, Report, arguments_for, run_card, where_to_store
-from shared.virtual_training import Loop, mean_of_run
+from shared.reporting import RESULTS, Bar, Report, make_parser, result_path, run_card
+from shared.virtual_training import TrainingLoop, train_simulated
 
-TUNED, LARGEST = (16, 4), 64
-"""Numbers of ranks."""
+TUNED_RANKS, MAX_RANKS = (16, 4), 64
+"""The world sizes whose learning rates are tuned, and the largest world size."""
 DELAYS = (1.0, 10.0, 30.0)
-OURS, SYNCHRONOUS, LOCAL, GOSSIP = "lasgd", "sync_sgd", "local_sgd", "osgp"
+LASGD, SYNCHRONOUS, LOCAL, GOSSIP = "lasgd", "sync_sgd", "local_sgd", "osgp"
 SIZE, BATCH, STEPS, STEP_S = 16, 16, 469, 0.1
-"""Pixels a side; and of each rank: samples in a local step, local steps, seconds of one."""
-FIRST_RATE = 0.1
-TEN = 10.0
+"""The image size in pixels, and the batch size, number of local steps and step duration of each rank."""
+INITIAL_LR = 0.1
+REFERENCE_DELAY = 10.0
 """The delay at which all algorithms are compared."""
 DIVERGED = 99.0
-"""Stands for the loss of a run that has diverged."""
-Photographs = tuple[Tensor, Tensor]
-"""(N, 3, SIZE, SIZE) uint8, (N,)."""
+"""The loss recorded for a diverged run."""
+LabeledImages = tuple[Tensor, Tensor]
+"""Images (N, 3, SIZE, SIZE) as uint8, and labels (N,)."""
 
 
 def small_network() -> nn.Sequential:
-    """Four convolutions with 61,338 parameters."""
+    """Returns a network of four convolutions with 61,338 parameters."""
     layers: list[nn.Module] = []
     for before, width, stride in ((3, 16, 2), (16, 32, 2), (32, 64, 2), (64, 64, 1)):
         conv = nn.Conv2d(before, width, 3, stride=stride, padding=1, bias=False)
@@ -72,72 +71,75 @@ def small_network() -> nn.Sequential:
     return nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10))
 
 
-def read(data: Path, into: Path, size: int = SIZE) -> None:
-    """Decodes all photographs once, and writes them where every process finds them."""
-    opened = open_data(str(data), image_size=size)
-    for name, split in (("train", opened.train), ("val", opened.val)):
+def cache_images(data: Path, folder: Path, size: int = SIZE) -> None:
+    """Decodes all images once and saves them as NumPy arrays for the worker processes."""
+    dataset = open_data(str(data), image_size=size)
+    for name, split in (("train", dataset.train), ("val", dataset.val)):
         pairs = [split[index] for index in range(len(split))]
-        np.save(into / f"{name}.npy", np.stack([pixels for pixels, _ in pairs]).transpose(0, 3, 1, 2))
-        np.save(into / f"{name}_labels.npy", np.array([int(label) for _, label in pairs]))
+        np.save(folder / f"{name}.npy", np.stack([pixels for pixels, _ in pairs]).transpose(0, 3, 1, 2))
+        np.save(folder / f"{name}_labels.npy", np.array([int(label) for _, label in pairs]))
 
 
-def photographs(split: str, folder: Path) -> Photographs:
+def load_images(split: str, folder: Path) -> LabeledImages:
     pixels, labels = (torch.from_numpy(np.load(folder / f"{split}{rest}.npy")) for rest in ("", "_labels"))
     return pixels, labels
 
 
-def normalised(pixels: Tensor) -> Tensor:
+def normalize(pixels: Tensor) -> Tensor:
     return pixels.float().div_(255).sub_(0.47).div_(0.25)
 
 
-def next_batch(train: Photographs, draw: torch.Generator, count: int = BATCH) -> tuple[Tensor, Tensor]:
-    """Photographs drawn at random, shifted by up to an eighth and flipped: (count, 3, side, side), and their labels."""
-    chosen = torch.randint(len(train[0]), (count,), generator=draw)
+def next_batch(train: LabeledImages, generator: torch.Generator, count: int = BATCH) -> tuple[Tensor, Tensor]:
+    """Returns `count` random images, randomly shifted by up to an eighth and flipped, and their labels."""
+    indices = torch.randint(len(train[0]), (count,), generator=generator)
     size = train[0].shape[-1]
-    most = size // 8
-    padded = functional.pad(train[0][chosen], (most,) * 4)
-    moved, flipped = torch.randint(2 * most + 1, (2, count, 1), generator=draw), torch.rand(count, 1, generator=draw)
-    places = torch.arange(size).expand(count, -1)
-    rows, columns = moved[0] + places, moved[1] + torch.where(flipped < 0.5, places.flip(1), places)
+    max_shift = size // 8
+    padded = functional.pad(train[0][indices], (max_shift,) * 4)
+    shifts, flipped = (
+        torch.randint(2 * max_shift + 1, (2, count, 1), generator=generator),
+        torch.rand(count, 1, generator=generator),
+    )
+    positions = torch.arange(size).expand(count, -1)
+    rows, columns = shifts[0] + positions, shifts[1] + torch.where(flipped < 0.5, positions.flip(1), positions)
     pixels = padded[torch.arange(count)[:, None, None], :, rows[:, :, None], columns[:, None, :]].permute(0, 3, 1, 2)
-    return normalised(pixels), train[1][chosen]
+    return normalize(pixels), train[1][indices]
 
 
-def loss_of_next(train: Photographs, draw: torch.Generator, model: nn.Module, count: int = BATCH) -> Tensor:
-    """The loss on the next batch."""
-    pixels, labels = next_batch(train, draw, count)
+def next_batch_loss(train: LabeledImages, generator: torch.Generator, model: nn.Module, count: int = BATCH) -> Tensor:
+    """Returns the model's loss on a new random batch."""
+    pixels, labels = next_batch(train, generator, count)
     return functional.cross_entropy(model(pixels), labels)
 
 
 @dataclass(frozen=True)
 class Run:
-    """What is to be trained, but for the learning rate."""
+    """The configuration of one simulated training run, except for the learning rate."""
 
     ranks: int
     algorithm: str
     delay: float
-    """Local steps that the whole model travels in fp32."""
+    """The duration of an fp32 all-reduce of the whole model, in local steps."""
     steps: int = STEPS
     seed: int = 0
     slowest: float = 1.0
-    """How many times as long as the others the first rank takes for a step."""
+    """The slowdown factor of rank 0."""
 
     @property
     def name(self) -> str:
         slow = f", one {self.slowest:g} times slower" if self.slowest > 1 else ""
         return f"{self.ranks} ranks{slow}, {self.steps} steps, {self.algorithm}, {self.delay:g} steps late"
 
-    def simulation(self, like: Loop) -> SimulationConfig:
-        """All ranks have a model and an optimizer `like` these."""
-        own: dict[str, Any] = {}
+    def simulation(self, template: TrainingLoop) -> SimulationConfig:
+        """Returns the simulation for ranks whose model and optimizer match `template`."""
+        options: dict[str, Any] = {}
         delay = self.delay
-        if self.algorithm == OURS:
-            own = default_outer_settings(like.optimizer.param_groups, self.ranks, "auto")
+        if self.algorithm == LASGD:
+            options = default_outer_settings(template.optimizer.param_groups, self.ranks, "auto")
             delay /= 1 if delay < LATE else 4
-        vector = VectorSize(sum(parameter.numel() for parameter in like.model.parameters()))
+        vector = VectorSize(sum(parameter.numel() for parameter in template.model.parameters()))
         all_reduced_bytes = 2 * (self.ranks - 1) / self.ranks * vector.nbytes
         return SimulationConfig(
-            registry.find(self.algorithm, own),
+            registry.find(self.algorithm, options),
             self.ranks,
             StepTimesWithStragglers(ConstantStepTime(STEP_S), {0: self.slowest}),
             NetworkModel(self.ranks, all_reduced_bytes / (delay * STEP_S)),
@@ -148,151 +150,174 @@ class Run:
         )
 
 
-def trained(run: Run, lr: float, folder: Path) -> dict[str, float] | None:
-    """Loss and top-1 accuracy, in percent, of the final mean, and virtual seconds; None where the run has diverged."""
-    train = photographs("train", folder)
+def train_and_evaluate(run: Run, lr: float, folder: Path) -> dict[str, float] | None:
+    """Returns the final average's loss and top-1 in percent and the simulated time, or None if training diverged."""
+    train = load_images("train", folder)
     torch.manual_seed(run.seed)
     models = [small_network()]
     models += [copy.deepcopy(models[0]) for _ in range(1, run.ranks)]
     loops = []
     for rank, model in enumerate(models):
-        draw = torch.Generator().manual_seed(1000 * run.seed + rank)
+        generator = torch.Generator().manual_seed(1000 * run.seed + rank)
         optimizer = torch.optim.SGD(model.parameters(), lr=lr, momentum=0.9, weight_decay=5e-4)
-        loops.append(Loop(model, optimizer, partial(loss_of_next, train, draw)))
+        loops.append(TrainingLoop(model, optimizer, partial(next_batch_loss, train, generator)))
     simulation = run.simulation(loops[0])
-    mean = mean_of_run(simulation, loops, adapt_steps=run.algorithm == OURS)
+    mean = train_simulated(simulation, loops, adapt_steps=run.algorithm == LASGD)
     if mean is None:
         return None
-    return judged(mean.eval(), photographs("val", folder)) | {"seconds": simulate(simulation).virtual_s}
+    return evaluate(mean.eval(), load_images("val", folder)) | {"seconds": simulate(simulation).virtual_s}
 
 
 @torch.no_grad()
-def judged(model: nn.Module, val: Photographs) -> dict[str, float]:
-    outputs = torch.cat([model(normalised(part)) for part in val[0].split(500)])
-    right = (outputs.argmax(1) == val[1]).float().mean().item()
-    return {"loss": functional.cross_entropy(outputs, val[1]).item(), "top1": 100 * right}
+def evaluate(model: nn.Module, val: LabeledImages) -> dict[str, float]:
+    outputs = torch.cat([model(normalize(batch)) for batch in val[0].split(500)])
+    accuracy = (outputs.argmax(1) == val[1]).float().mean().item()
+    return {"loss": functional.cross_entropy(outputs, val[1]).item(), "top1": 100 * accuracy}
 
 
-def tuned(run: Run, folder: Path) -> dict[str, Any]:
-    """The outcome with the best of the learning rates that are tried: up or down from the first, while it helps."""
-    known: dict[float, dict[str, Any]] = {}
+def tune_lr(run: Run, folder: Path) -> dict[str, Any]:
+    """Doubles or halves the learning rate while the loss improves, and returns the record of the best run."""
+    records: dict[float, dict[str, Any]] = {}
 
     def loss(lr: float) -> float:
-        known[lr] = known.get(lr) or measured(run, lr, folder)
-        return known[lr]["loss"]
+        records[lr] = records.get(lr) or measure(run, lr, folder)
+        return records[lr]["loss"]
 
-    lr, factor = (2 * FIRST_RATE, 2.0) if loss(2 * FIRST_RATE) < loss(FIRST_RATE) else (FIRST_RATE, 0.5)
+    lr, factor = (2 * INITIAL_LR, 2.0) if loss(2 * INITIAL_LR) < loss(INITIAL_LR) else (INITIAL_LR, 0.5)
     while loss(lr * factor) < loss(lr) or loss(lr) == DIVERGED:
         lr *= factor
-    return known[lr]
+    return records[lr]
 
 
-def measured(run: Run, lr: float, folder: Path) -> dict[str, Any]:
-    """The run and its outcome, as it is stored."""
+def measure(run: Run, lr: float, folder: Path) -> dict[str, Any]:
+    """Trains with one learning rate and returns the record to store."""
     torch.set_num_threads(1)
-    found = trained(run, lr, folder) or {"loss": DIVERGED, "top1": 0.0, "seconds": 0.0}
-    print(f"    {run.name}, lr {lr:g}: loss {found['loss']:.4f}, top-1 {found['top1']:.1f} %", flush=True)
-    return {**{name: value for name, value in asdict(run).items() if name != "seed"}, "lr": lr, **found}
+    record = train_and_evaluate(run, lr, folder) or {"loss": DIVERGED, "top1": 0.0, "seconds": 0.0}
+    print(f"    {run.name}, lr {lr:g}: loss {record['loss']:.4f}, top-1 {record['top1']:.1f} %", flush=True)
+    return {**{name: value for name, value in asdict(run).items() if name != "seed"}, "lr": lr, **record}
 
 
-def worth(loss: float, with_all: float, with_half: float) -> float:
-    """The share of its samples with which synchronous SGD has this loss, which falls by as much at each doubling."""
+def sample_efficiency(loss: float, with_all: float, with_half: float) -> float:
+    """Returns the fraction of its samples that synchronous SGD needs for `loss`, assuming a log-linear loss curve."""
     return 2 ** ((with_all - loss) / (with_half - with_all))
 
 
-def table_of_worth(records: Sequence[dict[str, Any]]) -> dict[str, dict[str, float]]:
-    """By ranks and delay, to hundredths."""
-    steps = max(found["steps"] for found in records if found["algorithm"] == SYNCHRONOUS)
-    marks = {(found["ranks"], found["steps"]): found["loss"] for found in records if found["algorithm"] == SYNCHRONOUS}
+def sample_efficiency_table(records: Sequence[dict[str, Any]]) -> dict[str, dict[str, float]]:
+    """Returns the sample efficiency of `lasgd` by world size and delay, rounded to two decimals."""
+    steps = max(record["steps"] for record in records if record["algorithm"] == SYNCHRONOUS)
+    baseline_losses = {
+        (record["ranks"], record["steps"]): record["loss"] for record in records if record["algorithm"] == SYNCHRONOUS
+    }
     table: dict[str, dict[str, float]] = {}
-    for found in records:
-        if (found["algorithm"], found["steps"]) == (OURS, steps):
-            share = worth(found["loss"], marks[found["ranks"], steps], marks[found["ranks"], steps // 2])
-            table.setdefault(str(found["ranks"]), {})[f"{found['delay']:g}"] = round(share, 2)
+    for record in records:
+        if (record["algorithm"], record["steps"]) == (LASGD, steps):
+            fraction = sample_efficiency(
+                record["loss"], baseline_losses[record["ranks"], steps], baseline_losses[record["ranks"], steps // 2]
+            )
+            table.setdefault(str(record["ranks"]), {})[f"{record['delay']:g}"] = round(fraction, 2)
     return table
 
 
 def bars(records: Sequence[dict[str, Any]]) -> list[Bar]:
-    """What `lasgd` is held to on a link that takes ten steps, after equally many samples and after twice as many."""
-    runs = {(found["ranks"], found["algorithm"], found["steps"]): found for found in records if found["delay"] == TEN}
-    made = []
-    for ranks, at_most in ((16, 1.0), (LARGEST, 2.0)):
+    """Returns the bars on accuracy and speedup relative to synchronous SGD at a delay of ten steps."""
+    runs = {
+        (record["ranks"], record["algorithm"], record["steps"]): record
+        for record in records
+        if record["delay"] == REFERENCE_DELAY
+    }
+    results = []
+    for ranks, at_most in ((16, 1.0), (MAX_RANKS, 2.0)):
         if (ranks, SYNCHRONOUS, STEPS) in runs:
-            ours, theirs = runs[ranks, OURS, STEPS], runs[ranks, SYNCHRONOUS, STEPS]
-            lost = theirs["top1"] - ours["top1"]
-            made.append(Bar(f"{ranks} ranks, ten steps late: top-1 lost", lost, at_most=at_most, unit=" points"))
-    if (16, OURS, 2 * STEPS) in runs:
-        both, theirs = (runs[16, OURS, times * STEPS] for times in (1, 2)), runs[16, SYNCHRONOUS, STEPS]
-        sooner = max(theirs["seconds"] / ours["seconds"] if ours["top1"] >= theirs["top1"] else 0.0 for ours in both)
-        made.append(
-            Bar("16 ranks: how much sooner it has synchronous SGD's accuracy", sooner, at_least=5, unit=" times")
+            lasgd_run, baseline = runs[ranks, LASGD, STEPS], runs[ranks, SYNCHRONOUS, STEPS]
+            lost = baseline["top1"] - lasgd_run["top1"]
+            results.append(Bar(f"{ranks} ranks, ten steps late: top-1 lost", lost, at_most=at_most, unit=" points"))
+    if (16, LASGD, 2 * STEPS) in runs:
+        lasgd_runs, baseline = (runs[16, LASGD, times * STEPS] for times in (1, 2)), runs[16, SYNCHRONOUS, STEPS]
+        speedup = max(
+            baseline["seconds"] / lasgd_run["seconds"] if lasgd_run["top1"] >= baseline["top1"] else 0.0
+            for lasgd_run in lasgd_runs
         )
-    return made
+        results.append(
+            Bar("16 ranks: speedup to the accuracy of plain synchronous SGD", speedup, at_least=5, unit=" times")
+        )
+    return results
 
 
-def runs_of(ranks: int, steps: int, seed: int) -> list[Run]:
-    """Those with a learning rate of their own."""
-    kinds = [*((OURS, delay, steps) for delay in DELAYS), (SYNCHRONOUS, TEN, steps), (SYNCHRONOUS, TEN, steps // 2)]
-    kinds += [(LOCAL, TEN, steps), (GOSSIP, TEN, steps)]
+def plan_runs(ranks: int, steps: int, seed: int) -> list[Run]:
+    """Returns the runs of one world size that each need their own learning rate."""
+    kinds = [
+        *((LASGD, delay, steps) for delay in DELAYS),
+        (SYNCHRONOUS, REFERENCE_DELAY, steps),
+        (SYNCHRONOUS, REFERENCE_DELAY, steps // 2),
+    ]
+    kinds += [(LOCAL, REFERENCE_DELAY, steps), (GOSSIP, REFERENCE_DELAY, steps)]
     return [Run(ranks, *kind, seed) for kind in kinds]
 
 
 def runs_with_a_straggler(steps: int, seed: int, slowest: float) -> list[Run]:
-    """Sixteen ranks, on the link that takes ten steps."""
-    runs = [Run(TUNED[0], OURS, TEN, 2 * steps, seed), *runs_of(TUNED[0], steps, seed)]
-    return [replace(run, slowest=slowest) for run in runs if run.delay == TEN]
+    """Returns the runs with sixteen ranks, one straggler and a delay of ten steps."""
+    runs = [Run(TUNED_RANKS[0], LASGD, REFERENCE_DELAY, 2 * steps, seed), *plan_runs(TUNED_RANKS[0], steps, seed)]
+    return [replace(run, slowest=slowest) for run in runs if run.delay == REFERENCE_DELAY]
 
 
-def rates_for(runs: Sequence[Run], known: Sequence[dict[str, Any]]) -> list[float]:
-    """The learning rates with which as many ranks learnt best, or 16 where so many have not been tried."""
-    best = {(found["ranks"], found["algorithm"], found["delay"], found["steps"]): found["lr"] for found in known}
-    steps = max(found["steps"] for found in known)
-    return [best[min(run.ranks, TUNED[0]), run.algorithm, run.delay, min(run.steps, steps)] for run in runs]
+def rates_for(runs: Sequence[Run], records: Sequence[dict[str, Any]]) -> list[float]:
+    """Returns the tuned learning rate for each run. Runs with more than 16 ranks use that of 16."""
+    best = {
+        (record["ranks"], record["algorithm"], record["delay"], record["steps"]): record["lr"] for record in records
+    }
+    steps = max(record["steps"] for record in records)
+    return [best[min(run.ranks, TUNED_RANKS[0]), run.algorithm, run.delay, min(run.steps, steps)] for run in runs]
 
 
-def of_the_others(stored: Path) -> tuple[list[dict[str, Any]], list[str]]:
-    """The stored runs of all algorithms but `lasgd`, and a note that says where they come from."""
+def load_baselines(stored: Path) -> tuple[list[dict[str, Any]], list[str]]:
+    """Returns the stored records of all algorithms except `lasgd`, and a note on their origin."""
     result = json.loads(stored.read_text(encoding="utf-8"))
     note = f"Only `lasgd` was run. The other runs are those stored with commit {result['card']['commit']}."
-    return [found for found in result["figures"]["records"] if found["algorithm"] != OURS], [note]
+    return [record for record in result["figures"]["records"] if record["algorithm"] != LASGD], [note]
 
 
 def main() -> int:
-    parser = arguments_for("many_ranks", __doc__)
+    parser = make_parser("many_ranks", __doc__)
     parser.add_argument("--data", type=Path, required=True, help="CIFAR-10, folder or archive")
-    parser.add_argument("--slowest", type=float, metavar="TIMES", help="16 ranks, of which one is so many times slower")
     parser.add_argument(
-        "--only-ours", action="store_true", help="run lasgd anew, and keep what is stored of the others"
+        "--slowest", type=float, metavar="TIMES", help="run 16 ranks, one of them slower by this factor"
     )
+    parser.add_argument("--only-ours", action="store_true", help="rerun only lasgd and reuse the stored baselines")
     arguments = parser.parse_args()
     slowest, steps = arguments.slowest, 20 if arguments.quick else STEPS
     if slowest is None:
-        counts = (4,) if arguments.quick else TUNED
-        name, runs = "many_ranks", [run for ranks in counts for run in runs_of(ranks, steps, arguments.seed)]
+        counts = (4,) if arguments.quick else TUNED_RANKS
+        name, runs = "many_ranks", [run for ranks in counts for run in plan_runs(ranks, steps, arguments.seed)]
     else:
         name, runs = "straggler", runs_with_a_straggler(steps, arguments.seed, slowest)
-    records, notes = of_the_others(RESULTS / f"{name}.json") if arguments.only_ours else ([], [])
-    kept = {found["algorithm"] for found in records}
+    records, notes = load_baselines(RESULTS / f"{name}.json") if arguments.only_ours else ([], [])
+    reused_algorithms = {record["algorithm"] for record in records}
     with tempfile.TemporaryDirectory() as folder:
-        read(arguments.data, Path(folder))
+        cache_images(arguments.data, Path(folder))
         with ProcessPoolExecutor(usable_cores(), get_context("spawn")) as pool:
-            records += pool.map(tuned, [run for run in runs if run.algorithm not in kept], repeat(Path(folder)))
+            records += pool.map(
+                tune_lr, [run for run in runs if run.algorithm not in reused_algorithms], repeat(Path(folder))
+            )
             if slowest is None and not arguments.quick:
-                longest = [Run(ranks, OURS, TEN, 2 * steps, arguments.seed) for ranks in (LARGEST, *TUNED)]
-                more = [
-                    run for run in (*longest, *runs_of(LARGEST, steps, arguments.seed)) if run.algorithm not in kept
+                longest = [
+                    Run(ranks, LASGD, REFERENCE_DELAY, 2 * steps, arguments.seed) for ranks in (MAX_RANKS, *TUNED_RANKS)
                 ]
-                records += pool.map(measured, more, rates_for(more, records), repeat(Path(folder)))
-    records.sort(key=lambda found: (found["ranks"], found["algorithm"] != OURS, found["steps"] > steps))
+                untuned_runs = [
+                    run
+                    for run in (*longest, *plan_runs(MAX_RANKS, steps, arguments.seed))
+                    if run.algorithm not in reused_algorithms
+                ]
+                records += pool.map(measure, untuned_runs, rates_for(untuned_runs, records), repeat(Path(folder)))
+    records.sort(key=lambda record: (record["ranks"], record["algorithm"] != LASGD, record["steps"] > steps))
     settings = {"batch_size": BATCH, "steps of a rank": steps, "pixels": SIZE, "momentum": 0.9, "weight_decay": 5e-4}
     if slowest is not None:
         settings["how many times slower one rank is"] = slowest
     report = Report(name, run_card(settings, [arguments.seed]))
-    report.figures = {"worth": table_of_worth(records), "records": records}
+    report.figures = {"worth": sample_efficiency_table(records), "records": records}
     report.notes = notes
     for bar in bars(records):
         report.add(bar)
-    return report.finish(where_to_store(name, arguments))
+    return report.finish(result_path(name, arguments))
 
 
 if __name__ == "__main__":

@@ -1,11 +1,11 @@
-"""Do nodes learn as much as single ranks do, and does one that is slow hold up the other?
+"""Measures the accuracy of multi-rank nodes, and the throughput of a node when another node is slow.
 
-Two nodes of two ranks train a small convolutional network on digits. Within a node the ranks wait for each other, by
-DistributedDataParallel or by fully_shard; lasgd averages between nodes. A node is then like one rank with twice the
-batch, and should learn like one. In the second part, one node takes three times as long for a step as the other.
+Two nodes of two ranks train a small convolutional network on digits. Ranks within a node synchronize through
+DistributedDataParallel or fully_shard, and lasgd averages between nodes, so a node should train like one rank with
+twice the batch size. In the throughput measurement, one node is three times slower than the other.
 
-    python benchmarks/accuracy/nodes.py            three times each, about 5 minutes
-    python benchmarks/accuracy/nodes.py --quick    does it work?
+    python benchmarks/accuracy/nodes.py            three repetitions, about 5 minutes
+    python benchmarks/accuracy/nodes.py --quick    smoke test
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ import lasgd
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from shared.reporting import Bar, Report, arguments_for, run_card, spread, where_to_store
+from shared.reporting import Bar, Report, make_parser, result_path, run_card, spread
 
 BATCH_SIZE = 8
 LEARNING_STEP_S = 0.025
-"""Local steps take as long for nodes as for single ranks, or averages would be late by another number of steps."""
+"""Steps are padded to this duration so that nodes and single ranks have the same staleness."""
 STEP_S = 0.05
 SINGLE, DDP, SHARDED = "two ranks, batches of 16", "DistributedDataParallel", "fully_shard"
 
@@ -45,23 +45,23 @@ processes = get_context("spawn")
 
 
 def digits() -> tuple[Tensor, Tensor]:
-    """All images (n, 1, 8, 8) and labels (n,), in an order that mixes the classes."""
-    found: Any = load_digits()
-    order = torch.randperm(len(found.target), generator=torch.Generator().manual_seed(0))
-    images = torch.tensor(found.images, dtype=torch.float32).unsqueeze(1) / 16
-    return images[order], torch.tensor(found.target)[order]
+    """Returns the shuffled images (n, 1, 8, 8) and labels (n,) of the digits dataset."""
+    dataset: Any = load_digits()
+    order = torch.randperm(len(dataset.target), generator=torch.Generator().manual_seed(0))
+    images = torch.tensor(dataset.images, dtype=torch.float32).unsqueeze(1) / 16
+    return images[order], torch.tensor(dataset.target)[order]
 
 
 def batches(images: Tensor, labels: Tensor, size: int, seed: int) -> Iterator[tuple[Tensor, Tensor]]:
-    """Random batches without end."""
+    """Yields random batches indefinitely."""
     generator = torch.Generator().manual_seed(seed)
     while True:
-        chosen = torch.randint(len(images), (size,), generator=generator)
-        yield images[chosen], labels[chosen]
+        indices = torch.randint(len(images), (size,), generator=generator)
+        yield images[indices], labels[indices]
 
 
-def made(kind: str, seed: int) -> nn.Module:
-    """The model of one rank, wrapped over the ranks of its node."""
+def make_model(kind: str, seed: int) -> nn.Module:
+    """Returns the model of one rank, wrapped in DDP or sharded within its node according to `kind`."""
     torch.manual_seed(seed)
     model = nn.Sequential(
         nn.Conv2d(1, 16, 3, padding=1),
@@ -83,23 +83,23 @@ def made(kind: str, seed: int) -> nn.Module:
     return model
 
 
-def set_up(rank: int, ranks: int, port: int) -> None:
-    """Joins the others, as torchrun has processes do it."""
+def init_rank(rank: int, ranks: int, port: int) -> None:
+    """Sets the torchrun environment variables and initializes the default process group."""
     os.environ.update(RANK=str(rank), WORLD_SIZE=str(ranks), MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
     torch.set_num_threads(1)
     dist.init_process_group("gloo")
 
 
-def learn(rank: int, ranks: int, port: int, kind: str, epochs: int, seed: int) -> dict[str, Any]:
-    """One rank: top-1 accuracy of the mean after each epoch, in percent, and a digest of the final model."""
-    set_up(rank, ranks, port)
+def measure_accuracy(rank: int, ranks: int, port: int, kind: str, epochs: int, seed: int) -> dict[str, Any]:
+    """Trains one rank. Returns the mean model's top-1 in percent after each epoch, and the final model's digest."""
+    init_rank(rank, ranks, port)
     images, labels = digits()
     (images, test_images), (labels, test_labels) = images.split(1400), labels.split(1400)
-    model = made(kind, seed)
+    model = make_model(kind, seed)
     size = BATCH_SIZE * 4 // ranks
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     averaging = lasgd.attach(model, optimizer, samples=epochs * len(images), batch_size=size)
-    judge, curve = made(kind if kind == SHARDED else SINGLE, seed), []
+    eval_model, curve = make_model(kind if kind == SHARDED else SINGLE, seed), []
     for _ in averaging.epochs(epochs):
         begun_s = time.monotonic()
         for x, y in averaging.batches(batches(images, labels, size, seed=100 * seed + rank + len(curve) * 10_000)):
@@ -109,42 +109,42 @@ def learn(rank: int, ranks: int, port: int, kind: str, epochs: int, seed: int) -
             optimizer.step()
             optimizer.zero_grad()
         with torch.no_grad():
-            judge.load_state_dict(averaging.mean_weights(), strict=True)
-            right = judge(test_images).argmax(1) == test_labels
-        curve.append(100 * right.double().mean().item())
+            eval_model.load_state_dict(averaging.mean_weights(), strict=True)
+            correct = eval_model(test_images).argmax(1) == test_labels
+        curve.append(100 * correct.double().mean().item())
     digest = averaging.replica.layout.content_digest()
     averaging.finish()
     dist.destroy_process_group()
     return {"curve": curve, "digest": digest}
 
 
-def run_state(rank: int, ranks: int, port: int, averages: bool, steps: int) -> float:
-    """One rank: steps per second of the first node, of which the other one is three times as slow."""
-    warnings.simplefilter("ignore")  # lasgd says that the run ends early, as it is meant to
-    set_up(rank, ranks, port)
+def measure_throughput(rank: int, ranks: int, port: int, averages: bool, steps: int) -> float:
+    """Returns the steps per second of this rank while the second node is three times slower than the first."""
+    warnings.simplefilter("ignore")  # the run deliberately stops before its budget
+    init_rank(rank, ranks, port)
     images, labels = digits()
-    model = made(DDP, 0)
+    model = make_model(DDP, 0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     averaging = lasgd.attach(model, optimizer, samples=10**9, batch_size=BATCH_SIZE) if averages else None
-    least_s = STEP_S * (1 if rank < 2 else 3)
-    given = batches(images, labels, BATCH_SIZE, rank)
-    marks = [time.monotonic()]
+    min_step_s = STEP_S * (1 if rank < 2 else 3)
+    loader = batches(images, labels, BATCH_SIZE, rank)
+    timestamps = [time.monotonic()]
     for _ in range(steps if rank < 2 else steps // 3):
-        x, y = next(given)
+        x, y = next(loader)
         nn.functional.cross_entropy(model(x), y).backward()
-        time.sleep(max(0.0, marks[-1] + least_s - time.monotonic()))
+        time.sleep(max(0.0, timestamps[-1] + min_step_s - time.monotonic()))
         optimizer.step()
         optimizer.zero_grad()
-        marks.append(time.monotonic())
+        timestamps.append(time.monotonic())
     if averaging is not None:
         averaging.wait_end()
         averaging.finish()
     dist.destroy_process_group()
-    return 1 / statistics.median(after - before for before, after in pairwise(marks[5:]))
+    return 1 / statistics.median(after - before for before, after in pairwise(timestamps[5:]))
 
 
-def on_all(target: Any, ranks: int, *arguments: Any) -> list[Any]:
-    """What `target` returns on each rank."""
+def run_ranks(target: Any, ranks: int, *arguments: Any) -> list[Any]:
+    """Runs `target` in one process per rank and returns the results in rank order."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     with processes.Pool(ranks) as pool:
@@ -152,35 +152,44 @@ def on_all(target: Any, ranks: int, *arguments: Any) -> list[Any]:
 
 
 def main() -> int:
-    arguments = arguments_for("nodes", __doc__).parse_args()
+    arguments = make_parser("nodes", __doc__).parse_args()
     epochs, steps, repeats = (2, 30, 1) if arguments.quick else (8, 150, 3)
     curves: dict[str, list[list[float]]] = {SINGLE: [], DDP: [], SHARDED: []}
     are_equal = True
     for seed in range(arguments.seed, arguments.seed + repeats):
-        for kind, found in curves.items():
-            told = on_all(learn, 2 if kind == SINGLE else 4, kind, epochs, seed)
-            found.append(told[0]["curve"])
-            nodes = [told[:1], told[1:]] if kind == SINGLE else [told[:2], told[2:]]
+        for kind, seed_curves in curves.items():
+            results = run_ranks(measure_accuracy, 2 if kind == SINGLE else 4, kind, epochs, seed)
+            seed_curves.append(results[0]["curve"])
+            nodes = [results[:1], results[1:]] if kind == SINGLE else [results[:2], results[2:]]
             are_equal &= [rank["digest"] for rank in nodes[0]] == [rank["digest"] for rank in nodes[1]]
-            print(f"    {kind}, seed {seed}: {', '.join(f'{top1:.1f}' for top1 in found[-1])} %", flush=True)
-    kept = []
+            print(f"    {kind}, seed {seed}: {', '.join(f'{top1:.1f}' for top1 in seed_curves[-1])} %", flush=True)
+    retentions = []
     for _ in range(repeats):
-        alone, averaging = (on_all(run_state, 4, averages, steps)[0] for averages in (False, True))
-        kept.append(averaging / alone)
-        print(f"    steps per second of the fast node: {alone:.2f} alone, {averaging:.2f} with lasgd", flush=True)
+        baseline, averaging = (run_ranks(measure_throughput, 4, averages, steps)[0] for averages in (False, True))
+        retentions.append(averaging / baseline)
+        print(f"    steps per second of the fast node: {baseline:.2f} alone, {averaging:.2f} with lasgd", flush=True)
 
     card = {"ranks": "2 x 2", "batch_size": BATCH_SIZE, "epochs": epochs, "repeats": repeats}
     report = Report("nodes", run_card(card, [arguments.seed + number for number in range(repeats)]))
     report.figures = {
-        f"top-1 after each epoch, {kind}": [statistics.mean(of_epoch) for of_epoch in zip(*found, strict=True)]
-        for kind, found in curves.items()
-    } | {"retention of the fast node": spread(kept)}
-    ends = {kind: statistics.mean(curve[-1] for curve in found) for kind, found in curves.items()}
+        f"top-1 after each epoch, {kind}": [
+            statistics.mean(epoch_values) for epoch_values in zip(*seed_curves, strict=True)
+        ]
+        for kind, seed_curves in curves.items()
+    } | {"retention of the fast node": spread(retentions)}
+    final_top1 = {kind: statistics.mean(curve[-1] for curve in seed_curves) for kind, seed_curves in curves.items()}
     for kind in (DDP, SHARDED):
-        report.add(Bar(f"{kind}: top-1 lost against {SINGLE}", ends[SINGLE] - ends[kind], at_most=1.0, unit=" points"))
-    report.add(Bar("pace that the fast node keeps beside a slow one", statistics.median(kept), at_least=0.97))
+        report.add(
+            Bar(
+                f"{kind}: top-1 lost against {SINGLE}",
+                final_top1[SINGLE] - final_top1[kind],
+                at_most=1.0,
+                unit=" points",
+            )
+        )
+    report.add(Bar("throughput retention of the fast node", statistics.median(retentions), at_least=0.97))
     report.add(Bar("nodes end with the same model", are_equal))
-    return report.finish(where_to_store("nodes", arguments))
+    return report.finish(result_path("nodes", arguments))
 
 
 if __name__ == "__main__":

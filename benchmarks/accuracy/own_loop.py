@@ -1,15 +1,15 @@
-"""Does an untouched script learn as much from a sample with `lasgd.attach` as with DistributedDataParallel?
+"""Compares the sample efficiency of `lasgd.attach` and DistributedDataParallel (DDP) on an unmodified script.
 
-    python benchmarks/accuracy/own_loop.py                          both optimizers, three seeds
-    python benchmarks/accuracy/own_loop.py --quick                  does it work?
+    python benchmarks/accuracy/own_loop.py                 both optimizers, three seeds
+    python benchmarks/accuracy/own_loop.py --quick         smoke test
     python benchmarks/accuracy/own_loop.py --optimizers adamw --late 10 --seeds 0
     python benchmarks/accuracy/own_loop.py --attach '{"wire": "int8"}' --out int8.json
 
-The script is examples/gpt.py, a small GPT that reads characters. DistributedDataParallel (DDP) trains its plain twin,
-with as many ranks and samples and the same hyperparameters. Both are judged by their loss on the whole test text.
+The script is examples/gpt.py, a small character-level GPT. DDP trains its plain version with the same world size,
+samples and hyperparameters. The metric is the loss on the whole test text.
 
-`--late 10` makes an all-reduce of the whole model take as long as ten local steps; 0 leaves it as fast as it is. What
-DDP learns does not depend on that, so it runs once for each seed, without a delay.
+`--late 10` makes an all-reduce of the whole model take ten local steps; 0 adds no delay. The result of DDP does not
+depend on the delay, so it runs once per seed without one.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from shared.own_loop_rank import Answer, Asked
-from shared.reporting import Bar, Report, arguments_for, run_card, where_to_store
+from shared.own_loop_rank import RankResult, RunConfig
+from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
-AT_MOST = {0: 1.005, 10: 1.02, 25: 1.03}
-"""The loss over that of DDP, by how many local steps late averages are."""
+MAX_LOSS_RATIO = {0: 1.005, 10: 1.02, 25: 1.03}
+"""The allowed loss relative to DDP, by delay in local steps."""
 LR = {"adamw": 4e-3, "sgd": 0.3}
-"""With which DDP learns best, of 0.001 and 0.004 for AdamW, and of 0.1, 0.3 and 1 for SGD."""
+"""The best learning rates for DDP, among 0.001 and 0.004 for AdamW, and 0.1, 0.3 and 1 for SGD."""
 STEPS = 2000
 """Local steps of all ranks together."""
-LIMIT_S = 900
+TIMEOUT_S = 900
 
 
 @dataclass(frozen=True)
 class Study:
-    """What all runs have in common."""
+    """The settings common to all runs of this benchmark."""
 
     ranks: int
     steps: int
@@ -49,82 +49,87 @@ class Study:
     """Settings of `lasgd.attach` that are not the defaults."""
 
     def losses_with_ddp(self, optimizer: str) -> list[float]:
-        """By seed. Each rank takes its share of the steps."""
-        asked = Asked(optimizer, [f"--lr={LR[optimizer]}", f"--steps={self.steps // self.ranks}"], ddp=True)
-        return [answers(replace(asked, seed=seed), self.ranks)[0].loss for seed in self.seeds]
+        """Returns the final loss of DDP for each seed. The steps are divided equally among the ranks."""
+        run_config = RunConfig(optimizer, [f"--lr={LR[optimizer]}", f"--steps={self.steps // self.ranks}"], ddp=True)
+        return [run_ranks(replace(run_config, seed=seed), self.ranks)[0].loss for seed in self.seeds]
 
     def step_s(self, optimizer: str) -> float:
-        """Seconds of a local step while all ranks train, from a short run."""
-        found = answers(Asked(optimizer, [f"--steps={50 * self.ranks}"]), self.ranks)
-        return statistics.median(answer.step_s for answer in found)
+        """Measures the duration of a local step in a short run of all ranks."""
+        results = run_ranks(RunConfig(optimizer, [f"--steps={50 * self.ranks}"]), self.ranks)
+        return statistics.median(result.step_s for result in results)
 
     def record(self, optimizer: str, late: int, step_s: float) -> dict[str, Any]:
-        """What `lasgd` comes to with each seed. Its ranks share out the steps among themselves."""
+        """Trains with `lasgd` at a delay of `late` steps and returns the loss and staleness for each seed."""
         options = [f"--lr={LR[optimizer]}", f"--steps={self.steps}"]
-        asked = Asked(optimizer, options, round_s=late * step_s or None, attach=self.attach)
-        found = [answers(replace(asked, seed=seed), self.ranks) for seed in self.seeds]
+        run_config = RunConfig(optimizer, options, round_s=late * step_s or None, attach=self.attach)
+        results = [run_ranks(replace(run_config, seed=seed), self.ranks) for seed in self.seeds]
         return {
             "optimizer": optimizer,
             "late_steps": late,
             "seeds": self.seeds,
-            "loss": [ranks[0].loss for ranks in found],
-            "staleness_steps": [statistics.fmean(answer.staleness_steps for answer in ranks) for ranks in found],
+            "loss": [ranks[0].loss for ranks in results],
+            "staleness_steps": [statistics.fmean(result.staleness_steps for result in ranks) for ranks in results],
             "step_s": step_s,
         }
 
 
-def answers(asked: Asked, ranks: int) -> list[Answer]:
-    """What the ranks of one run say. Raises SystemExit with their output if one fails."""
+def run_ranks(run_config: RunConfig, ranks: int) -> list[RankResult]:
+    """Runs all ranks with torchrun and returns their results. Raises SystemExit with their output on failure."""
     with tempfile.TemporaryDirectory(prefix="lasgd-own-loop-") as folder:
-        (Path(folder) / "asked.json").write_text(json.dumps(asdict(asked)))
+        (Path(folder) / "config.json").write_text(json.dumps(asdict(run_config)))
         torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}"]
-        ended = subprocess.run(
+        process = subprocess.run(
             [*torchrun, "-m", "shared.own_loop_rank", folder],
             cwd=Path(__file__).resolve().parents[1],
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            timeout=LIMIT_S,
+            timeout=TIMEOUT_S,
         )
-        if ended.returncode:
-            raise SystemExit(f"{asked} ended with {ended.returncode}:\n{ended.stdout[-4000:]}")
-        return [Answer(**json.loads((Path(folder) / f"{rank}.json").read_text())) for rank in range(ranks)]
+        if process.returncode:
+            raise SystemExit(f"{run_config} ended with {process.returncode}:\n{process.stdout[-4000:]}")
+        return [RankResult(**json.loads((Path(folder) / f"{rank}.json").read_text())) for rank in range(ranks)]
 
 
 def bar(record: dict[str, Any], ddp_losses: Sequence[float]) -> Bar:
-    """Mean and range over the seeds, each against DDP with the same seed."""
-    ratios = [ours / theirs for ours, theirs in zip(record["loss"], ddp_losses, strict=True)]
+    """Returns the bar on the mean loss ratio, comparing each run with the DDP run of the same seed."""
+    ratios = [loss / ddp_loss for loss, ddp_loss in zip(record["loss"], ddp_losses, strict=True)]
     late = record["late_steps"]
-    what = f"{record['optimizer']}, averages {late} steps late: loss over that of DDP"
-    return Bar(what, statistics.fmean(ratios), at_most=AT_MOST[late], among=(min(ratios), max(ratios)))
+    what = f"{record['optimizer']}, averages {late} steps late: loss relative to DDP"
+    return Bar(what, statistics.fmean(ratios), at_most=MAX_LOSS_RATIO[late], value_range=(min(ratios), max(ratios)))
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Trains, judges, stores; returns the exit code."""
-    parser = arguments_for("own_loop", __doc__)
+    """Runs the benchmark and returns the exit code."""
+    parser = make_parser("own_loop", __doc__)
     parser.add_argument("--ranks", type=int, default=2, help="default %(default)s")
     parser.add_argument("--optimizers", nargs="+", choices=LR, default=list(LR), help="default: all")
-    parser.add_argument("--late", type=int, nargs="+", choices=AT_MOST, default=list(AT_MOST), help="default: all")
+    parser.add_argument(
+        "--late", type=int, nargs="+", choices=MAX_LOSS_RATIO, default=list(MAX_LOSS_RATIO), help="default: all"
+    )
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2], help="default: 0 1 2")
     parser.add_argument("--steps", type=int, default=STEPS, help="of all ranks together; default %(default)s")
     parser.add_argument("--attach", type=json.loads, default={}, help="settings of lasgd.attach to try, as JSON")
-    given = parser.parse_args(argv)
+    arguments = parser.parse_args(argv)
     study = Study(
-        given.ranks, 60 if given.quick else given.steps, given.seeds[: 1 if given.quick else None], given.attach
+        arguments.ranks,
+        60 if arguments.quick else arguments.steps,
+        arguments.seeds[: 1 if arguments.quick else None],
+        arguments.attach,
     )
-    report = Report("own_loop", run_card({"quick": given.quick, **asdict(study), "lr": LR}, study.seeds))
+    report = Report("own_loop", run_card({"quick": arguments.quick, **asdict(study), "lr": LR}, study.seeds))
     report.figures = {"ddp_loss": {}, "records": []}
-    for optimizer in given.optimizers:
-        theirs = report.figures["ddp_loss"][optimizer] = study.losses_with_ddp(optimizer)
+    for optimizer in arguments.optimizers:
+        ddp_losses = report.figures["ddp_loss"][optimizer] = study.losses_with_ddp(optimizer)
         step_s = study.step_s(optimizer)
-        print(f"    {optimizer}, DDP: {theirs}; a local step takes {step_s:.4f} s", flush=True)
-        for late in given.late:
+        print(f"    {optimizer}, DDP: {ddp_losses}; a local step takes {step_s:.4f} s", flush=True)
+        for late in arguments.late:
             record = study.record(optimizer, late, step_s)
             print(f"    {record}", flush=True)
             report.figures["records"].append(record)
-            report.add(bar(record, theirs))
-    is_complete = not given.attach and {*given.optimizers} == {*LR} and {*given.late} == {*AT_MOST}
-    return report.finish(where_to_store("own_loop", given, is_complete))
+            report.add(bar(record, ddp_losses))
+    is_complete = not arguments.attach and {*arguments.optimizers} == {*LR} and {*arguments.late} == {*MAX_LOSS_RATIO}
+    return report.finish(result_path("own_loop", arguments, is_complete))
 
 
 if __name__ == "__main__":

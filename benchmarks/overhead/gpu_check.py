@@ -1,14 +1,15 @@
-"""Is averaging on a CUDA device right, and what does it cost? One command, one process; ranks are threads over Gloo.
+"""Checks the correctness and overhead of averaging on a CUDA device. Ranks are threads of one process, over Gloo.
 
-correctness   one rank is plain training, bit for bit; two ranks end identical: SGD, bf16, channels_last, fused AdamW
-              under a GradScaler, a CUDA graph, averages made smaller or kept in the host's memory; corrections
-              cancel with the GPU behind its host; the order of snapshots, merges and corrections is kept, and breaks
-              where its fences are taken out; a rank that holds NaN recovers; the boost is that of a CPU
-cost          local steps of one, two and four ranks with averaging over those without (ResNet-50 in bfloat16);
-              device memory; no device-wide synchronise
+Correctness: one rank matches plain training bit for bit, and two ranks end identical (SGD, bf16, channels_last, fused
+AdamW with a GradScaler, a CUDA graph, quantized averages, averages in host memory). Corrections sum to zero while the
+GPU lags behind the host. Snapshots, merges and corrections are ordered with the stream fences, and not without them. A
+rank with NaN parameters recovers. The boost matches the CPU result.
 
-python benchmarks/overhead/gpu_check.py                        a few minutes; without a GPU it says so and ends well
-python benchmarks/overhead/gpu_check.py --device cpu --quick   the checks that make sense there, to see that they work
+Overhead: throughput retention with one, two and four ranks (ResNet-50 in bfloat16), device memory, and the absence of
+device-wide synchronization.
+
+    python benchmarks/overhead/gpu_check.py                        a few minutes; skipped without a GPU
+    python benchmarks/overhead/gpu_check.py --device cpu --quick   smoke test of the checks that apply to a CPU
 """
 
 from __future__ import annotations
@@ -39,24 +40,24 @@ from lasgd.recipe.models import build_model
 from lasgd.transport.gloo_transport import GlooTransport
 from shared import gpu_correctness as correctness
 from shared.gpu_jobs import JOBS, sgd
-from shared.reporting import Bar, Report, arguments_for, retention_bars, run_card, spread, where_to_store
+from shared.reporting import Bar, Report, make_parser, result_path, retention_bars, run_card, spread
 from shared.resnet50 import parameter_bytes, seeded_resnet50
-from shared.thread_ranks import run_ranks, settle
+from shared.thread_ranks import run_ranks, synchronize_stream
 
-RETENTION = 0.90
+MIN_RETENTION = 0.90
 MB = 1_000_000
 ALLOWANCE_BYTES = 16 * MB
 
 OPTIONS = {
-    "averages made smaller on the device": {"wire": "int8"},
+    "averages quantized on the device": {"wire": "int8"},
     "averages in the host's memory": {"averages_on": "host"},
-    "averages in the host's memory, made smaller": {"averages_on": "host", "wire": "int8"},
+    "averages in the host's memory, quantized": {"averages_on": "host", "wire": "int8"},
 }
-"""Options of `lasgd.attach` that only a GPU puts to the test."""
+"""Averaging options that take a different code path on a GPU."""
 
 
 class Workload:
-    """What the cost is measured on: ResNet-50 at 224x224 in bfloat16 on a GPU, `cnn4` at 32x32 where a CPU tries it."""
+    """The training job for the overhead measurements: ResNet-50 in bfloat16 on a GPU, or `cnn4` on a CPU."""
 
     def __init__(self, device: torch.device, quick: bool) -> None:
         self.device = device
@@ -68,7 +69,7 @@ class Workload:
         self.pairs = 1 if quick else 3
 
     def rank(self, seed: int) -> tuple[torch.nn.Module, torch.optim.Optimizer, Callable[[], None]]:
-        """(model, optimizer, one local step)."""
+        """Returns the model, the optimizer and the step function of one rank."""
         torch.manual_seed(0)
         model = seeded_resnet50(0) if self.on_gpu else build_model("cnn4", num_classes=10, channels=3)
         model = model.to(self.device, memory_format=torch.channels_last)
@@ -89,37 +90,42 @@ class Workload:
 
 
 def steps_per_s(work: Workload, world_size: int, with_averaging: bool, fragments: int | str) -> float:
-    """Local steps a second of all ranks together, after a warm-up."""
+    """Returns the total local steps per second of all ranks, after a warm-up."""
     jobs = [work.rank(seed) for seed in range(world_size)]
     begin = threading.Barrier(world_size)
 
-    def timed(step: Callable[[], None]) -> float:
+    def time_steps(step: Callable[[], None]) -> float:
         for _ in range(work.warm_up):
             step()
-        settle(work.device)
+        synchronize_stream(work.device)
         begin.wait(120.0)
         begin_s = time.perf_counter()
         for _ in range(work.steps):
             step()
-        settle(work.device)
+        synchronize_stream(work.device)
         return work.steps / (time.perf_counter() - begin_s)
 
     def body(rank: int, group: GlooTransport) -> float:
         model, optimizer, step = jobs[rank]
         if not with_averaging:
-            return timed(step)
+            return time_steps(step)
         averaging = lasgd.attach(
-            model, optimizer, samples=correctness.EVER, batch_size=work.batch_size, fragments=fragments, group=group
+            model,
+            optimizer,
+            samples=correctness.UNLIMITED_SAMPLES,
+            batch_size=work.batch_size,
+            fragments=fragments,
+            group=group,
         )
         with averaging:
-            rate = timed(step)
+            rate = time_steps(step)
         return rate
 
     return sum(run_ranks(world_size, work.device, body))
 
 
 def retention(work: Workload, world_size: int) -> dict[str, Any]:
-    """Pairs of runs, in turned order: with averaging over without."""
+    """Measures the throughput with averaging relative to plain training, in pairs of runs with alternating order."""
     pairs: list[float] = []
     rates: dict[str, list[float]] = {"plain": [], "averaging": []}
     for number in range(work.pairs):
@@ -127,13 +133,13 @@ def retention(work: Workload, world_size: int) -> dict[str, Any]:
             rate = steps_per_s(work, world_size, with_averaging, "auto")
             rates["averaging" if with_averaging else "plain"].append(rate)
         pairs.append(rates["averaging"][-1] / rates["plain"][-1])
-    s_per_step = {name: [world_size / rate for rate in found] for name, found in rates.items()}
+    s_per_step = {name: [world_size / rate for rate in values] for name, values in rates.items()}
     added_s = statistics.median(s_per_step["averaging"]) - statistics.median(s_per_step["plain"])
     return {"retention": spread(pairs), "s_per_step": s_per_step, "added_s_per_step": added_s, "ranks": world_size}
 
 
 def peak_bytes(work: Workload, fragments: int | None) -> int:
-    """The most device memory that tensors held at a time over some steps of one rank; None: without averaging."""
+    """Returns the peak device memory of one rank over several steps. `fragments=None` disables averaging."""
     gc.collect()  # an averaging and its optimizer's hooks refer to each other
     torch.cuda.synchronize(work.device)
     torch.cuda.empty_cache()
@@ -147,14 +153,14 @@ def peak_bytes(work: Workload, fragments: int | None) -> int:
                 step()
             return
         averaging = lasgd.attach(
-            model, optimizer, samples=correctness.EVER, batch_size=1, fragments=fragments, group=group
+            model, optimizer, samples=correctness.UNLIMITED_SAMPLES, batch_size=1, fragments=fragments, group=group
         )
         with averaging:
-            deadline_s = time.monotonic() + correctness.STUCK_S
+            deadline_s = time.monotonic() + correctness.TIMEOUT_S
             steps = 0
             while steps < work.warm_up or averaging.counters.staleness.merges < 2 * fragments:
                 step()
-                settle(work.device)
+                synchronize_stream(work.device)
                 steps += 1
                 if time.monotonic() > deadline_s:
                     raise RuntimeError(f"only {averaging.counters.staleness.merges} merges in {steps} steps")
@@ -165,20 +171,20 @@ def peak_bytes(work: Workload, fragments: int | None) -> int:
 
 
 def runtime_calls(device: torch.device, with_averaging: bool, steps: int) -> dict[str, int]:
-    """How often a profiler trace over `steps` local steps names calls that wait."""
+    """Counts the CUDA synchronization calls in a profiler trace of `steps` local steps."""
     job = sgd(device, 0)
 
-    def profiled() -> dict[str, int]:
+    def profile_steps() -> dict[str, int]:
         for _ in range(20):
             job.step()
-        settle(device)
+        synchronize_stream(device)
         activities = [torch.profiler.ProfilerActivity.CPU]
         if device.type == "cuda":
             activities.append(torch.profiler.ProfilerActivity.CUDA)
         with torch.profiler.profile(activities=activities) as profile:
             for _ in range(steps):
                 job.step()
-                settle(device)
+                synchronize_stream(device)
         with tempfile.TemporaryDirectory(prefix="lasgd-trace-") as folder:
             path = Path(folder, "trace.json")
             profile.export_chrome_trace(str(path))
@@ -191,13 +197,13 @@ def runtime_calls(device: torch.device, with_averaging: bool, steps: int) -> dic
 
     def body(rank: int, group: GlooTransport) -> dict[str, int]:
         if not with_averaging:
-            return profiled()
+            return profile_steps()
         averaging = lasgd.attach(
-            job.model, job.optimizer, samples=correctness.EVER, batch_size=1, fragments=2, group=group
+            job.model, job.optimizer, samples=correctness.UNLIMITED_SAMPLES, batch_size=1, fragments=2, group=group
         )
         with averaging:
             before = averaging.run_state.round
-            counts = profiled()
+            counts = profile_steps()
             counts["rounds"] = averaging.run_state.round - before
         return counts
 
@@ -205,9 +211,9 @@ def runtime_calls(device: torch.device, with_averaging: bool, steps: int) -> dic
 
 
 def check_correctness(report: Report, device: torch.device, quick: bool) -> None:
-    """All checks that hold or do not; an error in one is a miss, and the others go on."""
+    """Adds a bar for each correctness check. An exception fails only the check that raised it."""
     steps = 40 if quick else 200
-    spinner = correctness.Spinner(device)
+    stream_delay = correctness.StreamDelay(device)
     checks: dict[str, Callable[[], correctness.Outcome]] = {}
     for name, make in JOBS.items():
         checks[f"one rank is plain training: {name}"] = lambda make=make: correctness.one_rank_is_plain_training(
@@ -221,12 +227,12 @@ def check_correctness(report: Report, device: torch.device, quick: bool) -> None
             sgd, device, steps, **options
         )
     checks["corrections cancel while the device lags behind"] = lambda: correctness.corrections_cancel(
-        device, spinner, steps
+        device, stream_delay, steps
     )
-    checks["the boost is that of a CPU"] = lambda: correctness.boost_is_that_of_a_cpu(device)
-    checks["fences keep the order"] = lambda: correctness.fences_keep_the_order(device, spinner)
-    checks["a rank that holds NaN recovers"] = lambda: correctness.a_sick_rank_recovers(device, steps)
-    checks["nothing waits for the whole device"] = lambda: correctness.no_wait_for_the_whole_device(device, spinner)
+    checks["the boost is that of a CPU"] = lambda: correctness.boost_matches_cpu(device)
+    checks["fences keep the order"] = lambda: correctness.fences_keep_the_order(device, stream_delay)
+    checks["a rank that holds NaN recovers"] = lambda: correctness.unhealthy_rank_recovers(device, steps)
+    checks["nothing waits for the whole device"] = lambda: correctness.no_device_synchronization(device, stream_delay)
     for name, check in checks.items():
         try:
             holds, figures = check()
@@ -238,19 +244,21 @@ def check_correctness(report: Report, device: torch.device, quick: bool) -> None
 
 
 def check_cost(report: Report, device: torch.device, quick: bool) -> None:
-    """Retention, device memory, and calls in a trace."""
+    """Adds the bars on throughput retention, device memory and device-wide synchronization."""
     work = Workload(device, quick)
     for world_size in (1, 2, 4) if work.on_gpu else (1, 2):
         figures = retention(work, world_size)
         report.figures[f"retention, {world_size} rank(s)"] = figures
-        for bar in retention_bars(f"retention, {world_size} rank(s) on the device", figures["retention"], RETENTION):
+        for bar in retention_bars(
+            f"retention, {world_size} rank(s) on the device", figures["retention"], MIN_RETENTION
+        ):
             report.add(bar)
     if device.type != "cuda":
-        report.notes.append("device memory and calls that wait are measured on a CUDA device only")
+        report.notes.append("device memory and synchronization calls are measured on a CUDA device only")
         return
-    alone, model_bytes = peak_bytes(work, None), parameter_bytes(seeded_resnet50(0))
+    baseline, model_bytes = peak_bytes(work, None), parameter_bytes(seeded_resnet50(0))
     for fragments in (1, 5):
-        extra = peak_bytes(work, fragments) - alone
+        extra = peak_bytes(work, fragments) - baseline
         report.figures[f"device memory, F = {fragments}"] = {"extra_bytes": extra, "parameter_bytes": model_bytes}
         allowed = (1 + 2 / fragments) * model_bytes + ALLOWANCE_BYTES
         report.add(
@@ -259,15 +267,15 @@ def check_cost(report: Report, device: torch.device, quick: bool) -> None:
     # The profiler itself synchronises the device when it starts and stops, hence the comparison.
     calls = {name: runtime_calls(device, name == "averaging", 200) for name in ("plain", "averaging")}
     report.figures["runtime calls in a trace"] = calls
-    more = calls["averaging"]["cudaDeviceSynchronize"] - calls["plain"]["cudaDeviceSynchronize"]
+    extra_calls = calls["averaging"]["cudaDeviceSynchronize"] - calls["plain"]["cudaDeviceSynchronize"]
     has_averaged = calls["averaging"]["rounds"] >= 5
-    what = "device-wide synchronises that averaging adds to a trace"
-    report.add(Bar(what, more if has_averaged else None, at_most=0))
+    what = "device-wide synchronizations that averaging adds to a trace"
+    report.add(Bar(what, extra_calls if has_averaged else None, at_most=0))
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Checks one device; returns the exit code."""
-    parser = arguments_for("gpu_check", __doc__)
+    parser = make_parser("gpu_check", __doc__)
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
     arguments = parser.parse_args(argv)
     settings = {"quick": arguments.quick, "device": arguments.device}
@@ -276,7 +284,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         note = (
             "PyTorch finds no CUDA device here, so nothing was checked. On one, this command would compare averaged "
             "with plain training bit for bit, force the overlaps of snapshot, merge and correction, and measure "
-            "retention, device memory and synchronises. `--device cpu` tries the checks that a CPU allows."
+            "retention, device memory and synchronization. `--device cpu` tries the checks that a CPU allows."
         )
         print(note)
         report.notes.append(note)
@@ -292,7 +300,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     check_correctness(report, device, arguments.quick)
     torch.backends.cudnn.deterministic = False
     check_cost(report, device, arguments.quick)
-    return report.finish(where_to_store("gpu_check", arguments, device.type == "cuda"))
+    return report.finish(result_path("gpu_check", arguments, device.type == "cuda"))
 
 
 if __name__ == "__main__":

@@ -1,16 +1,16 @@
-"""What averaging costs a rank in memory, and its training thread at the step boundaries; 25 million parameters.
+"""Measures the memory overhead of averaging and the time spent at step boundaries, with 25 million parameters.
 
-Two fresh processes average over Gloo. They run no forward or backward pass, only the optimizer on constant gradients,
-which differ between the ranks: activations would blur the memory, and corrections are as real as in training.
+Two fresh processes average over Gloo. They only run the optimizer, on constant gradients that differ between the ranks.
+This produces real corrections without activations, which would obscure the measurement. F is the number of fragments.
 
-    extra bytes      resident set, stepping with averaging minus alone          <= (1 + 2/F) parameter bytes + 16 MB
-                     the same with momentum of the mean, which keeps a mean      <= (2 + 2/F) parameter bytes + 16 MB
-                     and with averages in int8                                   <= 3 parameter bytes + 16 MB
-    step boundaries  all time in lasgd's optimizer hooks per cycle of fragments  <= 2 plain copies of the parameters
-    allocation       tensors made per round after the first cycle; growth of the resident set
+    extra memory     resident set with averaging minus without        <= (1 + 2/F) parameter bytes + 16 MB
+                     with outer momentum, which stores the mean       <= (2 + 2/F) parameter bytes + 16 MB
+                     with int8                                        <= 3 parameter bytes + 16 MB
+    step boundaries  time in lasgd's optimizer hooks per cycle        <= 2 plain copies of the parameters
+    allocation       tensors allocated per round after the first cycle, and growth of the resident set
 
-    python benchmarks/overhead/memory.py              F = 1 and 5, and 4 with momentum of the mean, about 10 minutes
-    python benchmarks/overhead/memory.py --quick      does it work?
+    python benchmarks/overhead/memory.py            about 10 minutes
+    python benchmarks/overhead/memory.py --quick    smoke test
 """
 
 from __future__ import annotations
@@ -40,25 +40,25 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.runtime.averaging import Averaging
 from lasgd.transport.gloo_transport import GlooTransport
-from shared.reporting import Bar, Report, arguments_for, run_card, where_to_store
+from shared.reporting import Bar, Report, make_parser, result_path, run_card
 from shared.resnet50 import parameter_bytes, seeded_resnet50
 
 MB = 1_000_000
 RANKS = 2
 ALLOWANCE_BYTES = 16 * MB
-COPIES = 2.0
-COARSE_COPIES = 3.0
-"""Of extra memory with averages in a coarse format, whose codes and pieces come on top."""
+MAX_BOUNDARY_COPIES = 2.0
+MAX_QUANTIZED_COPIES = 3.0
+"""The allowed extra memory with a quantized wire format, which needs additional buffers, in parameter copies."""
 SMALL_BYTES = 1024
-"""Scalars, such as the result of a test for NaN, are no burden; a tensor above this size counts as an allocation."""
-GROWTH_BYTES = 10 * MB
-"""Half of the smallest fragment measured here, so less than one leaked buffer. Gloo holds some MB within a round."""
+"""Tensors up to this size, such as the result of a NaN check, do not count as allocations."""
+MAX_GROWTH_BYTES = 10 * MB
+"""Half of the smallest fragment, so one leaked buffer exceeds it. Gloo holds a few MB during a round."""
 RANK_TIMEOUT_S = 1800
 
 
 @dataclass(frozen=True)
 class Cell:
-    """What is measured in one pair of processes."""
+    """One averaging configuration of the memory benchmark."""
 
     fragments: int
     outer_momentum: float = 0.0
@@ -67,66 +67,66 @@ class Cell:
 
     @classmethod
     def parse(cls, text: str) -> Cell:
-        """`F`, `F:outer momentum`, `F:outer momentum:wire format`, or that with `:boost`."""
+        """Parses `FRAGMENTS[:OUTER_MOMENTUM[:WIRE[:BOOST]]]`."""
         fragments, *more = text.split(":")
         return cls(int(fragments), *(convert(word) for convert, word in zip((float, str, float), more, strict=False)))
 
     @property
     def name(self) -> str:
-        """The case in words."""
-        momentum = f", momentum of the mean {self.outer_momentum:g}" if self.outer_momentum else ""
+        """The label of this configuration in the report."""
+        momentum = f", outer momentum {self.outer_momentum:g}" if self.outer_momentum else ""
         boost = f", boost {self.boost:g}" if self.boost else ""
-        return f"F = {self.fragments}{momentum}{boost}" + (f", {self.wire}" if self.is_coarse else "")
+        return f"F = {self.fragments}{momentum}{boost}" + (f", {self.wire}" if self.is_quantized else "")
 
     @property
-    def is_coarse(self) -> bool:
-        """Averages travel in fewer bytes."""
+    def is_quantized(self) -> bool:
+        """Whether the wire format has lower precision than fp32."""
         return self.wire != "fp32"
 
     @property
     def allowed_copies(self) -> float:
-        """Extra memory that is allowed, in copies of the parameters, without the 16 MB on top."""
-        if self.is_coarse:
-            return COARSE_COPIES
+        """The allowed extra memory in copies of the parameters, excluding the fixed allowance of 16 MB."""
+        if self.is_quantized:
+            return MAX_QUANTIZED_COPIES
         return (2 if self.outer_momentum else 1) + 2 / self.fragments
 
 
-class BoundaryClock:
-    """Times what stands between its own two hooks on an optimizer's step, before and after."""
+class StepHookTimer:
+    """Times an optimizer's step hooks by registering its own hooks before and after them."""
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
-        """Call it before whatever is to be timed registers its hooks, and `close_bracket` after."""
+        """Create it before the hooks to be timed are registered, and call `register_end_hooks` afterwards."""
         self._optimizer = optimizer
         self._begin_s = 0.0
         self._elapsed_s = 0.0
         optimizer.register_step_pre_hook(self._begin)
         optimizer.register_step_post_hook(self._begin)
-        self.around: TorchDispatchMode | None = None
-        """Entered and left with every bracket."""
+        self.dispatch_mode: TorchDispatchMode | None = None
+        """A dispatch mode that is active while the timed hooks run."""
 
-    def close_bracket(self) -> None:
-        """Registers the closing hooks."""
+    def register_end_hooks(self) -> None:
+        """Registers the optimizer hooks that stop the timer."""
         self._optimizer.register_step_pre_hook(self._end)
         self._optimizer.register_step_post_hook(self._end)
 
     def take_s(self) -> float:
-        """Seconds in brackets since the last call."""
+        """Returns the time spent in the timed hooks since the previous call."""
         elapsed_s, self._elapsed_s = self._elapsed_s, 0.0
         return elapsed_s
 
     def _begin(self, *_: Any) -> None:
-        if self.around is not None:
-            self.around.__enter__()
+        if self.dispatch_mode is not None:
+            self.dispatch_mode.__enter__()
         self._begin_s = time.perf_counter()
 
     def _end(self, *_: Any) -> None:
         self._elapsed_s += time.perf_counter() - self._begin_s
-        if self.around is not None:
-            self.around.__exit__(None, None, None)
+        if self.dispatch_mode is not None:
+            self.dispatch_mode.__exit__(None, None, None)
 
 
 class AllocationCounter(TorchDispatchMode):
-    """Counts the tensors that operations make, in the thread that has entered it: new memory, not views."""
+    """Counts the tensors that are allocated in the current thread. Views are not counted."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -136,9 +136,13 @@ class AllocationCounter(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
-        known = {_address(tensor) for tensor in tree_leaves((args, kwargs)) if isinstance(tensor, Tensor)}
+        input_addresses = {_address(tensor) for tensor in tree_leaves((args, kwargs)) if isinstance(tensor, Tensor)}
         for tensor in tree_leaves(result):
-            if isinstance(tensor, Tensor) and tensor.untyped_storage().nbytes() and _address(tensor) not in known:
+            if (
+                isinstance(tensor, Tensor)
+                and tensor.untyped_storage().nbytes()
+                and _address(tensor) not in input_addresses
+            ):
                 size = tensor.untyped_storage().nbytes()
                 self.tensors += 1
                 self.bytes += size
@@ -146,11 +150,11 @@ class AllocationCounter(TorchDispatchMode):
         return result
 
 
-class CountRounds:
-    """Enters a counter in the communicator's thread, at the end of a round, and leaves it at the end of a later one."""
+class RoundAllocationCounter:
+    """A timeline callback that counts the communicator thread's allocations over whole rounds while enabled."""
 
     def __init__(self) -> None:
-        self.wanted = False
+        self.is_enabled = False
         self.counter = AllocationCounter()
         self.rounds = 0
         self._is_entered = False
@@ -159,10 +163,10 @@ class CountRounds:
         if kind != "round":
             return
         self.rounds += self._is_entered
-        if self.wanted and not self._is_entered:
+        if self.is_enabled and not self._is_entered:
             self.counter.__enter__()
             self._is_entered = True
-        elif not self.wanted and self._is_entered:
+        elif not self.is_enabled and self._is_entered:
             self.counter.__exit__(None, None, None)
             self._is_entered = False
 
@@ -172,42 +176,42 @@ def _address(tensor: Tensor) -> int:
 
 
 def resident_bytes() -> dict[str, int]:
-    """This process's resident set, its proportional share of it, and the anonymous part. Linux only."""
-    found = {}
+    """Returns the resident, proportional and anonymous memory of this process. Linux only."""
+    sizes = {}
     for line in Path("/proc/self/smaps_rollup").read_text().splitlines()[1:]:
         key, _, rest = line.partition(":")
         if key in ("Rss", "Pss", "Anonymous"):
-            found[key.lower()] = int(rest.split()[0]) * 1024
-    return found
+            sizes[key.lower()] = int(rest.split()[0]) * 1024
+    return sizes
 
 
 def tensor_bytes() -> int:
-    """Bytes of all tensors that Python can reach, memory shared between them counted once."""
+    """Returns the size of all CPU tensors reachable from Python, counting each storage once."""
     gc.collect()
     storages = {}
-    for thing in gc.get_objects():
-        if type(thing) in (Tensor, torch.nn.Parameter) and thing.device.type == "cpu":
-            storages[_address(thing)] = thing.untyped_storage().nbytes()
+    for obj in gc.get_objects():
+        if type(obj) in (Tensor, torch.nn.Parameter) and obj.device.type == "cpu":
+            storages[_address(obj)] = obj.untyped_storage().nbytes()
     return sum(storages.values())
 
 
 def rank_main(rank: int, cell: Cell, rounds: int, cycles: int, seed: int, folder: str) -> None:
-    """One rank's process; rank 0 leaves its figures in the folder."""
+    """Runs one rank of the benchmark. Rank 0 writes its measurements to `folder`."""
     torch.set_num_threads(max(1, (os.cpu_count() or 1) // RANKS))
     model = seeded_resnet50(seed)
     parameters = list(model.parameters())
-    momentum = 0.5 if cell.outer_momentum else 0.9  # both multiply; its buffer has the same size
+    momentum = 0.5 if cell.outer_momentum else 0.9  # the momenta compound; the buffer size is the same
     optimizer = torch.optim.SGD(parameters, lr=1e-3, momentum=momentum)
     generator = torch.Generator().manual_seed(1000 * seed + rank)
     for parameter in parameters:
         parameter.grad = torch.randn(parameter.shape, generator=generator)
     copies = [torch.empty_like(parameter) for parameter in parameters]
     plain_copy_s(copies, parameters)
-    clock = BoundaryClock(optimizer)
+    clock = StepHookTimer(optimizer)
     for _ in range(10):
         optimizer.step()
-    alone_tensors, alone = tensor_bytes(), resident_bytes()
-    if cell.boost:  # it takes the place of the optimizer's momentum, whose buffer is never made in a real run
+    baseline_tensors, baseline = tensor_bytes(), resident_bytes()
+    if cell.boost:  # the boost replaces the optimizer's momentum, so a real run never allocates that buffer
         optimizer.param_groups[0]["momentum"] = 0.0
         optimizer.state.clear()
 
@@ -223,13 +227,13 @@ def rank_main(rank: int, cell: Cell, rounds: int, cycles: int, seed: int, folder
         timeout_s=300.0,
         group=group,
     )
-    clock.close_bracket()
-    on_round = CountRounds()
+    clock.register_end_hooks()
+    on_round = RoundAllocationCounter()
     averaging.on_record(on_round)
     with averaging:
         if rank == 0:
-            figures = measure(averaging, optimizer.step, clock, on_round, copies, parameters, rounds, cycles, alone)
-            extra_tensors = figures.pop("tensor_bytes") - alone_tensors
+            figures = measure(averaging, optimizer.step, clock, on_round, copies, parameters, rounds, cycles, baseline)
+            extra_tensors = figures.pop("tensor_bytes") - baseline_tensors
             figures |= {"parameter_bytes": parameter_bytes(model), "extra_tensor_bytes": extra_tensors}
             figures |= {"parameter_tensors": len(parameters), "threads": torch.get_num_threads()}
             Path(folder, "figures.json").write_text(json.dumps(figures))
@@ -241,38 +245,38 @@ def rank_main(rank: int, cell: Cell, rounds: int, cycles: int, seed: int, folder
 def measure(
     averaging: Averaging,
     step: Callable[[], object],
-    clock: BoundaryClock,
-    on_round: CountRounds,
+    clock: StepHookTimer,
+    on_round: RoundAllocationCounter,
     copies: list[Tensor],
     parameters: Sequence[Tensor],
     rounds: int,
     cycles: int,
-    alone: dict[str, int],
+    baseline: dict[str, int],
 ) -> dict[str, Any]:
-    """Rank 0's figures; takes as many steps as it needs."""
+    """Steps the optimizer on rank 0 and returns the memory, timing and allocation measurements."""
     fragments = len(averaging.replica.fragments)
     for _ in range(3):
         next(cycle_times_s(averaging, step, clock))
-    settled_tensors, settled = tensor_bytes(), resident_bytes()
+    steady_state_tensors, steady_state = tensor_bytes(), resident_bytes()
     begin_round, boundary_s, copy_s = averaging.run_state.round, [], []
-    timed = cycle_times_s(averaging, step, clock)
+    cycle_times = cycle_times_s(averaging, step, clock)
     while averaging.run_state.round < begin_round + rounds or len(boundary_s) < cycles:
-        boundary_s.append(next(timed))
+        boundary_s.append(next(cycle_times))
         copy_s.append(plain_copy_s(copies, parameters))
     later = resident_bytes()
 
     # Counting slows every operation down, so it comes last.
-    on_round.wanted, clock.around = True, AllocationCounter()
+    on_round.is_enabled, clock.dispatch_mode = True, AllocationCounter()
     while on_round.rounds < 2 * fragments + 1:
         step()
-    on_round.wanted = False
-    boundary_counter, clock.around = clock.around, None
+    on_round.is_enabled = False
+    boundary_counter, clock.dispatch_mode = clock.dispatch_mode, None
     return {
         "fragments": fragments,
-        "extra_bytes": {key: settled[key] - alone[key] for key in alone},
-        "tensor_bytes": settled_tensors,
+        "extra_bytes": {key: steady_state[key] - baseline[key] for key in baseline},
+        "tensor_bytes": steady_state_tensors,
         "rounds": averaging.run_state.round - begin_round,
-        "growth_bytes": {key: later[key] - settled[key] for key in later},
+        "growth_bytes": {key: later[key] - steady_state[key] for key in later},
         "boundary_s_per_cycle": quantiles(boundary_s),
         "plain_copy_s": quantiles(copy_s),
         "boundary_in_copies": statistics.median(boundary_s) / statistics.median(copy_s),
@@ -287,10 +291,10 @@ def measure(
     }
 
 
-def cycle_times_s(averaging: Averaging, step: Callable[[], object], clock: BoundaryClock) -> Iterator[float]:
-    """Seconds at step boundaries for each cycle: until as many corrections as there are fragments have been shown.
+def cycle_times_s(averaging: Averaging, step: Callable[[], object], clock: StepHookTimer) -> Iterator[float]:
+    """Steps the optimizer and yields the time spent at step boundaries per cycle (one correction per fragment).
 
-    Steps as often as that takes; boundaries with nothing to show are counted in.
+    Step boundaries without a pending correction are included.
     """
     staleness, fragments = averaging.counters.staleness, len(averaging.replica.fragments)
     while True:
@@ -303,35 +307,42 @@ def cycle_times_s(averaging: Averaging, step: Callable[[], object], clock: Bound
 
 @torch.no_grad()
 def plain_copy_s(copies: list[Tensor], parameters: Sequence[Tensor]) -> float:
-    """Seconds for one copy of all parameters into tensors that are there already."""
+    """Returns the time to copy all parameters into preallocated tensors."""
     begin_s = time.perf_counter()
     torch._foreach_copy_(copies, list(parameters))
     return time.perf_counter() - begin_s
 
 
 def quantiles(values: Sequence[float]) -> dict[str, float]:
-    """Median and quartiles, and how many values they stand for."""
+    """Returns the median, quartiles and count of `values`."""
     low, middle, high = statistics.quantiles(values, n=4) if len(values) > 1 else [values[0]] * 3
     return {"median": middle, "lower_quartile": low, "upper_quartile": high, "count": len(values)}
 
 
-def judge(cell: Cell, figures: dict[str, Any]) -> list[Bar]:
-    """The bars of one cell."""
+def make_bars(cell: Cell, figures: dict[str, Any]) -> list[Bar]:
+    """Returns the bars for the measurements of one configuration."""
     name = cell.name
     allowed = cell.allowed_copies * figures["parameter_bytes"] + ALLOWANCE_BYTES
     extra = max(figures["extra_bytes"]["rss"], figures["extra_tensor_bytes"])
     growth = figures["growth_bytes"]["rss"]
-    made = figures["allocated_per_round"]["largest_bytes"]
-    # Encoding makes scales, one for a thousand elements.
-    without_allocation = Bar(f"{name}: largest tensor made per round", made, at_most=SMALL_BYTES, unit=" bytes")
+    largest_bytes = figures["allocated_per_round"]["largest_bytes"]
+    # Quantized formats are exempt, because encoding allocates the scales of its blocks.
+    without_allocation = Bar(
+        f"{name}: largest tensor allocated per round", largest_bytes, at_most=SMALL_BYTES, unit=" bytes"
+    )
     return [
         Bar(f"{name}: extra memory", round(extra / MB, 1), at_most=round(allowed / MB, 1), unit=" MB"),
-        Bar(f"{name}: step boundaries per cycle", figures["boundary_in_copies"], at_most=COPIES, unit=" copies"),
-        *(() if cell.is_coarse else (without_allocation,)),
+        Bar(
+            f"{name}: step boundaries per cycle",
+            figures["boundary_in_copies"],
+            at_most=MAX_BOUNDARY_COPIES,
+            unit=" copies",
+        ),
+        *(() if cell.is_quantized else (without_allocation,)),
         Bar(
             f"{name}: growth over {figures['rounds']} rounds",
             round(growth / MB, 2),
-            at_most=GROWTH_BYTES / MB,
+            at_most=MAX_GROWTH_BYTES / MB,
             unit=" MB",
         ),
     ]
@@ -357,18 +368,17 @@ def run_ranks(cell: Cell, rounds: int, cycles: int, seed: int) -> dict[str, Any]
             if process.exitcode != 0:
                 for other in ranks:
                     other.kill()
-                raise SystemExit(f"memory: a rank ended with {process.exitcode} (None: not within the time allowed)")
+                raise SystemExit(f"memory: a rank ended with {process.exitcode} (None: timeout)")
         return json.loads(Path(folder, "figures.json").read_text())
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Measures each cell; returns the exit code."""
-    parser = arguments_for("memory", __doc__)
+    parser = make_parser("memory", __doc__)
     parser.add_argument(
         "--fragments",
         default="1,5,4:0.8,4:0.8:int8,4:0.8:fp32:3,4:0.8:int8:3",
-        help="numbers of fragments, each with the momentum of the mean after a colon or without, and after further "
-        "ones the wire format and the boost; default %(default)s",
+        help="comma-separated list of FRAGMENTS[:OUTER_MOMENTUM[:WIRE[:BOOST]]]; default %(default)s",
     )
     parser.add_argument("--rounds", type=int, help="rounds over which growth is measured; default 200")
     arguments = parser.parse_args(argv)
@@ -392,9 +402,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     for cell in cells:
         figures = run_ranks(cell, rounds, cycles, arguments.seed)
         report.figures[cell.name] = figures
-        for bar in judge(cell, figures):
+        for bar in make_bars(cell, figures):
             report.add(bar)
-    return report.finish(where_to_store("memory", arguments))
+    return report.finish(result_path("memory", arguments))
 
 
 if __name__ == "__main__":

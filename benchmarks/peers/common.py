@@ -1,14 +1,13 @@
-"""What all peers share: the recipe of `lasgd train`, its conditions, a clock, and the run folder it leaves.
+"""The harness for all peers: the data, model, emulated conditions, timing and run folder of `lasgd train`.
 
-A peer's own file says only how its users would write the loop:
+A peer's module contains only its training loop:
 
-    for batch in islice(run.batches(), steps):        the clock starts with the first batch, on all ranks
-        run.gradient(model, batch)                    forward and backward, as long as the condition says
-        run.update(optimizer)                         the learning rate of global progress, step, zero_grad
-        run.stepped()                                 counts, and keeps the replica where an evaluation is due
+    for batch in islice(run.batches(), steps):    timing starts when all ranks have their first batch
+        run.gradient(model, batch)                forward and backward pass, padded according to the condition
+        run.update(optimizer)                     learning rate schedule, step and zero_grad
+        run.record_step()                         counts the step and takes a snapshot if an evaluation is due
 
-Replicas are kept in memory during the run. When all ranks have ended, rank 0 takes their means and evaluates them:
-nobody evaluates while the clock runs, and nobody trains while it stands.
+Snapshots stay in memory during the run. Rank 0 averages and evaluates them afterwards, so evaluation is not timed.
 """
 
 from __future__ import annotations
@@ -44,22 +43,22 @@ from lasgd.run_folder.records import LinkEmulation, RankRecord, RunRecord, Stale
 from lasgd.run_folder.timeline import Timeline
 from lasgd.transport import gloo_transport as c10d
 
-LAST_RANK_S = 3600.0
-"""Seconds that ranks wait at the end for one that is still on its way."""
+FINISH_TIMEOUT_S = 3600.0
+"""How long ranks wait for the slowest rank at the end of the run."""
 
 
-def steps_for(samples: int, samples_a_step: int, *, sync_every: int = 1, first_sync: int = 1) -> int:
-    """Local steps of each rank that use up `samples`, and end with a synchronisation.
+def steps_for(samples: int, global_batch_size: int, *, sync_every: int = 1, first_sync: int = 1) -> int:
+    """Returns the number of local steps per rank that covers `samples` and ends with a synchronization.
 
-    Ranks synchronise after `first_sync` steps and every `sync_every` from there on.
+    Ranks synchronize after `first_sync` steps and then every `sync_every` steps.
     """
-    least = math.ceil(samples / samples_a_step)
-    return first_sync + max(0, math.ceil((least - first_sync) / sync_every)) * sync_every
+    min_steps = math.ceil(samples / global_batch_size)
+    return first_sync + max(0, math.ceil((min_steps - first_sync) / sync_every)) * sync_every
 
 
 @dataclass(frozen=True)
-class Replica:
-    """One rank's replica at one moment."""
+class ReplicaSnapshot:
+    """A flat copy of one rank's model, with its sample count and timestamp."""
 
     vector: Tensor  # (D,), a copy
     samples: int  # of this rank
@@ -78,8 +77,8 @@ class NodeRunState:
 
 
 @dataclass
-class Counts:
-    """What a rank counts about itself."""
+class PeerCounters:
+    """The step, round and wait counters of one rank."""
 
     local_steps: int = 0
     rounds: int = 0
@@ -88,11 +87,11 @@ class Counts:
     skipped_images: dict[str, None] = field(default_factory=dict)
 
 
-class Run:
-    """One rank of one run of a peer. Used by the training thread."""
+class PeerRun:
+    """The training harness of one rank of a peer. Only the training thread may use it."""
 
     def __init__(self, settings: Settings, out: Path, link_emulation: LinkEmulation):
-        """Finds the other ranks; raises LasgdError."""
+        """Connects to the other ranks and builds the dataset and model. Raises LasgdError on failure."""
         self.process_s = time.monotonic()
         self.settings, self.out, self.link_emulation = settings, out, link_emulation
         self.group = c10d.connect(settings.start_timeout_s)
@@ -102,12 +101,12 @@ class Run:
         self.budget = budget(settings, self.data)
         """Samples of all ranks together."""
         self.layout = Layout(self.model)
-        self.counts = Counts()
+        self.counts = PeerCounters()
         self.timeline = Timeline(self.rank)
         self.padding = StepPadding(
             settings.condition, self.rank, self.world_size, settings.seed, waited_s=lambda: self._waited_in_passes_s
         )
-        self.kept: dict[int, Replica] = {}
+        self.snapshots: dict[int, ReplicaSnapshot] = {}
         """Copies of the replica, by the number of the evaluation that they are for."""
         self.begin_s = self.end_s = 0.0
         self._waited_in_passes_s = 0.0
@@ -123,23 +122,23 @@ class Run:
             probe.connect((os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])))
             return probe.getsockname()[0]
 
-    def wait_from(self, rank: int, topic: str, text: str = "") -> str:
-        """What `rank` says on the topic, on all ranks; what others say is lost."""
+    def wait_broadcast(self, rank: int, topic: str, text: str = "") -> str:
+        """Broadcasts `text` from `rank` and returns it on all ranks."""
         return self.group.wait_exchange(topic, text.encode(), self.settings.start_timeout_s)[rank].decode()
 
     @property
-    def samples_a_step(self) -> int:
-        """Samples of one local step of every rank."""
+    def global_batch_size(self) -> int:
+        """The number of samples in one step of all ranks."""
         return self.world_size * self.settings.batch_size
 
     def optimizer(self) -> torch.optim.Optimizer:
-        """The recipe's."""
+        """Returns the optimizer that `lasgd train` would use."""
         return make_optimizer(self.settings, self.model)
 
     # The loop
 
     def batches(self) -> Iterator[Batch]:
-        """This rank's batches, without end. The clock starts when every rank has its first."""
+        """Yields this rank's batches indefinitely. Timing starts when every rank has loaded its first batch."""
         torch.manual_seed(rank_seed(self.settings, self.rank))
         source = training_batches(
             self.data,
@@ -160,59 +159,56 @@ class Run:
                 batch = next(source)
 
     def gradient(self, model: nn.Module, batch: Batch) -> None:
-        """Forward and backward, of the length that the condition gives them."""
+        """Runs the forward and backward pass, padded to the step time of the condition."""
         begin_s = time.monotonic()
         self._last_bucket_s = None
         self.padding.begin()
         local_step.compute_gradients(model, *batch.on("cpu"), self.settings)
         passes_s = time.monotonic()
         waits_from_s = self._last_bucket_s
-        if waits_from_s is not None:  # DDP: the rest of the backward pass is the network's
+        if waits_from_s is not None:  # after its last bucket, DDP only waits for the network
             self._waited_in_passes_s += passes_s - waits_from_s
-            self._note_wait(waits_from_s, passes_s)
+            self._record_wait(waits_from_s, passes_s)
         self.padding.wait_step_end()
         self.timeline.add("compute", begin_s, time.monotonic() if waits_from_s is None else waits_from_s)
 
     def update(self, optimizer: torch.optim.Optimizer) -> None:
-        """The optimizer's step at the learning rate of global progress, for ranks that take equally many steps."""
+        """Takes an optimizer step at the scheduled learning rate. Assumes that all ranks take equally many steps."""
         local_step.step_optimizer(optimizer, self.settings, self.progress)
 
     @property
     def progress(self) -> float:
-        """Share of the budget that all ranks have processed before the latest of their equally many steps.
+        """The fraction of the budget that was processed before the latest step.
 
-        One step behind, as with `sync_sgd`, where ranks agree in a step on what was processed before it: with the same
-        learning rates, DDP here and DDP there end with the same weights.
+        It lags by one step as in `sync_sgd`, so that both use the same learning rates and end with the same weights.
         """
-        return min(1.0, max(0, self.counts.local_steps - 1) * self.samples_a_step / self.budget)
+        return min(1.0, max(0, self.counts.local_steps - 1) * self.global_batch_size / self.budget)
 
-    def stepped(self, progress: float | None = None, may_keep: bool = True) -> None:
-        """One more local step has ended, and `progress` of the budget is processed; by default as many steps on all.
+    def record_step(self, progress: float | None = None, may_snapshot: bool = True) -> None:
+        """Counts a local step, and takes a snapshot if an evaluation is due and `may_snapshot` is true.
 
-        `may_keep`: the replica is fit to be shown, as after a synchronisation.
+        `progress` is the processed fraction of the budget. By default, all ranks are assumed to take equally many
+        steps.
         """
         self.counts.local_steps += 1
         self.end_s = time.monotonic()
         if progress is None:
-            progress = min(1.0, self.counts.local_steps * self.samples_a_step / self.budget)
+            progress = min(1.0, self.counts.local_steps * self.global_batch_size / self.budget)
         due = math.floor(progress * self.settings.evaluations + 1e-9)
-        if may_keep and 0 < due < self.settings.evaluations and due not in self.kept:
-            self.kept[due] = self._replica()
+        if may_snapshot and 0 < due < self.settings.evaluations and due not in self.snapshots:
+            self.snapshots[due] = self._replica()
 
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
-        """The training thread stands still for the network or for other ranks within."""
+        """Records the duration of the block as time spent waiting for the network or other ranks."""
         begin_s = time.monotonic()
         try:
             yield
         finally:
-            self._note_wait(begin_s, time.monotonic())
+            self._record_wait(begin_s, time.monotonic())
 
     def padded_hook(self, hook: Callable[..., Any]) -> Callable[..., Any]:
-        """The communication hook of DistributedDataParallel, on machines as slow as the condition says.
-
-        A bucket's all-reduce begins no sooner than the slow machine would have computed its gradients.
-        """
+        """Wraps a DDP communication hook so that each bucket starts when the emulated machine would have filled it."""
 
         def padded(state, bucket):  # DDP compares annotations with classes; here they would be strings
             self.padding.wait_gradient_ready()
@@ -222,27 +218,27 @@ class Run:
 
         return padded
 
-    def _note_wait(self, begin_s: float, end_s: float) -> None:
+    def _record_wait(self, begin_s: float, end_s: float) -> None:
         self.counts.waited_s += end_s - begin_s
         self.timeline.add("wait", begin_s, end_s)
 
-    def _replica(self) -> Replica:
-        parts = [entry.tensor().detach().reshape(-1) for entry in self.layout.slots]
-        vector = torch.cat([part.to("cpu", self.layout.dtype) for part in parts])
-        return Replica(vector, self.counts.local_steps * self.settings.batch_size, self.end_s)
+    def _replica(self) -> ReplicaSnapshot:
+        tensors = [entry.tensor().detach().reshape(-1) for entry in self.layout.slots]
+        vector = torch.cat([tensor.to("cpu", self.layout.dtype) for tensor in tensors])
+        return ReplicaSnapshot(vector, self.counts.local_steps * self.settings.batch_size, self.end_s)
 
     # After the last step
 
     def stop_clock(self) -> None:
-        """The last local step and the last synchronisation are over."""
+        """Stops the timing. Call it after the last local step and synchronization."""
         self.end_s = time.monotonic()
         self._bytes_sent = _link_bytes_sent() - self._bytes_before
 
     def finish(self, options: Mapping[str, Any]) -> RunRecord | None:
         """Gathers all ranks' replicas and reports; rank 0 evaluates, writes the run folder and returns its record."""
-        replicas = self.kept | {self.settings.evaluations: self._replica()}
+        replicas = self.snapshots | {self.settings.evaluations: self._replica()}
         _write_replicas(self.out, self.rank, self.begin_s, replicas)
-        reports = wait_reports(self.group, self._report(), LAST_RANK_S)
+        reports = wait_reports(self.group, self._report(), FINISH_TIMEOUT_S)
         timelines = self.group.wait_exchange("timeline", self.timeline.to_bytes(), self.settings.timeout_s)
         self.group.leave()
         if self.rank != 0:
@@ -250,10 +246,12 @@ class Run:
         begin_s, by_evaluation = _read_replicas(self.out, self.world_size)
         final = by_evaluation.pop(self.settings.evaluations)
         means = EvalSnapshotStore(self.out)
-        for same in by_evaluation.values():
-            wall_s = max(r.at_s for r in same) - begin_s
-            means.save(EvalSnapshot(mean_of(same), sum(r.samples for r in same), wall_s))
-        self.model.load_state_dict(self.layout.state_dict(self.model, mean_of(final)))
+        for group_snapshots in by_evaluation.values():
+            wall_s = max(r.at_s for r in group_snapshots) - begin_s
+            means.save(
+                EvalSnapshot(average_snapshots(group_snapshots), sum(r.samples for r in group_snapshots), wall_s)
+            )
+        self.model.load_state_dict(self.layout.state_dict(self.model, average_snapshots(final)))
         end_s = max(replica.at_s for replica in final)
         record = Results(
             out=self.out,
@@ -284,7 +282,7 @@ class Run:
             identical=all(torch.equal(replica.vector, final[0].vector) for replica in final),
             was_interrupted=False,
         )
-        # Some peers end with replicas that differ, as they say they do; the summary would call that a mistake.
+        # Some peers end with different replicas by design, which the summary would report as an error.
         print_summary(record.model_dump(mode="json") | {"replicas_identical": None}, out=str(self.out))
         return record
 
@@ -309,14 +307,14 @@ class Run:
         )
 
 
-def mean_of(replicas: Sequence[Replica]) -> Tensor:
-    """The exact mean of the replicas, (D,), in their own precision."""
+def average_snapshots(replicas: Sequence[ReplicaSnapshot]) -> Tensor:
+    """Returns the mean of the snapshots, (D,), computed in float64 and cast back to their dtype."""
     total = torch.stack([replica.vector for replica in replicas]).double().mean(dim=0)
     return total.to(replicas[0].vector.dtype)
 
 
 def _link_bytes_sent() -> int:
-    """Bytes that have left over this rank's emulated link, headers included; 0 where it has none of its own."""
+    """Returns the bytes sent over this rank's emulated link, including headers, or 0 without such a link."""
     device = os.environ.get("GLOO_SOCKET_IFNAME", "")
     counters = psutil.net_io_counters(pernic=True).get(device)
     return 0 if counters is None or device.startswith("lo") else counters.bytes_sent
@@ -326,7 +324,7 @@ def _folder(out: Path) -> Path:
     return out / "replicas"
 
 
-def _write_replicas(out: Path, rank: int, begin_s: float, replicas: Mapping[int, Replica]) -> None:
+def _write_replicas(out: Path, rank: int, begin_s: float, replicas: Mapping[int, ReplicaSnapshot]) -> None:
     _folder(out).mkdir(exist_ok=True)
     metadata = {"begin_s": repr(begin_s)}
     for number, replica in replicas.items():
@@ -335,23 +333,23 @@ def _write_replicas(out: Path, rank: int, begin_s: float, replicas: Mapping[int,
     safetensors.torch.save_file(tensors, _folder(out) / f"rank-{rank}.safetensors", metadata=metadata)
 
 
-def _read_replicas(out: Path, world_size: int) -> tuple[float, dict[int, list[Replica]]]:
-    """When the first rank began, and by evaluation all ranks' replicas, where all have one. Removes the files."""
-    begin_s, found = math.inf, []
+def _read_replicas(out: Path, world_size: int) -> tuple[float, dict[int, list[ReplicaSnapshot]]]:
+    """Returns the earliest start time and the snapshots that all ranks took, by evaluation. Deletes the files."""
+    begin_s, by_rank = math.inf, []
     for rank in range(world_size):
         path = _folder(out) / f"rank-{rank}.safetensors"
         with safetensors.safe_open(path, framework="pt") as file:
-            says = file.metadata()
-            begin_s = min(begin_s, float(says["begin_s"]))
-            found.append(
+            metadata = file.metadata()
+            begin_s = min(begin_s, float(metadata["begin_s"]))
+            by_rank.append(
                 {
-                    int(number): Replica(
-                        file.get_tensor(number), int(says[f"samples {number}"]), float(says[f"at_s {number}"])
+                    int(number): ReplicaSnapshot(
+                        file.get_tensor(number), int(metadata[f"samples {number}"]), float(metadata[f"at_s {number}"])
                     )
                     for number in file.keys()  # noqa: SIM118 not a dict
                 }
             )
         path.unlink()
     _folder(out).rmdir()
-    everywhere = set.intersection(*(set(of_rank) for of_rank in found))
-    return begin_s, {number: [of_rank[number] for of_rank in found] for number in sorted(everywhere)}
+    common = set.intersection(*(set(rank_snapshots) for rank_snapshots in by_rank))
+    return begin_s, {number: [rank_snapshots[number] for rank_snapshots in by_rank] for number in sorted(common)}

@@ -1,10 +1,9 @@
-"""hivemind's Optimizer: local steps, parameters averaged in the background by whoever has met in time.
+"""hivemind's Optimizer: local steps, with parameters averaged in the background by dynamically formed groups.
 
-As its quick start shows it for a swarm that averages weights: `use_local_updates=True`, with `delay_state_averaging`,
-which is its default. Ranks find each other in a distributed hash table; every `target_batch_size` samples of the swarm
-an epoch ends, and they look for a group to average with. Its guide is written for epochs of minutes; for epochs of a
-few seconds the periods in which a rank looks at the swarm's progress must be shorter, or ranks fall an epoch behind
-and wait for a group nearly all the time. The learning rate follows the swarm's samples, within an epoch too.
+Follows hivemind's quick start, with `use_local_updates=True` and `delay_state_averaging`. Ranks discover each other
+through a DHT and average every `target_batch_size` samples, which hivemind calls an epoch. Its defaults assume that
+this takes minutes. With intervals of seconds, progress must be refreshed more often, or ranks fall behind and spend
+most of their time in matchmaking. The learning rate follows the global sample count at every step.
 """
 
 from __future__ import annotations
@@ -19,39 +18,38 @@ from typing import Any
 import torch
 
 from lasgd.recipe import local_step
-from peers.common import Run
+from peers.common import PeerRun
 
 
 @dataclass(frozen=True)
 class Options:
-    """What its users choose."""
+    """The options of hivemind's Optimizer."""
 
     sync_every: int = 20
-    """Local steps of an epoch (`target_batch_size`, in steps of all ranks)."""
+    """The steps of all ranks between two averages, which determines `target_batch_size`."""
     local_updates: bool = True
-    """Every rank updates by its own gradients; else gradients are averaged, one step an epoch, delayed by one, which
-    is for batches of many thousands."""
+    """Whether ranks apply their own gradients. Otherwise they take one delayed step per `target_batch_size`."""
     matchmaking_s: float = 3.0
-    """`matchmaking_time`: how long a group of fewer than all is looked for; 3 to 5 s for small local runs."""
+    """How long an incomplete group waits for more ranks (`matchmaking_time`); 3 to 5 s suit small local runs."""
     averaging_timeout_s: float = 30.0
-    """`averaging_timeout`."""
+    """The timeout of one average (`averaging_timeout`)."""
     float16: bool = True
-    """Averages travel in 16 bits, which its guide calls usually fine."""
+    """Whether to send averages in float16, as hivemind's guide suggests."""
     refresh_s: float = 0.25
-    """How often a rank looks at the swarm's progress at most; `max_refresh_period` is twice that."""
+    """The minimum interval between progress updates. `max_refresh_period` is twice as long."""
 
 
-def train(run: Run, options: Options) -> None:
-    """The local steps, until the swarm has processed the budget."""
+def train(run: PeerRun, options: Options) -> None:
+    """Runs the training loop until all ranks together have used the budget."""
     import hivemind
     from hivemind.compression import Float16Compression, NoCompression
 
-    met = _Met()
+    group_log = _GroupSizeHandler()
     settings = run.settings
-    dht = _joined(run)
+    dht = _join_dht(run)
 
     compression = Float16Compression() if options.float16 else NoCompression()
-    target = options.sync_every * run.samples_a_step
+    target = options.sync_every * run.global_batch_size
     epochs = math.ceil(run.budget / target)
     optimizer = hivemind.Optimizer(
         dht=dht,
@@ -91,41 +89,41 @@ def train(run: Run, options: Options) -> None:
         with run.waiting():
             optimizer.step()
         optimizer.zero_grad()
-        run.stepped(progress())
+        run.record_step(progress())
         if optimizer.local_epoch >= epochs:
             break
     with run.waiting():
         optimizer.state_averager.step(wait_for_delayed_updates=True)  # the last average
     run.stop_clock()
-    run.counts.rounds = len(met.groups)
+    run.counts.rounds = len(group_log.groups)
     run.counts.notes += [
         "waited_s is the time within optimizer.step(), the local update included",
-        f"{optimizer.local_epoch} epochs, {met}",
+        f"{optimizer.local_epoch} epochs, {group_log}",
     ]
-    run.wait_from(0, "hivemind is done")
+    run.wait_broadcast(0, "hivemind is done")
     optimizer.shutdown()
     dht.shutdown()
 
 
-def _joined(run: Run) -> Any:
-    """This rank's part of the hash table, when every rank has joined it.
+def _join_dht(run: PeerRun) -> Any:
+    """Returns this rank's DHT node after all ranks have joined.
 
-    Each is told the addresses of all before it, not of the first alone: libp2p passes no addresses on that it takes for
-    unroutable, as those of emulated links are.
+    Each rank receives the addresses of all lower ranks, because libp2p does not forward addresses that it considers
+    unroutable, such as those of emulated links.
     """
     import hivemind
 
-    dht, known = None, []
+    dht, initial_peers = None, []
     for rank in range(run.world_size):
         if rank == run.rank:
-            dht = hivemind.DHT(host_maddrs=[f"/ip4/{run.address}/tcp/0"], initial_peers=known, start=True)
+            dht = hivemind.DHT(host_maddrs=[f"/ip4/{run.address}/tcp/0"], initial_peers=initial_peers, start=True)
         addresses = map(str, dht.get_visible_maddrs()) if dht else ()
-        known += run.wait_from(rank, f"addresses of rank {rank}", " ".join(addresses)).split()
+        initial_peers += run.wait_broadcast(rank, f"addresses of rank {rank}", " ".join(addresses)).split()
     return dht
 
 
-class _Met(logging.Handler):
-    """Counts the groups that this rank has averaged with: hivemind tells of them in its log only (`verbose=True`)."""
+class _GroupSizeHandler(logging.Handler):
+    """Records the size of each averaging group by parsing hivemind's log, the only place where it is reported."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -133,13 +131,13 @@ class _Met(logging.Handler):
         self.failures = 0
         logger = logging.getLogger("hivemind")
         for handler in logger.handlers:
-            handler.setLevel(logging.WARNING)  # what is left of its output
+            handler.setLevel(logging.WARNING)  # hides the verbose output
         logger.addHandler(self)
 
     def emit(self, record: logging.LogRecord) -> None:
         text = record.getMessage()
-        if found := re.match(r"Averaged (?:parameters|gradients) with (\d+) peers", text):
-            self.groups.append(int(found[1]))
+        if match := re.match(r"Averaged (?:parameters|gradients) with (\d+) peers", text):
+            self.groups.append(int(match[1]))
         self.failures += "failed" in text
 
     def __str__(self) -> str:

@@ -10,22 +10,22 @@ from pathlib import Path
 
 from lasgd.recipe.settings import Settings
 from lasgd.run_folder.records import read_json
-from peers import named
-from peers.common import Run
+from peers import registry
+from peers.common import PeerRun
 
 
 def main(argv: list[str]) -> int:
-    """The entry of a launched rank."""
+    """Trains one rank with the given peer and returns the exit code."""
     parser = argparse.ArgumentParser(prog="peers.rank")
     parser.add_argument("peer")
     parser.add_argument("options", type=json.loads)
     parser.add_argument("out", type=Path)
     parser.add_argument("--link-emulation", default="none")
     arguments = parser.parse_args(argv)
-    peer = named.load(arguments.peer)
+    peer = registry.load(arguments.peer)
     options = peer.Options(**arguments.options)
     settings = Settings.model_validate(read_json(arguments.out / "settings.json"))
-    run = Run(settings, arguments.out, arguments.link_emulation)
+    run = PeerRun(settings, arguments.out, arguments.link_emulation)
     peer.train(run, options)
     run.finish(asdict(options))
     return 0

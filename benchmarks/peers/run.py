@@ -1,14 +1,14 @@
-"""Trains with a peer of lasgd instead of lasgd: same data, model, schedule, conditions, and the same run folder.
+"""Trains with another library (a peer), using the data, model, schedule, conditions and run folder of `lasgd train`.
 
     python benchmarks/peers/run.py torch_ddp --samples 4000 --ranks 2 --out runs/ddp
     python benchmarks/peers/run.py torchft_diloco --data cifar10.tar.xz --model cnn4 --batch-size 16 --lr 0.05 \\
         --samples 60000 --condition slow --sync-every 10 --out runs/diloco
     python benchmarks/peers/run.py hivemind_optimizer --help
 
-Emulated links need network namespaces, so root: a peer's traffic cannot be slowed down in user space.
+Emulated links need network namespaces and therefore root, because a peer's traffic cannot be shaped in user space.
 
-Peers count steps and no time, as what they wait for comes after equally many steps on all ranks. With `--seconds` a
-short run tells this peer's pace first, and the run that counts is as long as fits, like its users would choose it.
+Peers need a fixed number of steps, because all ranks must join every synchronization. With `--seconds`, a short run
+first measures the throughput, which converts the time budget into a sample budget.
 """
 
 from __future__ import annotations
@@ -38,44 +38,46 @@ from lasgd.recipe.settings import Settings  # noqa: E402
 from lasgd.recipe.setup import budget  # noqa: E402
 from lasgd.run_folder.lock import prepare_run_folder  # noqa: E402
 from lasgd.run_folder.records import read_run  # noqa: E402
-from peers import named  # noqa: E402
+from peers import registry  # noqa: E402
 
 RANKS = 4
-PACE_FOLDER = "pace"
-PACE_STEPS = 40
-PACE_SYNCHRONISATIONS = 3
+PROBE_FOLDER = "probe"
+PROBE_STEPS = 40
+PROBE_SYNCS = 3
 SHARED = (
     *("data", "image_size", "workers", "model", "norm", "ranks", "samples", "epochs", "seconds", "batch_size", "lr"),
     *("momentum", "weight_decay", "warmup", "seed", "condition", "evaluations", "timeout_s", "start_timeout_s"),
 )
-"""The settings of `lasgd train` that a peer has too."""
+"""The settings of `lasgd train` that also apply to peers."""
 
 
 def parser_for(options: type) -> argparse.ArgumentParser:
-    """The command line of a peer with these options."""
+    """Returns the argument parser for a peer with the given options dataclass."""
     parser = argparse.ArgumentParser(
         prog="benchmarks/peers/run.py", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("peer", choices=tuple(named.PEERS), metavar="PEER", help=", ".join(named.PEERS))
+    parser.add_argument("peer", choices=tuple(registry.PEERS), metavar="PEER", help=", ".join(registry.PEERS))
     parser.add_argument("--out", type=Path, required=True, help="the run folder, new or empty")
-    same = parser.add_argument_group("as `lasgd train` has them")
+    common_group = parser.add_argument_group("options of `lasgd train`")
     for name in SHARED:
-        same.add_argument(f"--{name.replace('_', '-')}", default=argparse.SUPPRESS, dest=name)
-    own = parser.add_argument_group("the peer's own")
+        common_group.add_argument(f"--{name.replace('_', '-')}", default=argparse.SUPPRESS, dest=name)
+    peer_group = parser.add_argument_group("options of the peer")
     for option in fields(options):
         kind = type(option.default)
-        how = {"action": argparse.BooleanOptionalAction} if kind is bool else {"type": kind}
-        own.add_argument(f"--{option.name.replace('_', '-')}", default=option.default, dest=option.name, **how)
+        keywords = {"action": argparse.BooleanOptionalAction} if kind is bool else {"type": kind}
+        peer_group.add_argument(
+            f"--{option.name.replace('_', '-')}", default=option.default, dest=option.name, **keywords
+        )
     return parser
 
 
 def check_condition(settings: Settings, ranks: int) -> None:
-    """Raises ConfigurationError where the condition cannot be made for a peer."""
+    """Raises ConfigurationError if the condition cannot be emulated for a peer."""
     condition = settings.condition
     condition.check(ranks)
     if condition.round_s is not None:
         raise ConfigurationError(
-            f"condition '{condition}': round= is made within lasgd's own group, which a peer does not use. "
+            f"condition '{condition}': round= is emulated in lasgd's transport, which a peer does not use. "
             "Use link=, which slows down every program's traffic."
         )
     if condition.bandwidth_bytes_per_s is not None and ranks > 1:
@@ -88,21 +90,21 @@ def check_condition(settings: Settings, ranks: int) -> None:
 
 
 def run(argv: Sequence[str]) -> int:
-    """Trains; returns the exit code. Raises LasgdError."""
+    """Validates the arguments, trains and returns the exit code. Raises LasgdError on failure."""
     name = next((word for word in argv if not word.startswith("-")), None)
-    peer = named.load(name) if name in named.PEERS else None
-    arguments = vars(parser_for(peer.Options if peer else named.Peer).parse_args(argv))
+    peer = registry.load(name) if name in registry.PEERS else None
+    arguments = vars(parser_for(peer.Options if peer else registry.Peer).parse_args(argv))
     assert name is not None and peer is not None  # argparse has refused any other name
-    given = {key: arguments[key] for key in SHARED if key in arguments}
+    values = {key: arguments[key] for key in SHARED if key in arguments}
     options = {option.name: arguments[option.name] for option in fields(peer.Options)}
     try:
         settings = Settings.model_validate(
-            {"ranks": RANKS, "checkpoints": 0, "device": "cpu"} | given | {"algorithm": f"peer:{name}"}
+            {"ranks": RANKS, "checkpoints": 0, "device": "cpu"} | values | {"algorithm": f"peer:{name}"}
         )
     except ValidationError as error:
         first = error.errors()[0]
-        where = "-".join(str(part) for part in first["loc"]).replace("_", "-")
-        raise ConfigurationError(f"--{where}: {first['msg']}; got {first['input']!r}.") from error
+        flag = "-".join(str(part) for part in first["loc"]).replace("_", "-")
+        raise ConfigurationError(f"--{flag}: {first['msg']}; got {first['input']!r}.") from error
     ranks = settings.ranks or RANKS
     if settings.samples is not None:
         budget(settings, None)
@@ -119,23 +121,25 @@ def run(argv: Sequence[str]) -> int:
 
 
 def train(name: str, settings: Settings, out: Path, ranks: int, options: Mapping[str, Any]) -> int:
-    """Trains in the folder `out`, with as many samples as a budget in seconds allows; returns the exit code."""
+    """Launches the ranks and returns the exit code. A time budget is first converted into samples."""
     paths = (str(FOLDER.parent), os.environ.get("PYTHONPATH", ""))
     os.environ["PYTHONPATH"] = os.pathsep.join(path for path in paths if path)  # where the ranks find `peers`
     command = ("-m", "lasgd.processes.rank_process", "peers.rank", name, json.dumps(options))
     with report_unexpected_errors(out), raise_on_sigint():  # an emulated network is removed in any case
-        if (asked_s := settings.seconds) is not None:
-            found = pace(settings, out / PACE_FOLDER, ranks, command, options.get("sync_every", 1))
-            if found is None:
+        if (budget_s := settings.seconds) is not None:
+            throughput = measure_throughput(settings, out / PROBE_FOLDER, ranks, command, options.get("sync_every", 1))
+            if throughput is None:
                 return 1
-            settings = within(settings, asked_s, found, ranks)
-            print(f"{found:.0f} samples/s, so {settings.samples:,} samples take {asked_s:g} seconds", flush=True)
+            settings = with_sample_budget(settings, budget_s, throughput, ranks)
+            print(f"{throughput:.0f} samples/s, so {settings.samples:,} samples take {budget_s:g} seconds", flush=True)
         return launch(settings, out, None, command=command)
 
 
-def pace(settings: Settings, out: Path, ranks: int, command: Sequence[str], sync_every: int) -> float | None:
-    """Samples per second of all ranks, from a short run that leaves nothing; None where it failed."""
-    steps = max(PACE_STEPS, PACE_SYNCHRONISATIONS * sync_every)
+def measure_throughput(
+    settings: Settings, out: Path, ranks: int, command: Sequence[str], sync_every: int
+) -> float | None:
+    """Returns the total samples per second of a short temporary run, or None if it failed."""
+    steps = max(PROBE_STEPS, PROBE_SYNCS * sync_every)
     short = settings.model_copy(
         update={"seconds": None, "samples": steps * ranks * settings.batch_size, "evaluations": 0}
     )
@@ -149,14 +153,14 @@ def pace(settings: Settings, out: Path, ranks: int, command: Sequence[str], sync
         shutil.rmtree(out, ignore_errors=True)
 
 
-def within(settings: Settings, seconds: float, samples_per_s: float, ranks: int) -> Settings:
-    """The settings with as many samples as fit into `seconds`, and at least one step of every rank."""
-    least = ranks * settings.batch_size
-    return settings.model_copy(update={"seconds": None, "samples": max(least, round(seconds * samples_per_s))})
+def with_sample_budget(settings: Settings, seconds: float, samples_per_s: float, ranks: int) -> Settings:
+    """Returns the settings with the sample budget that fits into `seconds`, at least one step per rank."""
+    min_samples = ranks * settings.batch_size
+    return settings.model_copy(update={"seconds": None, "samples": max(min_samples, round(seconds * samples_per_s))})
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Trains, and says what went wrong without a traceback."""
+    """Runs the command and reports expected errors without a traceback."""
     try:
         return run(sys.argv[1:] if argv is None else argv)
     except LasgdError as error:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 
-from peers.common import Run
+from peers.common import PeerRun
 from peers.torch_ddp import train_with_hook
 
 SINGLE_BUCKET_MB = 1024
@@ -26,7 +26,7 @@ class Options:
     """The rank of the approximation (`matrix_approximation_rank`)."""
 
 
-def train(run: Run, options: Options) -> None:
+def train(run: PeerRun, options: Options) -> None:
     """Runs the training loop until the budget is used."""
     state = PowerSGDState(None, options.matrix_rank, start_powerSGD_iter=2, random_seed=run.settings.seed)
     train_with_hook(run, powerSGD_hook, state, bucket_cap_mb=SINGLE_BUCKET_MB)

@@ -1,7 +1,7 @@
-"""torchft's DiLoCo: `sync_every` local steps, whose sum an outer Nesterov step takes as its gradient.
+"""torchft's DiLoCo: an outer Nesterov optimizer uses the update of `sync_every` local steps as its gradient.
 
-As its train_diloco.py shows it. With `fragments` and `delay` it is Streaming DiLoCo: one fragment of the model at a
-time, whose all-reduce overlaps with `delay` local steps before it is waited for.
+Follows torchft's train_diloco.py. With `fragments` and `delay` it is Streaming DiLoCo, which synchronizes one fragment
+at a time and overlaps its all-reduce with `delay` local steps.
 """
 
 from __future__ import annotations
@@ -13,82 +13,82 @@ import torch
 from torch import nn
 
 from lasgd.errors import ConfigurationError
-from peers.common import Run, steps_for
-from peers.torchft_manager import started_manager, timed
+from peers.common import PeerRun, steps_for
+from peers.torchft_manager import start_manager, time_step_hook
 
 
 @dataclass(frozen=True)
 class Options:
-    """What its users choose. Outer learning rate and momentum are the DiLoCo paper's, and train_diloco.py's."""
+    """The options of DiLoCo. The outer learning rate and momentum default to the values of the paper."""
 
     sync_every: int = 20
     """Local steps in which every fragment is synchronised once."""
     fragments: int = 2
-    """Parts of the model, synchronised in turn."""
+    """The number of model fragments, which are synchronized in turn."""
     delay: int = 5
-    """Local steps during which a fragment's all-reduce is under way (`fragment_sync_delay`); 0: it is waited for."""
+    """The local steps that overlap with a fragment's all-reduce (`fragment_sync_delay`); 0 blocks."""
     alpha: float = 0.5
-    """Share of a rank's own parameters that stays when a fragment's result comes in (`fragment_update_alpha`)."""
+    """The weight of the local parameters when a fragment's result is merged (`fragment_update_alpha`)."""
     outer_lr: float = 0.7
     outer_momentum: float = 0.9
 
 
-def train(run: Run, options: Options) -> None:
-    """The local steps, up to the last outer step."""
+def train(run: PeerRun, options: Options) -> None:
+    """Runs the training loop until the budget is used, ending with an outer step."""
     optimizer = run.optimizer()
-    parts = cut(run.model, options.fragments)
-    every = options.sync_every // len(parts)
-    if options.sync_every % len(parts) or not 0 <= options.delay < every:
+    groups = split_model(run.model, options.fragments)
+    period = options.sync_every // len(groups)
+    if options.sync_every % len(groups) or not 0 <= options.delay < period:
         raise ConfigurationError(
-            f"--sync-every {options.sync_every} --delay {options.delay} with {len(parts)} fragments: torchft wants "
+            f"--sync-every {options.sync_every} --delay {options.delay} with {len(groups)} fragments: torchft needs "
             "sync-every to be a multiple of the fragments' number, and delay to be less than sync-every divided by it."
         )
     outer = [
-        torch.optim.SGD(part.parameters(), lr=options.outer_lr, momentum=options.outer_momentum, nesterov=True)
-        for part in parts
+        torch.optim.SGD(group.parameters(), lr=options.outer_lr, momentum=options.outer_momentum, nesterov=True)
+        for group in groups
     ]
-    steps = steps_for(run.budget, run.samples_a_step, sync_every=options.sync_every, first_sync=options.sync_every)
-    with started_manager(run, run.model, {"inner": optimizer}) as manager:
+    steps = steps_for(run.budget, run.global_batch_size, sync_every=options.sync_every, first_sync=options.sync_every)
+    with start_manager(run, run.model, {"inner": optimizer}) as manager:
         from torchft.local_sgd import DiLoCo
 
         diloco = DiLoCo(
             manager,
-            parts,
+            groups,
             optimizer,
             outer,
             sync_every=options.sync_every,
             fragment_sync_delay=options.delay,
             fragment_update_alpha=options.alpha,
         )
-        with timed(run, optimizer, diloco):
+        with time_step_hook(run, optimizer, diloco):
             for batch in islice(run.batches(), steps):
                 run.gradient(run.model, batch)
                 run.update(optimizer)
-                run.stepped(may_keep=(run.counts.local_steps + 1) % every == 0)
+                run.record_step(may_snapshot=(run.counts.local_steps + 1) % period == 0)
         run.stop_clock()
         run.counts.rounds = manager.current_step()
-    lost = steps // every - run.counts.rounds
+    lost = steps // period - run.counts.rounds
     if lost:
         run.counts.notes.append(f"{lost} of torchft's synchronisations were not committed")
 
 
-def cut(model: nn.Module, fragments: int) -> list[nn.Module]:
-    """The model's layers, in order, in `fragments` parts of about equally many parameters; fewer if layers are few."""
+def split_model(model: nn.Module, fragments: int) -> list[nn.Module]:
+    """Splits the model's layers into at most `fragments` consecutive groups of similar size."""
     total = sum(parameter.numel() for parameter in model.parameters())
-    parts: list[list[nn.Module]] = [[]]
-    so_far = 0
+    groups: list[list[nn.Module]] = [[]]
+    offset = 0
     for layer in _layers(model):
         elements = sum(parameter.numel() for parameter in layer.parameters())
-        left = len(parts) * total / fragments - so_far
-        if parts[-1] and len(parts) < fragments and abs(left) <= abs(left - elements):
-            parts.append([])
-        parts[-1].append(layer)
-        so_far += elements
-    return [nn.ModuleList(part) for part in parts]
+        remaining = len(groups) * total / fragments - offset
+        if groups[-1] and len(groups) < fragments and abs(remaining) <= abs(remaining - elements):
+            groups.append([])
+        groups[-1].append(layer)
+        offset += elements
+    return [nn.ModuleList(group) for group in groups]
 
 
 def _layers(module: nn.Module) -> list[nn.Module]:
-    """The smallest modules that hold all parameters between them, in order."""
+    """Returns the smallest submodules that together hold all parameters, in order."""
     if not any(True for _ in module.parameters()):
         return []
     if any(True for _ in module.parameters(recurse=False)):

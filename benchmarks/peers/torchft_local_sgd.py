@@ -1,6 +1,6 @@
-"""torchft's LocalSGD: `sync_every` local steps, then every rank waits for a quorum and for the mean of the parameters.
+"""torchft's LocalSGD: every `sync_every` steps, all ranks wait for a quorum and average their parameters.
 
-As its docstring and tests show it: the context manager around the loop, which hooks itself into the optimizer.
+Follows torchft's documentation: a context manager around the loop registers hooks on the optimizer.
 """
 
 from __future__ import annotations
@@ -8,31 +8,31 @@ from __future__ import annotations
 from dataclasses import dataclass
 from itertools import islice
 
-from peers.common import Run, steps_for
-from peers.torchft_manager import started_manager, timed
+from peers.common import PeerRun, steps_for
+from peers.torchft_manager import start_manager, time_step_hook
 
 
 @dataclass(frozen=True)
 class Options:
-    """What its users choose."""
+    """The options of torchft's LocalSGD."""
 
     sync_every: int = 10
     """Local steps between two averages."""
 
 
-def train(run: Run, options: Options) -> None:
-    """The local steps, up to the last average."""
+def train(run: PeerRun, options: Options) -> None:
+    """Runs the training loop until the budget is used, ending with an average."""
     optimizer = run.optimizer()
-    steps = steps_for(run.budget, run.samples_a_step, sync_every=options.sync_every, first_sync=options.sync_every)
-    with started_manager(run, run.model, {"optimizer": optimizer}) as manager:
+    steps = steps_for(run.budget, run.global_batch_size, sync_every=options.sync_every, first_sync=options.sync_every)
+    with start_manager(run, run.model, {"optimizer": optimizer}) as manager:
         from torchft.local_sgd import LocalSGD
 
         local_sgd = LocalSGD(manager, run.model, optimizer, sync_every=options.sync_every)
-        with timed(run, optimizer, local_sgd):
+        with time_step_hook(run, optimizer, local_sgd):
             for batch in islice(run.batches(), steps):
                 run.gradient(run.model, batch)
                 run.update(optimizer)
-                run.stepped(may_keep=(run.counts.local_steps + 1) % options.sync_every == 0)
+                run.record_step(may_snapshot=(run.counts.local_steps + 1) % options.sync_every == 0)
         run.stop_clock()
         run.counts.rounds = manager.current_step()
     lost = steps // options.sync_every - run.counts.rounds

@@ -1,7 +1,7 @@
-"""torchft's part that both of its peers share: a lighthouse, and a manager for each rank.
+"""Starts the lighthouse and the per-rank manager that both torchft peers need.
 
-Every rank is a replica group of its own, as a machine that may come and go. Its users start `torchft_lighthouse` once
-and torchrun on each machine; here rank 0 does the first, and each rank hosts the store that its torchrun would.
+Every rank is a separate replica group. Users would start `torchft_lighthouse` once and torchrun on each machine. Here
+rank 0 hosts the lighthouse, and each rank hosts the store that torchrun would provide.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from peers.common import Run
+from peers.common import PeerRun
 
 JOIN_MS, TICK_MS = 10_000, 10
-"""A quorum without all ranks waits for so long for the others; how often the lighthouse looks."""
+"""How long an incomplete quorum waits for more ranks, and the lighthouse's polling interval."""
 
 
 @contextlib.contextmanager
-def started_manager(run: Run, model: nn.Module, optimizers: dict[str, torch.optim.Optimizer]) -> Iterator[Any]:
-    """The manager of this rank; it can hand `model` and `optimizers` to a rank that comes back."""
-    os.environ.setdefault("RUST_LOG", "warn")  # read when torchft is imported; else many lines a quorum
+def start_manager(run: PeerRun, model: nn.Module, optimizers: dict[str, torch.optim.Optimizer]) -> Iterator[Any]:
+    """Yields this rank's torchft manager, which can send `model` and `optimizers` to a returning rank."""
+    os.environ.setdefault("RUST_LOG", "warn")  # read at import; the default logs many lines per quorum
     from torchft import Manager, ProcessGroupGloo
     from torchft.coordination import LighthouseServer
 
@@ -35,7 +35,7 @@ def started_manager(run: Run, model: nn.Module, optimizers: dict[str, torch.opti
             bind="[::]:0", min_replicas=run.world_size, join_timeout_ms=JOIN_MS, quorum_tick_ms=TICK_MS
         )
     port = lighthouse.address().rpartition(":")[2] if lighthouse else ""
-    where = run.wait_from(0, "lighthouse", f"http://{run.address}:{port}")
+    lighthouse_address = run.wait_broadcast(0, "lighthouse", f"http://{run.address}:{port}")
 
     def state_dict() -> dict[str, Any]:
         return {"model": model.state_dict()} | {name: optimizer.state_dict() for name, optimizer in optimizers.items()}
@@ -60,14 +60,14 @@ def started_manager(run: Run, model: nn.Module, optimizers: dict[str, torch.opti
         world_size=1,
         store_addr=run.address,
         store_port=store.port,
-        lighthouse_addr=where,
+        lighthouse_addr=lighthouse_address,
         replica_id=f"rank_{run.rank}",
         hostname=run.address,
     )
     try:
         yield manager
     finally:
-        # Nobody leaves while another rank may still ask for a quorum.
+        # This barrier keeps all managers alive while any rank may still request a quorum.
         run.group.wait_exchange("torchft is done", b"", run.settings.timeout_s)
         manager.shutdown(wait=False)
         if lighthouse is not None:
@@ -75,16 +75,18 @@ def started_manager(run: Run, model: nn.Module, optimizers: dict[str, torch.opti
 
 
 @contextlib.contextmanager
-def timed(run: Run, optimizer: torch.optim.Optimizer, inner: contextlib.AbstractContextManager[Any]) -> Iterator[None]:
-    """`inner`, which works in a hook after the optimizer's step, with the time that this hook takes."""
-    begun: list[contextlib.AbstractContextManager[None]] = []
+def time_step_hook(
+    run: PeerRun, optimizer: torch.optim.Optimizer, inner: contextlib.AbstractContextManager[Any]
+) -> Iterator[None]:
+    """Enters `inner` and records the time spent in its optimizer post-step hook as wait time."""
+    timers: list[contextlib.AbstractContextManager[None]] = []
 
     def begin(*_: Any) -> None:
-        begun.append(run.waiting())
-        begun[-1].__enter__()
+        timers.append(run.waiting())
+        timers[-1].__enter__()
 
     def end(*_: Any) -> None:
-        begun.pop().__exit__(None, None, None)
+        timers.pop().__exit__(None, None, None)
 
     # Hooks run in the order of their registration.
     with contextlib.ExitStack() as stack:

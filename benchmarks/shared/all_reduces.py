@@ -1,6 +1,6 @@
-"""How long all-reduces of lasgd's own group take between processes on emulated links; calibrate.py asks for them.
+"""Times all-reduces between processes on emulated links, for calibrate.py.
 
-Each rank is a process in a network namespace, as in `lasgd train`, and prints when each all-reduce began and ended.
+Each rank is a process in a network namespace and prints when each all-reduce began and ended.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pathlib import Path
 from shared import linked_ranks
 
 Times = list[tuple[float, float]]
-"""(begin_s, end_s) of each all-reduce on one rank's clock, which is all ranks' on one machine."""
+"""(begin_s, end_s) of each all-reduce of one rank. All ranks run on one machine and use the same clock."""
 
 
 def measure(
@@ -24,22 +24,24 @@ def measure(
 
     Raises ConfigurationError where links cannot be emulated by namespaces, RuntimeError for a rank that fails.
     """
-    asked = [list(sizes), repeats, pause_s]
-    of_ranks = linked_ranks.printed(Path(__file__).resolve(), asked, world_size, bandwidth_bytes_per_s)
+    arguments = [list(sizes), repeats, pause_s]
+    rank_times = linked_ranks.run_script(Path(__file__).resolve(), arguments, world_size, bandwidth_bytes_per_s)
     return {
-        size: [[(begin_s, end_s) for begin_s, end_s in times[k]] for times in of_ranks] for k, size in enumerate(sizes)
+        size: [[(begin_s, end_s) for begin_s, end_s in times[k]] for times in rank_times]
+        for k, size in enumerate(sizes)
     }
 
 
-def from_last_joining_s(of_ranks: Sequence[Times]) -> list[float]:
-    """Seconds of each all-reduce from when the last rank joined until it ended, on the rank where it ended last."""
+def all_reduce_durations_s(rank_times: Sequence[Times]) -> list[float]:
+    """Returns the duration of each all-reduce, from the last rank's start to the last rank's completion."""
     return [
-        max(end_s for _, end_s in same) - max(begin_s for begin_s, _ in same) for same in zip(*of_ranks, strict=True)
+        max(end_s for _, end_s in intervals) - max(begin_s for begin_s, _ in intervals)
+        for intervals in zip(*rank_times, strict=True)
     ]
 
 
 def rank_main(sizes: Sequence[int], repeats: int, pause_s: float) -> list[Times]:
-    """One rank's part."""
+    """Runs the all-reduces on this rank and returns their times, by size."""
     import torch
 
     from lasgd.core.header import Column
@@ -47,7 +49,7 @@ def rank_main(sizes: Sequence[int], repeats: int, pause_s: float) -> list[Times]
 
     group = connect(start_timeout_s=60.0)
     header = torch.zeros(group.world_size, len(Column), dtype=torch.float64)
-    done: list[Times] = []
+    results: list[Times] = []
     for size in sizes:
         vector = torch.ones(size // 4)
         times: Times = []
@@ -56,9 +58,9 @@ def rank_main(sizes: Sequence[int], repeats: int, pause_s: float) -> list[Times]
             begin_s = time.monotonic()
             _, end_s = group.wait_all_reduce(header, vector, timeout_s=60.0)
             times.append((begin_s, end_s))
-        done.append(times[1:])
+        results.append(times[1:])
     group.leave()
-    return done
+    return results
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""How the figures of the documents look: greys and colours that read on white and on black, the same bytes every time.
+"""The style of the documentation's figures: reproducible SVG files that are legible on light and dark backgrounds.
 
-Each picture names in its metadata the data that it was drawn from, so that a test can tell whether it is up to date
-without drawing it again: what it would draw depends on matplotlib's version, which is no dependency of lasgd.
+Each figure stores a hash of its data in its metadata. Tests can thus detect a stale figure without redrawing it, which
+would depend on the version of matplotlib.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ IMAGES = FOLDER.parent / "docs" / "images"
 
 GREY = "#777777"
 BLUE, ORANGE, GREEN, PURPLE = "#4c78a8", "#e0862e", "#2f9e83", "#a667b8"
-"""Told apart with any kind of colour vision, by hue or by lightness."""
+"""A color-blind-safe palette."""
 
 
 def pyplot() -> Any:
-    """matplotlib's, set up; imported only by who draws."""
+    """Imports matplotlib lazily, applies the style and returns `pyplot`."""
     import matplotlib
 
     matplotlib.use("svg")
     matplotlib.rcParams.update(
         {
-            "svg.hashsalt": "lasgd",  # the same bytes every time
+            "svg.hashsalt": "lasgd",  # makes element ids reproducible
             "axes.edgecolor": GREY,
             "axes.labelcolor": GREY,
             "axes.titlecolor": GREY,
@@ -44,18 +44,18 @@ def pyplot() -> Any:
             "lines.markersize": 4.5,
         }
     )
-    from matplotlib import pyplot as found
+    from matplotlib import pyplot as plt
 
-    return found
+    return plt
 
 
-def save(figure: Any, path: Path, drawn_from: Any) -> None:
-    """Writes `path` as SVG, transparent, marked with the data that it shows."""
+def save(figure: Any, path: Path, data: Any) -> None:
+    """Saves a figure as a transparent SVG file, with a hash of its data in the metadata."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    figure.savefig(path, transparent=True, metadata={"Date": None, "Description": mark(drawn_from)})
+    figure.savefig(path, transparent=True, metadata={"Date": None, "Description": data_fingerprint(data)})
 
 
-def mark(data: Any) -> str:
-    """What a picture of `data` says of itself."""
+def data_fingerprint(data: Any) -> str:
+    """Returns the metadata string that identifies a figure drawn from `data`."""
     text = json.dumps(data, sort_keys=True, allow_nan=False)
     return f"drawn from figures with SHA-256 {hashlib.sha256(text.encode()).hexdigest()}"

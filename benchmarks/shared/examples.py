@@ -1,4 +1,4 @@
-"""How the examples differ from the scripts for one process that they were made of."""
+"""Computes the diffs between the examples and their single-process versions."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 
 
 def diff(name: str) -> str:
-    """The unified diff between the plain script and the example, in Markdown, and the number of changed lines."""
+    """Returns, as Markdown, the number of changed lines and the unified diff from the plain script to the example."""
     scripts = [EXAMPLES / "plain" / f"{name}.py", EXAMPLES / f"{name}.py"]
     before, after = (script.read_text(encoding="utf-8").splitlines() for script in scripts)
     names = [script.relative_to(EXAMPLES.parent).as_posix() for script in scripts]
@@ -19,13 +19,13 @@ def diff(name: str) -> str:
 
 
 def changed_lines(name: str) -> list[str]:
-    """The example's lines of code that its plain script does not have."""
+    """Returns the example's lines of code that are not in its plain script."""
     before, after = (_code(EXAMPLES / folder / f"{name}.py") for folder in ("plain", "."))
     return [line[1:] for line in list(difflib.unified_diff(before, after, n=0))[2:] if line[0] == "+"]
 
 
 def _code(script: Path) -> list[str]:
-    """The lines after the module's docstring, without blank ones and comments."""
+    """Returns the lines of a script without its docstring, blank lines and comments."""
     text = script.read_text(encoding="utf-8")
     begin = ast.parse(text).body[1].lineno - 1
     return [line for line in text.splitlines()[begin:] if line.strip() and not line.lstrip().startswith("#")]

@@ -1,4 +1,4 @@
-"""Small training jobs, each with something that averaging on a GPU must survive. Deterministic in (seed, rank)."""
+"""Small deterministic training jobs that each exercise one GPU feature which averaging must support."""
 
 from __future__ import annotations
 
@@ -11,49 +11,49 @@ from torch.nn import functional
 
 BATCH_SIZE = 8
 SKIPPED_STEPS = (3, 7, 8)
-"""The local steps in which the AMP job's gradient overflows, from 0 on."""
+"""The zero-based local steps in which the gradient of the AMP job overflows."""
 
 
 @dataclass
 class Job:
-    """A model and one local step of its training, to be taken on the stream that is current."""
+    """A model, its optimizer and a function that takes one local step on the current stream."""
 
     model: nn.Module
     optimizer: torch.optim.Optimizer
     step: Callable[[], None]
     runs_hooks: bool = True
-    """False: step() replays a recording, and whoever averages must call step_boundary() after it."""
+    """False if `step` replays a CUDA graph, so that the caller must call `step_boundary()` after it."""
     skipped_steps: tuple[int, ...] = field(default=())
 
 
-Make = Callable[[torch.device, int], Job]
-"""(device, rank) -> a new job; the same model on every rank, other data."""
+JobFactory = Callable[[torch.device, int], Job]
+"""Creates a job from (device, rank). All ranks get the same model and different data."""
 
 
 def sgd(device: torch.device, rank: int) -> Job:
-    """SGD with momentum on a convolutional model with GroupNorm, float32."""
+    """Returns a job with momentum SGD on a float32 convolutional model with GroupNorm."""
     model = _conv_net().to(device)
-    return _plain(model, torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9), device, rank)
+    return _eager_job(model, torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9), device, rank)
 
 
 def bf16(device: torch.device, rank: int) -> Job:
-    """AdamW on bf16 parameters: averaged in float32, what rounding leaves over stays in the residual."""
+    """Returns a job with AdamW on bf16 parameters, whose rounding errors must stay in the float32 residual."""
     model = _perceptron().to(device, torch.bfloat16)
     images, labels = _batch(device, rank)
-    return _plain(model, torch.optim.AdamW(model.parameters(), lr=1e-3), device, rank, (images.bfloat16(), labels))
+    return _eager_job(model, torch.optim.AdamW(model.parameters(), lr=1e-3), device, rank, (images.bfloat16(), labels))
 
 
 def channels_last(device: torch.device, rank: int) -> Job:
-    """Rank 0 in channels_last memory format, the others contiguous: places in the vector do not depend on it."""
+    """Returns a job in which only rank 0 uses channels_last, which must not affect the flattened order."""
     memory_format = torch.channels_last if rank == 0 else torch.contiguous_format
     model = _conv_net().to(device, memory_format=memory_format)
     images, labels = _batch(device, rank)
     batch = images.to(memory_format=memory_format), labels
-    return _plain(model, torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9), device, rank, batch)
+    return _eager_job(model, torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9), device, rank, batch)
 
 
 def amp(device: torch.device, rank: int) -> Job:
-    """Fused AdamW under a GradScaler that has it skip SKIPPED_STEPS."""
+    """Returns a job with fused AdamW and a GradScaler that skips `SKIPPED_STEPS`."""
     model = _perceptron().to(device)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, fused=True)
     scaler = torch.amp.GradScaler(device.type, init_scale=2.0**10, growth_interval=10**6)
@@ -75,31 +75,33 @@ def amp(device: torch.device, rank: int) -> Job:
     return Job(model, optimizer, step, skipped_steps=SKIPPED_STEPS)
 
 
-def graphed(device: torch.device, rank: int) -> Job:
-    """Forward, backward and update in one CUDA graph. On a CPU the same step by hand: no optimizer runs either."""
+def cuda_graph(device: torch.device, rank: int) -> Job:
+    """Returns a job whose whole step is one CUDA graph. On a CPU it runs eagerly, also without optimizer hooks."""
     model = _perceptron().to(device)
     parameters = list(model.parameters())
     images, labels = _batch(device, rank)
 
-    def by_hand() -> None:
+    def manual_step() -> None:
         loss = functional.cross_entropy(model(images), labels)
         gradients = torch.autograd.grad(loss, parameters)
         with torch.no_grad():
             torch._foreach_add_(parameters, gradients, alpha=-0.05)
 
-    step = by_hand if device.type != "cuda" else _recorded(by_hand, parameters, device)
+    step = manual_step if device.type != "cuda" else _capture_graph(manual_step, parameters, device)
     return Job(model, torch.optim.SGD(parameters, lr=0.05), step, runs_hooks=False)
 
 
-def _recorded(step: Callable[[], None], parameters: list[nn.Parameter], device: torch.device) -> Callable[[], None]:
-    """`step` as a CUDA graph; the parameters are as before. To be called while no other thread uses the device."""
+def _capture_graph(
+    step: Callable[[], None], parameters: list[nn.Parameter], device: torch.device
+) -> Callable[[], None]:
+    """Captures `step` as a CUDA graph and restores the parameters. No other thread may use the device meanwhile."""
     before = [parameter.detach().clone() for parameter in parameters]
-    aside = torch.cuda.Stream(device)
-    aside.wait_stream(torch.cuda.current_stream(device))
-    with torch.cuda.stream(aside):
+    side_stream = torch.cuda.Stream(device)
+    side_stream.wait_stream(torch.cuda.current_stream(device))
+    with torch.cuda.stream(side_stream):
         for _ in range(3):
             step()
-    torch.cuda.current_stream(device).wait_stream(aside)
+    torch.cuda.current_stream(device).wait_stream(side_stream)
     graph = torch.cuda.CUDAGraph()
     with torch.cuda.graph(graph):
         step()
@@ -107,22 +109,22 @@ def _recorded(step: Callable[[], None], parameters: list[nn.Parameter], device: 
         torch._foreach_copy_(parameters, before)
     torch.cuda.synchronize(device)
 
-    def replay(reads: Callable[[], None] = step) -> None:  # a graph keeps addresses, not tensors: `step` keeps those
+    def replay(reads: Callable[[], None] = step) -> None:  # the default argument keeps the graph's tensors alive
         graph.replay()
 
     return replay
 
 
-JOBS: dict[str, Make] = {
+JOBS: dict[str, JobFactory] = {
     "SGD": sgd,
     "bf16 parameters": bf16,
     "channels_last": channels_last,
     "fused AdamW, GradScaler": amp,
-    "CUDA graph, step_boundary()": graphed,
+    "CUDA graph, step_boundary()": cuda_graph,
 }
 
 
-def _plain(
+def _eager_job(
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
     device: torch.device,
@@ -139,8 +141,8 @@ def _plain(
     return Job(model, optimizer, step)
 
 
-class _Mean(nn.Module):
-    """Global average pooling whose backward pass adds nothing up in a changing order."""
+class _GlobalAveragePool(nn.Module):
+    """Global average pooling with a deterministic backward pass."""
 
     def forward(self, x: Tensor) -> Tensor:
         return x.mean(dim=(2, 3))
@@ -154,7 +156,7 @@ def _conv_net() -> nn.Module:
         nn.ReLU(),
         nn.Conv2d(32, 64, 3, stride=2, padding=1),
         nn.ReLU(),
-        _Mean(),
+        _GlobalAveragePool(),
         nn.Linear(64, 10),
     )
 

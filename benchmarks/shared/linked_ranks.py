@@ -1,4 +1,4 @@
-"""Ranks of a measurement as processes in network namespaces, whose links are emulated as in `lasgd train`."""
+"""Runs ranks as processes in network namespaces, with links shaped as in `lasgd train`."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ _PORT = "29500"  # in a namespace of its own every port is free
 _TIMEOUT_S = 300.0
 
 
-def printed(script: Path, asked: Any, world_size: int, bandwidth_bytes_per_s: float) -> list[Any]:
-    """Runs `script` as each rank, with `asked` as JSON for its argument; returns the JSON that each rank has printed.
+def run_script(script: Path, arguments: Any, world_size: int, bandwidth_bytes_per_s: float) -> list[Any]:
+    """Runs `script` once per rank with `arguments` as JSON, and returns the JSON that each rank printed.
 
-    Raises ConfigurationError where links cannot be emulated by namespaces, RuntimeError for a rank that fails.
+    Raises ConfigurationError if network namespaces are unavailable, and RuntimeError if a rank fails.
     """
     from lasgd.lab.emulation.network_namespaces import ShapedNetwork
     from lasgd.network.secret import Secret
@@ -28,7 +28,7 @@ def printed(script: Path, asked: Any, world_size: int, bandwidth_bytes_per_s: fl
     with ShapedNetwork(world_size, bandwidth_bytes_per_s) as network:
         ranks = [
             subprocess.Popen(
-                [*network.command_prefix(rank), sys.executable, str(script), json.dumps(asked)],
+                [*network.command_prefix(rank), sys.executable, str(script), json.dumps(arguments)],
                 env=os.environ
                 | network.environment(rank)
                 | secret.environment()
@@ -46,11 +46,11 @@ def printed(script: Path, asked: Any, world_size: int, bandwidth_bytes_per_s: fl
             for rank in range(world_size)
         ]
         try:
-            texts = [rank.communicate(timeout=_TIMEOUT_S)[0] for rank in ranks]
+            outputs = [rank.communicate(timeout=_TIMEOUT_S)[0] for rank in ranks]
         finally:
             for rank in ranks:
                 rank.kill()
                 rank.wait()
     if any(rank.returncode for rank in ranks):
         raise RuntimeError(f"the ranks of {script.name} ended with {[rank.returncode for rank in ranks]}")
-    return [json.loads(text) for text in texts]
+    return [json.loads(text) for text in outputs]

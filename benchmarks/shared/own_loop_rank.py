@@ -1,6 +1,6 @@
-"""One rank of own_loop.py: runs examples/gpt.py as it is, or its plain script with torch's DistributedDataParallel.
+"""One rank of own_loop.py: runs examples/gpt.py unchanged, or its plain version with DistributedDataParallel.
 
-`torchrun own_loop_rank.py FOLDER` reads FOLDER/asked.json and writes FOLDER/<rank>.json.
+`torchrun own_loop_rank.py FOLDER` reads FOLDER/config.json and writes FOLDER/<rank>.json.
 """
 
 from __future__ import annotations
@@ -28,94 +28,96 @@ WITH_SGD = {
     )
 }
 WITH_DDP = {"model = GPT()": "model = nn.parallel.DistributedDataParallel(GPT())"}
-"""What DDP's documentation asks of a script, beside the process group."""
+"""The source replacement that wraps the model in DDP."""
 
 
 @dataclass(frozen=True)
-class Asked:
-    """What a run is to do."""
+class RunConfig:
+    """The configuration of one training run of the GPT example."""
 
     optimizer: str
     options: list[str]
-    """Of the script."""
+    """The command-line options of the script."""
     seed: int = 0
     ddp: bool = False
     """DistributedDataParallel instead of `lasgd.attach`."""
     round_s: float | None = None
-    """Seconds that an all-reduce of the whole model takes at least."""
+    """The minimum duration of an all-reduce of the whole model."""
     attach: dict[str, Any] = field(default_factory=dict)
     """Settings of `lasgd.attach` that differ from the defaults."""
 
 
 @dataclass(frozen=True)
-class Answer:
-    """What came of a run on one rank."""
+class RankResult:
+    """The measurements of one rank after training the GPT example."""
 
     loss: float
-    """On the whole test text, in nats a character."""
+    """The loss on the whole test text, in nats per character."""
     step_s: float = 0.0
     """Median time of the latest local steps; 0 with DistributedDataParallel."""
     staleness_steps: float = 0.0
-    """Mean."""
+    """The mean staleness of the averages, in local steps."""
 
 
-def script_of(asked: Asked) -> tuple[Path, str]:
-    """The script, and its text with the changes that were asked for."""
-    script = EXAMPLES / ("plain" if asked.ddp else ".") / "gpt.py"
+def patch_script(run_config: RunConfig) -> tuple[Path, str]:
+    """Returns the path of the script and its source, patched for the configured optimizer and DDP."""
+    script = EXAMPLES / ("plain" if run_config.ddp else ".") / "gpt.py"
     text = script.read_text(encoding="utf-8")
-    changes = (WITH_DDP if asked.ddp else {}) | (WITH_SGD if asked.optimizer == "sgd" else {})
+    changes = (WITH_DDP if run_config.ddp else {}) | (WITH_SGD if run_config.optimizer == "sgd" else {})
     for before, after in changes.items():
-        assert text.count(before) == 1, f"{script} no longer says {before!r}"
+        assert text.count(before) == 1, f"{script} no longer contains {before!r}"
         text = text.replace(before, after)
     return script, text
 
 
-def run(asked: Asked) -> Answer:
-    """Trains. Every rank draws its own batches, and the model's first values are rank 0's."""
+def run(run_config: RunConfig) -> RankResult:
+    """Trains this rank. Each rank draws its own batches and starts from the weights of rank 0."""
     torch.set_num_threads(1)
-    torch.manual_seed(1000 * asked.seed + int(os.environ["RANK"]))
-    if asked.ddp:
+    torch.manual_seed(1000 * run_config.seed + int(os.environ["RANK"]))
+    if run_config.ddp:
         torch.distributed.init_process_group("gloo")
     else:
-        lasgd.attach = attach_over_slow_links(asked)
-    script, text = script_of(asked)
-    sys.argv = [str(script), *asked.options]
-    names: dict[str, Any] = {"__name__": "__main__"}
-    exec(compile(text, script, "exec"), names)
-    loss = test_loss(names)
-    if asked.ddp:
+        lasgd.attach = attach_over_slow_links(run_config)
+    script, text = patch_script(run_config)
+    sys.argv = [str(script), *run_config.options]
+    namespace: dict[str, Any] = {"__name__": "__main__"}
+    exec(compile(text, script, "exec"), namespace)
+    loss = test_loss(namespace)
+    if run_config.ddp:
         torch.distributed.destroy_process_group()
-        return Answer(loss)
-    counters = names["averaging"].counters
-    return Answer(loss, counters.step_s, counters.staleness.mean_steps)
+        return RankResult(loss)
+    counters = namespace["averaging"].counters
+    return RankResult(loss, counters.step_s, counters.staleness.mean_steps)
 
 
-def attach_over_slow_links(asked: Asked) -> Any:
-    """`lasgd.attach`, with what was asked for."""
+def attach_over_slow_links(run_config: RunConfig) -> Any:
+    """Returns a wrapper of `lasgd.attach` that applies the configured link delay and options."""
     attach = lasgd.attach
 
-    def attached(model: nn.Module, *given: Any, **settings: Any) -> lasgd.Averaging:
+    def attach_with_delay(model: nn.Module, *args: Any, **settings: Any) -> lasgd.Averaging:
         group: Any = c10d.connect(START_TIMEOUT_S)
-        if asked.round_s is not None:
+        if run_config.round_s is not None:
             n_bytes = sum(parameter.nbytes for parameter in model.parameters())
-            link = EmulatedLink(world_size=group.world_size, vector_bytes=n_bytes, round_s=asked.round_s)
+            link = EmulatedLink(world_size=group.world_size, vector_bytes=n_bytes, round_s=run_config.round_s)
             group = PaddedTransport(group, link)
-        return attach(model, *given, group=group, **settings, **asked.attach)
+        return attach(model, *args, group=group, **settings, **run_config.attach)
 
-    return attached
+    return attach_with_delay
 
 
 @torch.no_grad()
-def test_loss(names: dict[str, Any]) -> float:
-    """The loss on the whole test text, where the script itself draws some of it."""
-    model, text, width = names["model"], names["test_text"], names["args"].context + 1
+def test_loss(namespace: dict[str, Any]) -> float:
+    """Returns the loss on the whole test text, given the globals of the script, which only evaluates a sample."""
+    model, text, width = namespace["model"], namespace["test_text"], namespace["args"].context + 1
     model = getattr(model, "module", model)  # without DistributedDataParallel
     windows = text[: len(text) // width * width].view(-1, width)
-    losses = [names["loss_of"](model, part[:, :-1], part[:, 1:]).item() * len(part) for part in windows.split(64)]
+    losses = [
+        namespace["loss_of"](model, batch[:, :-1], batch[:, 1:]).item() * len(batch) for batch in windows.split(64)
+    ]
     return sum(losses) / len(windows)
 
 
 if __name__ == "__main__":
     folder = Path(sys.argv[1])
-    answer = run(Asked(**json.loads((folder / "asked.json").read_text())))
-    (folder / f"{os.environ['RANK']}.json").write_text(json.dumps(asdict(answer)))
+    result = run(RunConfig(**json.loads((folder / "config.json").read_text())))
+    (folder / f"{os.environ['RANK']}.json").write_text(json.dumps(asdict(result)))

@@ -1,4 +1,4 @@
-"""What all benchmarks share: the run card, the bars, and the one JSON object that ends their output."""
+"""The report format of all benchmarks: run card, bars (pass/fail thresholds) and the final line of JSON."""
 
 from __future__ import annotations
 
@@ -19,36 +19,36 @@ from typing import Any
 FOLDER = Path(__file__).resolve().parents[1]
 RESULTS = FOLDER / "results"
 
-DISTURBED = 1.05
-"""Averaging makes no rank faster: a retention above this says that something else slowed the yardstick down."""
+MAX_PLAUSIBLE_RETENTION = 1.05
+"""Averaging cannot speed up a rank, so a higher retention means that other load slowed down the baseline run."""
 
 Value = float | bool | None
 
 Result = Mapping[str, Any]
-"""What a benchmark has stored: `Report.as_json`."""
+"""A stored benchmark result, in the format of `Report.as_json`."""
 
 
 def read_results(folder: Path = RESULTS) -> dict[str, Result]:
-    """Every stored result, by the name of its file."""
+    """Returns all stored benchmark results, keyed by file name without the suffix."""
     return {path.stem: json.loads(path.read_text(encoding="utf-8")) for path in sorted(folder.glob("*.json"))}
 
 
 @dataclass(frozen=True)
 class Bar:
-    """One figure and what it is held to. A `value` of None could not be measured: neither held nor missed."""
+    """A measured value and its pass/fail threshold. A `value` of None means that it was not measured."""
 
     what: str
     value: Value
     at_least: float | None = None
     at_most: float | None = None
-    """Neither given: `value` is a statement that must be true."""
+    """If neither bound is given, `value` is a boolean that must be true."""
     unit: str = ""
-    among: tuple[float, float] | None = None
-    """Lowest and highest of the values whose median `value` is."""
+    value_range: tuple[float, float] | None = None
+    """The minimum and maximum of the measurements that `value` summarizes."""
 
     @property
     def text(self) -> str:
-        """The bar as a reader wants it, such as `>= 0.97`."""
+        """The formatted threshold, such as `>= 0.97`."""
         if self.at_least is not None:
             return f">= {self.at_least:g}{self.unit}"
         if self.at_most is not None:
@@ -57,7 +57,7 @@ class Bar:
 
     @property
     def holds(self) -> bool | None:
-        """None where there is no value; NaN holds nothing."""
+        """Whether the value meets the threshold, or None if it was not measured. NaN always fails."""
         if self.value is None:
             return None
         if self.at_least is not None:
@@ -69,7 +69,7 @@ class Bar:
 
 @dataclass
 class Report:
-    """What one benchmark has to say; figures and bars are filled in as they come."""
+    """Collects the measurements (`figures`), bars and notes of one benchmark."""
 
     benchmark: str
     card: dict[str, Any]
@@ -78,7 +78,7 @@ class Report:
     notes: list[str] = field(default_factory=list)
 
     def add(self, bar: Bar) -> None:
-        """Takes in one bar and says on stdout how it went."""
+        """Adds a bar and prints whether it holds."""
         self.bars.append(bar)
         verdict = {True: "holds", False: "MISSED", None: "not measured"}[bar.holds]
         print(f"  {verdict:12}  {bar.what}: {format_value(bar.value)}{bar.unit}  ({bar.text})", flush=True)
@@ -90,12 +90,12 @@ class Report:
         return all(verdicts) if verdicts else None
 
     def as_json(self) -> dict[str, Any]:
-        """The object that ends the output and is stored."""
+        """Returns the report as a JSON-serializable dict."""
         bars = [
             {
                 "what": bar.what,
                 "value": bar.value,
-                "among": bar.among,
+                "among": bar.value_range,
                 "unit": bar.unit,
                 "bar": bar.text,
                 "holds": bar.holds,
@@ -114,7 +114,7 @@ class Report:
         )
 
     def store(self, out: Path) -> None:
-        """Writes the JSON; what is cut off in the midst of it leaves the file that was there."""
+        """Writes the report to `out` atomically."""
         from lasgd.run_folder.records import write_json_atomically
 
         out.parent.mkdir(parents=True, exist_ok=True)
@@ -128,57 +128,57 @@ class Report:
         return 1 if self.holds is False else 0
 
 
-def arguments_for(benchmark: str, description: str | None) -> argparse.ArgumentParser:
-    """A parser with the options that every benchmark has."""
+def make_parser(benchmark: str, description: str | None) -> argparse.ArgumentParser:
+    """Returns an argument parser with the options common to all benchmarks."""
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
         "--out", type=Path, help=f"where the JSON is stored; default benchmarks/results/{benchmark}.json"
     )
     parser.add_argument(
-        "--quick", action="store_true", help="short, to see that it works; stored only where --out is given"
+        "--quick", action="store_true", help="run a short smoke test; its result is stored only with --out"
     )
     parser.add_argument("--seed", type=int, default=0)
     return parser
 
 
-def where_to_store(benchmark: str, arguments: argparse.Namespace, is_record: bool = True) -> Path | None:
-    """`--out`; without it the standard place for a full measurement, and none for one that stands for nothing."""
+def result_path(benchmark: str, arguments: argparse.Namespace, is_complete: bool = True) -> Path | None:
+    """Returns `--out` if given, the default result file for a complete measurement, and None otherwise."""
     if arguments.out is not None:
         return arguments.out
-    return RESULTS / f"{benchmark}.json" if is_record and not arguments.quick else None
+    return RESULTS / f"{benchmark}.json" if is_complete and not arguments.quick else None
 
 
 def run_card(settings: dict[str, Any], seeds: Iterable[int]) -> dict[str, Any]:
-    """Command, date, settings, seeds, versions, machine; neither host name nor path."""
+    """Returns the command, date, settings, seeds, versions and CPU of this run, without host names or paths."""
     from lasgd.run_folder.records import environment
 
-    known = environment()
+    versions = environment()
     return {
         "command": _command(sys.argv),
         "date": datetime.datetime.now(datetime.UTC).date().isoformat(),
         "seeds": list(seeds),
         "settings": _jsonable(settings),
         "commit": _commit(),
-        **{key: known.get(key) for key in ("lasgd", "torch", "python", "cpu", "cpu_count")},
+        **{key: versions.get(key) for key in ("lasgd", "torch", "python", "cpu", "cpu_count")},
     }
 
 
 def spread(values: Sequence[float]) -> dict[str, Any]:
-    """Median and range, with the values themselves."""
+    """Returns the median, minimum and maximum of `values`, and the values themselves."""
     return {"median": statistics.median(values), "min": min(values), "max": max(values), "values": list(values)}
 
 
 def retention_bars(what: str, retention: dict[str, Any], at_least: float) -> list[Bar]:
-    """The bars of one `spread` of retentions: not too low, and not higher than can be true."""
-    median, among = retention["median"], (retention["min"], retention["max"])
+    """Returns a lower bound and a plausibility bound on the median of the retention measurements."""
+    median, value_range = retention["median"], (retention["min"], retention["max"])
     return [
-        Bar(what, median, at_least=at_least, among=among),
-        Bar(f"{what}, undisturbed", median, at_most=DISTURBED, among=among),
+        Bar(what, median, at_least=at_least, value_range=value_range),
+        Bar(f"{what}, undisturbed", median, at_most=MAX_PLAUSIBLE_RETENTION, value_range=value_range),
     ]
 
 
 def format_value(value: Value) -> str:
-    """Four significant digits; words for statements."""
+    """Formats a number with four significant digits, and a boolean as yes or no."""
     if value is None:
         return "-"
     if isinstance(value, bool):
@@ -187,15 +187,15 @@ def format_value(value: Value) -> str:
 
 
 def _command(argv: Sequence[str]) -> str:
-    # Folders say more about the machine than about the run: only the last part of every path is kept.
+    # Directories are specific to the machine, so only the last component of each path is recorded.
     words = [re.sub(r"[^=\s]*/", "", word.rstrip("/")) for word in argv[1:]]
     return " ".join(["python", "/".join(["benchmarks", *Path(argv[0]).resolve().parts[-2:]]), *words])
 
 
 def _commit() -> str | None:
-    """The commit that was measured, `+` after it if the sources differed from it; None outside a git checkout."""
+    """Returns the current commit, followed by `+` if the tree is dirty, or None outside a git checkout."""
     try:
-        described = subprocess.run(
+        process = subprocess.run(
             ["git", "describe", "--always", "--dirty=+", "--abbrev=12", "--exclude=*"],
             cwd=FOLDER,
             capture_output=True,
@@ -206,7 +206,7 @@ def _commit() -> str | None:
         )
     except (OSError, subprocess.SubprocessError):
         return None
-    return described.stdout.strip() or None
+    return process.stdout.strip() or None
 
 
 def _jsonable(value: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Ranks as threads of one process, averaging over real Gloo: several ranks on one GPU, with nothing to launch."""
+"""Runs ranks as threads of one process over Gloo, so that several ranks can use one GPU without a launcher."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ _runs = itertools.count()
 
 
 def run_ranks(world_size: int, device: torch.device, body: Callable[[int, GlooTransport], Result]) -> list[Result]:
-    """Calls body(rank, group) in one thread per rank, on a CUDA device each with a stream of its own.
+    """Calls `body(rank, group)` in one thread per rank, each with its own CUDA stream on a GPU.
 
-    One rank alone runs in the calling thread: the profiler wants to be started by the main one.
+    A single rank runs in the calling thread, because the profiler must be started from the main thread.
 
-    Returns their results in the order of ranks, when the device has done what they asked of it. Raises the error of
-    the rank that failed first, or RuntimeError if one is not done in time.
+    Returns the results in rank order after synchronizing the streams. Raises the first error of any rank, or
+    RuntimeError on a timeout.
     """
     store, prefix = dist.HashStore(), f"run-{next(_runs)}"
     results: dict[int, Result] = {}
@@ -35,7 +35,7 @@ def run_ranks(world_size: int, device: torch.device, body: Callable[[int, GlooTr
 
     def rank_main(rank: int) -> None:
         try:
-            with own_stream(device):
+            with use_new_stream(device):
                 group = GlooTransport(dist.PrefixStore(prefix, store), rank, world_size, START_TIMEOUT_S)
                 try:
                     results[rank] = body(rank, group)
@@ -60,8 +60,8 @@ def run_ranks(world_size: int, device: torch.device, body: Callable[[int, GlooTr
 
 
 @contextlib.contextmanager
-def own_stream(device: torch.device) -> Iterator[None]:
-    """On a CUDA device: a stream of this thread's own is current within, and empty at the end. Else nothing."""
+def use_new_stream(device: torch.device) -> Iterator[None]:
+    """Runs the block on a new CUDA stream and synchronizes that stream on exit. Does nothing on a CPU."""
     if device.type != "cuda":
         yield
         return
@@ -73,7 +73,7 @@ def own_stream(device: torch.device) -> Iterator[None]:
         stream.synchronize()
 
 
-def settle(device: torch.device) -> None:
-    """Waits until the current stream has done what it was asked to do."""
+def synchronize_stream(device: torch.device) -> None:
+    """Synchronizes the current CUDA stream. Does nothing on a CPU."""
     if device.type == "cuda":
         torch.cuda.current_stream(device).synchronize()

@@ -1,24 +1,24 @@
-"""What runs that are only timed have in common: images with nothing to learn, and steps padded to one length."""
+"""Synthetic images and the padding tolerance for benchmarks that only measure time."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-PADDING_OVERRUN = 0.02
-"""Share of the padded steps that may take longer than their padding."""
+MAX_PADDING_OVERRUN = 0.02
+"""The fraction of padded steps that may exceed their padded duration."""
 
 
 def make_images(folder: Path, per_class: int = 64, classes: int = 10, size: int = 32) -> Path:
-    """Random-noise JPEGs in ImageNet layout: the benchmark needs images to decode, not images to learn."""
+    """Writes random-noise JPEGs in ImageNet layout and returns `folder`."""
     import numpy as np
     from PIL import Image
 
     generator = np.random.default_rng(0)
-    for part, count in (("train", per_class), ("val", 4)):
+    for split, count in (("train", per_class), ("val", 4)):
         for label in range(classes):
-            here = folder / part / f"class{label}"
-            here.mkdir(parents=True)
+            class_folder = folder / split / f"class{label}"
+            class_folder.mkdir(parents=True)
             for index in range(count):
                 pixels = generator.integers(0, 256, (size, size, 3), dtype=np.uint8)
-                Image.fromarray(pixels).save(here / f"{index:04}.jpg", quality=90)
+                Image.fromarray(pixels).save(class_folder / f"{index:04}.jpg", quality=90)
     return folder

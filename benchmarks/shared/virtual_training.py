@@ -1,4 +1,4 @@
-"""Training on a virtual cluster, with a loop and an optimizer as anybody would write them."""
+"""Trains ordinary PyTorch models and optimizers on a simulated cluster."""
 
 from __future__ import annotations
 
@@ -17,48 +17,48 @@ from lasgd.recipe.local_step import lr_factor
 from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
 
 WARMUP = 0.05
-"""The share of the run in which the learning rate rises. Then it falls as a cosine."""
+"""The fraction of the run used for learning rate warm-up, before the cosine decay."""
 
 
-def usual(progress: float) -> float:
-    """The schedule of `lasgd train`: the lr_factor on the learning rate at this `progress`, from 0 to 1."""
+def default_schedule(progress: float) -> float:
+    """Returns the learning rate multiplier of `lasgd train` at `progress`, which goes from 0 to 1."""
     return lr_factor(progress, WARMUP)
 
 
-class Loop:
-    """One rank's work: its model, its optimizer, and batches of its own."""
+class TrainingLoop:
+    """The model, optimizer and data of one simulated rank."""
 
     def __init__(
         self,
         model: nn.Module,
         optimizer: Optimizer,
         next_loss: Callable[[nn.Module], Tensor],
-        schedule: Callable[[float], float] = usual,
+        schedule: Callable[[float], float] = default_schedule,
     ):
-        """`next_loss` takes the model and returns its loss on the next batch. `schedule`: as `usual`."""
+        """`next_loss(model)` returns the loss on the next batch, `schedule(progress)` the learning rate multiplier."""
         self.model, self.optimizer, self.next_loss, self.schedule = model, optimizer, next_loss, schedule
         self.lr = optimizer.param_groups[0]["lr"]
 
     def begin(self) -> None:
-        """Gradients are computed when they are due."""
+        """Does nothing, because gradients are computed on demand."""
 
     def gradient(self) -> None:
         """Computes the gradient of the next batch."""
         self.next_loss(self.model).backward()
 
     def update(self, progress: float) -> None:
-        """The optimizer's step."""
+        """Sets the learning rate for `progress` and takes an optimizer step."""
         for group in self.optimizer.param_groups:
             group["lr"] = self.lr * self.schedule(progress)
         self.optimizer.step()
         self.optimizer.zero_grad()
 
 
-def mean_of_run(simulation: SimulationConfig, loops: Sequence[Loop], adapt_steps: bool) -> nn.Module | None:
-    """Runs it and returns a model that holds the final mean; None if the run has diverged.
+def train_simulated(simulation: SimulationConfig, loops: Sequence[TrainingLoop], adapt_steps: bool) -> nn.Module | None:
+    """Runs the simulation and returns a model with the final average, or None if training diverged.
 
-    `adapt_steps`: ranks step with hyperparameters of their own, as `lasgd.attach` lets them. There is a loop for every
-    rank, also for those that join later. Raises RuntimeError if a planned fault does not happen.
+    `adapt_steps` overrides the local hyperparameters as `lasgd.attach` does. `loops` has one entry per rank, including
+    joining ranks. Raises RuntimeError if a planned fault was not injected.
     """
     if adapt_steps:
         optimizers, algorithm = [loop.optimizer for loop in loops], simulation.algorithm

@@ -1,19 +1,18 @@
-"""How far the simulator is from real runs: the same runs of both, predicted against measured.
+"""Compares the simulator's predictions with real runs.
 
-    network    all-reduces alone, 4 ranks on emulated links of 20 and 100 Mbit/s      within 10 %
-    messages   messages that share such a link, as a server's workers send them       within 10 %
-    time       local steps per second and time per round, 4 ranks, cnn4, batch 16     within 10 %
-    learning   top-1 after 60,000 samples of CIFAR-10, mean of 3 seeds                within 2 points
+    network    all-reduces among 4 ranks on emulated links of 20 and 100 Mbit/s      within 10 %
+    messages   point-to-point messages that compete for one such link                within 10 %
+    time       local steps per second and round interval, 4 ranks, cnn4, batch 16    within 10 %
+    learning   top-1 after 60,000 samples of CIFAR-10, mean of 3 seeds               within 2 points
 
-A prediction is made of the condition, the length of the model's vector and the batch size; nothing that was measured
-in the runs that it predicts goes into it, nor into any constant of the simulator, but for two: how far a message's
-window grows and how unevenly messages share were chosen when earlier runs of `parameter_server` behind a slow link were
-known.
+A prediction uses only the condition, the model size and the batch size. No simulator constant was fitted to these runs,
+with two exceptions: the growth of the congestion window and the unfairness between flows were chosen after seeing
+earlier runs of `parameter_server` on a slow link.
 
-    python benchmarks/simulator/calibrate.py --data cifar10.tar.xz --runs kept       all of it; what `kept` holds is not run again
-    python benchmarks/simulator/calibrate.py --part network,messages,time            without learning
-    python benchmarks/simulator/calibrate.py --part time --quick --algorithms lasgd  does it work?
-    python benchmarks/simulator/calibrate.py --part messages,time --algorithms ad_psgd,parameter_server --out FILE    of a part
+    python benchmarks/simulator/calibrate.py --data cifar10.tar.xz --runs runs        everything; reuses finished runs
+    python benchmarks/simulator/calibrate.py --part network,messages,time             without accuracy
+    python benchmarks/simulator/calibrate.py --part time --quick --algorithms lasgd   smoke test
+    python benchmarks/simulator/calibrate.py --part messages,time --algorithms ad_psgd,parameter_server --out FILE
 """
 
 from __future__ import annotations
@@ -49,8 +48,8 @@ from lasgd.lab.simulator.timing_replica import VectorSize
 from lasgd.run_folder.records import RunRecord, read_metrics, read_run
 from shared import all_reduces, messages
 from shared.drawing import BLUE, GREY, IMAGES, pyplot, save
-from shared.reporting import RESULTS, Bar, Report, arguments_for, run_card, spread, where_to_store
-from shared.timed_runs import PADDING_OVERRUN, make_images
+from shared.reporting import RESULTS, Bar, Report, make_parser, result_path, run_card, spread
+from shared.timed_runs import MAX_PADDING_OVERRUN, make_images
 
 PARTS = ("network", "messages", "time", "learning")
 RANKS, MODEL, BATCH_SIZE = 4, "cnn4", 16
@@ -61,52 +60,55 @@ LEARNING_CONDITION = CONDITIONS[0]
 LEARNING_SAMPLES = 60_000
 LINKS = ("20mbit", "100mbit")
 VECTOR_BYTES = (100_000, 400_000, 1_565_864)
-"""Of the all-reduces alone; the last is cnn4's vector."""
+"""The sizes of the isolated all-reduces. The last is the size of cnn4."""
 PAUSE_S = 0.3
-"""Longer than the emulated link needs to fill its bucket."""
-TOGETHER = {
+"""Long enough to refill the token bucket of the emulated link."""
+SEND_OFFSETS = {
     "one": (0.0,),
     "two at once": (0.0, 0.0),
     "one half a message after the other": (0.0, 0.5),
     "three at once": (0.0, 0.0, 0.0),
     "three, a third of a message apart": (0.0, 1 / 3, 2 / 3),
 }
-"""When messages to one rank begin, in units of what one takes on its own."""
-WITHIN, WITHIN_POINTS = 0.10, 2.0
+"""The send times of messages to one rank, in units of the transfer time on an idle link."""
+MAX_ERROR, MAX_ERROR_POINTS = 0.10, 2.0
 FIGURE = IMAGES / "calibration.svg"
 
 Intervals = Mapping[int, Sequence[tuple[str, float, float]]]
 """By rank: (kind, begin_s, end_s) since the first local step's begin, as in timeline.json.gz."""
 
 
-# What a run was like, of a real and of a simulated one by the same functions
+# Statistics, computed identically for real and simulated runs
 
 
 @dataclass(frozen=True)
-class RunStatus:
-    """One run."""
+class RunStats:
+    """The throughput, round timing and staleness of one real or simulated run."""
 
     steps_per_s: float
-    """Local steps per second of all ranks: the samples that they had agreed on at the end, over the time until then."""
+    """The total local steps per second, from the global sample count at the end of the run."""
     steps_per_s_of_rank: list[float]
     s_per_round: float
-    """Mean time from the end of one round to the end of the next, in the second half of the run, when the pace has
-    settled. With `sync_sgd` it is over the whole run, since its steps are alike and each bucket is a round in the
-    timeline. Where ranks write to each other, it is from one exchange of a rank to its next, over the whole run."""
+    """The mean round interval in the second half of the run, when it has stabilized.
+
+    `sync_sgd` uses the whole run, because its timeline has one round per bucket. Point-to-point algorithms use the
+    interval between the exchanges of a rank, also over the whole run.
+    """
     all_reduce_s: float | None
-    """Mean time from when the last rank joins a round to its end, times the number of fragments, which may differ by
-    one between the two sides. None where rounds carry no vector."""
+    """The mean time from the last rank's arrival to the end of a round, multiplied by the number of fragments, which
+    may differ by one between simulation and reality. None if rounds carry no parameters.
+    """
     fragments: int | None
     waited_share: float
-    """Mean over the ranks of the time that they stood still."""
+    """The fraction of the time for which ranks were blocked, averaged over ranks."""
     staleness_mean: float
     staleness_max: float
     """Local steps between a fragment's snapshot and its merge, as the ranks count them."""
     staleness: dict[int, int]
-    """Such steps -> rounds of all ranks with so many; empty where nobody goes on meanwhile."""
+    """A histogram of the staleness in steps over all ranks and rounds. Empty for blocking algorithms."""
 
 
-def seen(
+def compute_stats(
     algorithm: str,
     intervals: Intervals,
     *,
@@ -118,52 +120,55 @@ def seen(
     exchanges: Sequence[int] = (),
     staleness_steps: Sequence[tuple[float, float]],
     fragments: int | None,
-) -> RunStatus:
-    """`wall_s` runs from the first local step to the agreed end; staleness_steps are (mean, most) of each rank."""
-    found = registry.find(algorithm)
+) -> RunStats:
+    """Computes the statistics of a real or simulated run from its timeline and counters.
+
+    `wall_s` spans the first local step to the end of the run. `staleness_steps` holds (mean, max) for each rank.
+    """
+    spec = registry.find(algorithm)
     settled = rounds_within(intervals, wall_s / 2, wall_s)
     gaps = [later - earlier for (earlier, _), (later, _) in pairwise(settled)]
     in_buckets = algorithm == "sync_sgd"
-    between = [wall_s / own for own in exchanges if own] if found.uses_p2p else None
-    means, most = zip(*staleness_steps, strict=True)
-    return RunStatus(
+    between = [wall_s / count for count in exchanges if count] if spec.uses_p2p else None
+    means, maxima = zip(*staleness_steps, strict=True)
+    return RunStats(
         steps_per_s=samples / BATCH_SIZE / wall_s,
         steps_per_s_of_rank=[steps / wall_s for steps in local_steps],
         s_per_round=_mean(between) if between is not None else wall_s / rounds if in_buckets else _mean(gaps),
         all_reduce_s=None
-        if in_buckets or found.uses_p2p
+        if in_buckets or spec.uses_p2p
         else _mean([seconds for _, seconds in settled]) * (fragments or 1),
         fragments=fragments,
         waited_share=statistics.fmean(min(seconds / wall_s, 1.0) for seconds in waited_s),
         staleness_mean=statistics.fmean(means),
-        staleness_max=max(most),
-        staleness=staleness(intervals, wall_s) if found.supports_fragments else {},
+        staleness_max=max(maxima),
+        staleness=staleness(intervals, wall_s) if spec.supports_fragments else {},
     )
 
 
 def rounds_within(intervals: Intervals, begin_s: float, end_s: float) -> list[tuple[float, float]]:
-    """(when it ended, how long from when the last rank joined) of rounds that end after begin_s and begin before end_s.
+    """Returns (end time, duration) of the rounds that overlap the interval from `begin_s` to `end_s`.
 
-    Each rank's interval begins when that rank joins, so the shortest is that of the last one, who waited for nobody.
-    Nothing is compared between the clocks of two ranks, which agree on the start to some 0.1 s only.
+    The duration is the shortest over all ranks, that of the last rank to arrive. This avoids comparing the timelines of
+    different ranks, whose origins agree only to about 0.1 s.
     """
-    of_ranks = [[(b, e) for kind, b, e in of_rank if kind == "round"] for of_rank in intervals.values()]
+    by_rank = [[(b, e) for kind, b, e in rank_intervals if kind == "round"] for rank_intervals in intervals.values()]
     return [
-        (same[0][1], min(e - b for b, e in same))
-        for same in zip(*of_ranks, strict=False)
-        if begin_s <= same[0][1] and same[0][0] < end_s  # the last exact average begins at the agreed end
+        (spans[0][1], min(e - b for b, e in spans))
+        for spans in zip(*by_rank, strict=False)
+        if begin_s <= spans[0][1] and spans[0][0] < end_s  # excludes the final average
     ]
 
 
 def staleness(intervals: Intervals, wall_s: float) -> dict[int, int]:
-    """Steps between snapshot and merge -> how many rounds of all ranks; of those that were merged before the end.
+    """Returns a histogram of the steps between snapshot and merge, for rounds merged before the end of the run.
 
-    The snapshot is taken when the round begins, and merged at the first step boundary after its end.
+    The snapshot is taken when a round begins, and merged at the first step boundary after the round ends.
     """
     counts: Counter[int] = Counter()
-    for of_rank in intervals.values():
-        boundaries = sorted(end_s for kind, _, end_s in of_rank if kind == "compute")
-        for kind, begin_s, end_s in of_rank:
+    for rank_intervals in intervals.values():
+        boundaries = sorted(end_s for kind, _, end_s in rank_intervals if kind == "compute")
+        for kind, begin_s, end_s in rank_intervals:
             if kind == "round":
                 merge = bisect_right(boundaries, end_s)
                 if merge < len(boundaries) and boundaries[merge] <= wall_s:
@@ -171,14 +176,14 @@ def staleness(intervals: Intervals, wall_s: float) -> dict[int, int]:
     return dict(sorted(counts.items()))
 
 
-def distance(one: Mapping[int, int], other: Mapping[int, int]) -> float:
-    """Total variation between two histograms: the share of merges that would have to be other ones, 0 to 1."""
-    n_one, n_other = sum(one.values()), sum(other.values())
-    return sum(abs(one.get(k, 0) / n_one - other.get(k, 0) / n_other) for k in {*one, *other}) / 2
+def distance(first: Mapping[int, int], second: Mapping[int, int]) -> float:
+    """Returns the total variation distance between two histograms, from 0 to 1."""
+    n_first, n_second = sum(first.values()), sum(second.values())
+    return sum(abs(first.get(k, 0) / n_first - second.get(k, 0) / n_second) for k in {*first, *second}) / 2
 
 
 def deviation(predicted: float, measured: float) -> float:
-    """predicted / measured - 1."""
+    """Returns the relative error of a prediction."""
     return predicted / measured - 1 if measured else math.nan
 
 
@@ -186,11 +191,11 @@ def _mean(values: Sequence[float]) -> float:
     return statistics.fmean(values) if values else math.nan
 
 
-# The two sides
+# Simulated and real runs
 
 
-def options_of(algorithm: str, condition: str, samples: int, seed: int) -> dict[str, Any]:
-    """Options for the command line, the same for `lasgd train` and `lasgd simulate`."""
+def command_options(algorithm: str, condition: str, samples: int, seed: int) -> dict[str, Any]:
+    """Returns the command-line options common to `lasgd train` and `lasgd simulate`."""
     return {
         "model": MODEL,
         "algorithm": algorithm,
@@ -206,8 +211,8 @@ def options_of(algorithm: str, condition: str, samples: int, seed: int) -> dict[
     }
 
 
-def predicted(algorithm: str, condition: str, samples: int, seed: int, elements: int) -> RunStatus:
-    """A run without gradients."""
+def predict_stats(algorithm: str, condition: str, samples: int, seed: int, elements: int) -> RunStats:
+    """Simulates a run without gradients and returns its statistics."""
     compute, network = from_condition(parse_condition(condition), RANKS, seed)
     simulation = SimulationConfig(
         registry.find(algorithm),
@@ -221,29 +226,29 @@ def predicted(algorithm: str, condition: str, samples: int, seed: int, elements:
     )
     intervals: dict[int, list[tuple[str, float, float]]] = {rank: [] for rank in range(RANKS)}
     run = simulate(simulation, lambda rank, kind, begin_s, end_s: intervals[rank].append((kind, begin_s, end_s)))
-    tallies = [rank.counters for rank in run.ranks]
-    return seen(
+    rank_counters = [rank.counters for rank in run.ranks]
+    return compute_stats(
         algorithm,
         intervals,
         wall_s=run.virtual_s,
         samples=run.samples,
         rounds=run.rounds,
-        local_steps=[counters.local_steps for counters in tallies],
-        waited_s=[counters.waited_s for counters in tallies],
-        exchanges=[counters.exchanges for counters in tallies],
-        staleness_steps=[(counters.staleness.mean_steps, counters.staleness.max_steps) for counters in tallies],
+        local_steps=[counters.local_steps for counters in rank_counters],
+        waited_s=[counters.waited_s for counters in rank_counters],
+        exchanges=[counters.exchanges for counters in rank_counters],
+        staleness_steps=[(counters.staleness.mean_steps, counters.staleness.max_steps) for counters in rank_counters],
         fragments=run.fragments,
     )
 
 
-def measured(run: RunRecord, timeline: bytes) -> RunStatus:
-    """A run of `lasgd train`, from its run.json and its timeline.json.gz."""
+def measure_stats(run: RunRecord, timeline: bytes) -> RunStats:
+    """Returns the statistics of a real run from its run.json and timeline.json.gz."""
     intervals: dict[int, list[tuple[str, float, float]]] = {rank: [] for rank in range(run.world_size)}
     for event in json.loads(gzip.decompress(timeline))["traceEvents"]:
         if event["ph"] == "X":
             begin_s = event["ts"] * 1e-6
             intervals[event["pid"]].append((event["name"], begin_s, begin_s + event["dur"] * 1e-6))
-    return seen(
+    return compute_stats(
         run.algorithm,
         intervals,
         wall_s=run.wall_s,
@@ -257,124 +262,124 @@ def measured(run: RunRecord, timeline: bytes) -> RunStatus:
     )
 
 
-def ran(command: str, out: Path, options: Mapping[str, Any], commit: str | None) -> RunRecord:
-    """One run of `lasgd train` or `lasgd simulate`, or the one that `out` holds of these very options.
+def run_cached(command: str, out: Path, options: Mapping[str, Any], commit: str | None) -> RunRecord:
+    """Runs `lasgd train` or `lasgd simulate`, unless `out` already holds a run with the same options.
 
-    Raises SystemExit with the end of its output if it fails.
+    Returns the run's record. Raises SystemExit with the end of the output on failure.
     """
-    asked, note = {"command": command} | {key: str(value) for key, value in options.items()}, out / "calibrate.json"
+    request, note = {"command": command} | {key: str(value) for key, value in options.items()}, out / "calibrate.json"
     with contextlib.suppress(OSError, ValueError):
-        if json.loads(note.read_text(encoding="utf-8"))["asked"] == asked:
-            print(f"{out.name}: kept from an earlier time", flush=True)
+        if json.loads(note.read_text(encoding="utf-8"))["asked"] == request:
+            print(f"{out.name}: reusing the existing run", flush=True)
             return read_run(out)
     if out.exists():
         shutil.rmtree(out)
-    words = [f"--{key}={value}" for key, value in options.items()]
-    ended = subprocess.run(
-        [sys.executable, "-m", "lasgd", command, *words, f"--out={out}"],
+    flags = [f"--{key}={value}" for key, value in options.items()]
+    process = subprocess.run(
+        [sys.executable, "-m", "lasgd", command, *flags, f"--out={out}"],
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
     )
-    if ended.returncode != 0:
-        raise SystemExit(f"{out.name}: lasgd {command} ended with {ended.returncode}:\n{ended.stdout[-4000:]}")
+    if process.returncode != 0:
+        raise SystemExit(f"{out.name}: lasgd {command} ended with {process.returncode}:\n{process.stdout[-4000:]}")
     run = read_run(out)
     if run.status != "finished":
         raise SystemExit(f"{out.name}: lasgd {command} is {run.status}: {run.error}")
-    note.write_text(json.dumps({"asked": asked, "commit": commit}) + "\n", encoding="utf-8")
+    note.write_text(json.dumps({"asked": request, "commit": commit}) + "\n", encoding="utf-8")
     return run
 
 
-def commits_of(folder: Path) -> list[str]:
-    """Which versions have made the kept runs."""
+def cached_commits(folder: Path) -> list[str]:
+    """Returns the commits at which the cached runs in `folder` were made."""
     notes = [json.loads(path.read_text(encoding="utf-8")) for path in folder.glob("*/calibrate.json")]
     return sorted({note["commit"] or "unknown" for note in notes})
 
 
-# The parts
+# Calibration stages
 
 
-def network_part(report: Report, repeats: int) -> None:
-    """All-reduces back to back, and each after a pause in which the emulated link's bucket fills."""
+def calibrate_network(report: Report, repeats: int) -> None:
+    """Compares all-reduce times, back to back and after a pause that refills the link's token bucket."""
     from lasgd.lab.emulation.network_namespaces import namespaces_unavailable_reason
 
     table = _Table("link", "vector", "quantity", unit="s")
-    why_not = namespaces_unavailable_reason(world_size=RANKS)
-    if why_not is not None:
-        report.notes.append(f"Network: not measured, because {why_not}.")
+    skip_reason = namespaces_unavailable_reason(world_size=RANKS)
+    if skip_reason is not None:
+        report.notes.append(f"Network: not measured, because {skip_reason}.")
     header_bytes = RANKS * len(Column) * 8
     figures = report.figures["network"] = {}
     for link in LINKS:
         condition = parse_condition(f"link={link}+step=100ms")
         assert condition.bandwidth_bytes_per_s is not None
         _, network = from_condition(condition, RANKS, 0)
-        found = {}
-        if why_not is None:
+        timings = {}
+        if skip_reason is None:
             for pause_s in (0.0, PAUSE_S):
-                found[pause_s] = all_reduces.measure(
+                timings[pause_s] = all_reduces.measure(
                     condition.bandwidth_bytes_per_s, RANKS, VECTOR_BYTES, repeats, pause_s
                 )
         for n_bytes in VECTOR_BYTES:
             name = f"network: {link}, all-reduce of {n_bytes / 1e6:.3g} MB, back to back"
             predicted_s = network.all_reduce_s(n_bytes + header_bytes, range(RANKS))
-            if why_not is not None:
+            if skip_reason is not None:
                 report.add(_bar(name, None))
                 continue
-            seconds = spread(all_reduces.from_last_joining_s(found[0.0][n_bytes]))
-            after_pause = spread(all_reduces.from_last_joining_s(found[PAUSE_S][n_bytes]))
+            seconds = spread(all_reduces.all_reduce_durations_s(timings[0.0][n_bytes]))
+            after_pause = spread(all_reduces.all_reduce_durations_s(timings[PAUSE_S][n_bytes]))
             figures[f"{link}, {n_bytes}"] = {
                 "predicted_s": predicted_s,
                 "measured_s": seconds,
                 "after_a_pause_s": after_pause,
             }
-            report.add(_bar(name, [deviation(predicted_s, each) for each in seconds["values"]]))
+            report.add(_bar(name, [deviation(predicted_s, value) for value in seconds["values"]]))
             size = f"{n_bytes / 1e6:.3g} MB"
             table.add((link, size, "back to back"), predicted_s, seconds["median"])
             table.add((link, size, "after a pause"), predicted_s, after_pause["median"])
-    if why_not is None:
+    if skip_reason is None:
         report.notes += [
             *table.lines,
             "After a pause an emulated link is quicker than a link of its speed: its token bucket lets 10 ms through "
-            "at once. The simulator knows of no bucket.",
+            "at once. The simulator does not model the bucket.",
         ]
 
 
-def messages_part(report: Report, repeats: int) -> None:
-    """Messages of cnn4's vector to one rank: when the last one of each case is there, and each of them."""
+def calibrate_messages(report: Report, repeats: int) -> None:
+    """Compares the transfer times of concurrent model-sized messages to one rank."""
     from lasgd.lab.emulation.network_namespaces import namespaces_unavailable_reason
 
-    world_size, n_bytes = 1 + max(map(len, TOGETHER.values())), VECTOR_BYTES[-1]
+    world_size, n_bytes = 1 + max(map(len, SEND_OFFSETS.values())), VECTOR_BYTES[-1]
     table = _Table("link", "messages", "which", unit="s")
-    why_not = namespaces_unavailable_reason(world_size=world_size)
-    if why_not is not None:
-        report.notes.append(f"Messages: not measured, because {why_not}.")
+    skip_reason = namespaces_unavailable_reason(world_size=world_size)
+    if skip_reason is not None:
+        report.notes.append(f"Messages: not measured, because {skip_reason}.")
     figures = report.figures["messages"] = {}
     for link in LINKS:
         condition = parse_condition(f"link={link}+step=100ms")
         assert condition.bandwidth_bytes_per_s is not None
         _, network = from_condition(condition, world_size, 0)
         alone_s = network.message_s(1, 0, n_bytes)
-        cases = {name: [share * alone_s for share in shares] for name, shares in TOGETHER.items()}
-        found = None
-        if why_not is None:
-            found = messages.measure(condition.bandwidth_bytes_per_s, n_bytes, list(cases.values()), alone_s, repeats)
+        cases = {name: [fraction * alone_s for fraction in fractions] for name, fractions in SEND_OFFSETS.items()}
+        timings = None
+        if skip_reason is None:
+            timings = messages.measure(condition.bandwidth_bytes_per_s, n_bytes, list(cases.values()), alone_s, repeats)
         for k, (name, begins_s) in enumerate(cases.items()):
-            what = f"messages: {link}, {name}, the last one there"
-            if found is None:
+            what = f"messages: {link}, {name}, last arrival"
+            if timings is None:
                 report.add(_bar(what, None))
                 continue
-            predicted_s = [took_s for _, took_s in sorted(shared(network, begins_s, n_bytes).items())]
-            figures[f"{link}, {name}"] = {"predicted_s": predicted_s, "measured_s": found[k]}
+            predicted_s = [took_s for _, took_s in sorted(simulate_messages(network, begins_s, n_bytes).items())]
+            figures[f"{link}, {name}"] = {"predicted_s": predicted_s, "measured_s": timings[k]}
             last_s = max(map(sum, zip(begins_s, predicted_s, strict=True)))
-            measured_last_s = [max(map(sum, zip(begins_s, took_s, strict=True))) for took_s in found[k]]
-            report.add(_bar(what, [deviation(last_s, each) for each in measured_last_s]))
-            for which, took_s in enumerate(zip(*found[k], strict=True)):
-                table.add((link, name, str(which + 1)), predicted_s[which], statistics.fmean(took_s))
+            measured_last_s = [max(map(sum, zip(begins_s, took_s, strict=True))) for took_s in timings[k]]
+            report.add(_bar(what, [deviation(last_s, value) for value in measured_last_s]))
+            for index, took_s in enumerate(zip(*timings[k], strict=True)):
+                table.add((link, name, str(index + 1)), predicted_s[index], statistics.fmean(took_s))
     report.notes += table.lines
 
 
-def shared(network: NetworkModel, begins_s: Sequence[float], n_bytes: int) -> dict[int, float]:
-    """Seconds that messages of ranks 1, 2, ... to rank 0 take which begin at these times; from 0 on, in this order."""
+def simulate_messages(network: NetworkModel, begins_s: Sequence[float], n_bytes: int) -> dict[int, float]:
+    """Simulates messages from ranks 1, 2, ... to rank 0 and returns their durations, by index in `begins_s`."""
     flows, took_s = FlowSimulator(network), {}
     for sender, begin_s in enumerate(begins_s, start=1):
         flows.start(begin_s, sender, 0, n_bytes)
@@ -384,7 +389,7 @@ def shared(network: NetworkModel, begins_s: Sequence[float], n_bytes: int) -> di
     return took_s
 
 
-def time_part(
+def calibrate_timing(
     report: Report,
     algorithms: Sequence[str],
     conditions: Sequence[str],
@@ -392,7 +397,7 @@ def time_part(
     seconds: float,
     folder: Path,
 ) -> None:
-    """Steps, rounds, staleness and waiting of runs of `seconds`."""
+    """Compares throughput, round interval, staleness and wait time in runs of about `seconds`."""
     data, elements = folder / "noise", vector_elements()
     if not data.exists():
         make_images(data)
@@ -402,109 +407,132 @@ def time_part(
             samples = samples_for(algorithm, condition, seconds, elements)
             pairs, overrun = [], 0.0
             for seed in seeds:
-                options = options_of(algorithm, condition, samples, seed) | {"data": data, "lr": 0.01}
+                options = command_options(algorithm, condition, samples, seed) | {"data": data, "lr": 0.01}
                 out = folder / f"time-{algorithm}-{condition}-{seed}"
-                run = ran("train", out, options, report.card["commit"])
+                run = run_cached("train", out, options, report.card["commit"])
                 timeline = (out / "timeline.json.gz").read_bytes()
-                pairs.append((predicted(algorithm, condition, samples, seed, elements), measured(run, timeline)))
+                pairs.append(
+                    (predict_stats(algorithm, condition, samples, seed, elements), measure_stats(run, timeline))
+                )
                 overrun = max(overrun, run.padding_overrun)
             name = f"{algorithm}, {condition}"
             report.figures[name] = {
-                "predicted": [vars(one) for one, _ in pairs],
-                "measured": [vars(other) for _, other in pairs],
+                "predicted": [vars(prediction) for prediction, _ in pairs],
+                "measured": [vars(measurement) for _, measurement in pairs],
                 "padding_overrun": overrun,
                 "samples": samples,
             }
             for bar in time_bars(name, pairs):
                 report.add(bar)
-            report.add(Bar(f"{name}: steps that outlast their padding", overrun, at_most=PADDING_OVERRUN))
+            report.add(Bar(f"{name}: steps that outlast their padding", overrun, at_most=MAX_PADDING_OVERRUN))
             for quantity, values in quantities(pairs).items():
                 table.add((algorithm, condition, quantity), *map(_mean, zip(*values, strict=True)))
             if pairs[0][0].staleness:
-                apart = statistics.median(distance(one.staleness, other.staleness) for one, other in pairs)
-                report.figures[name]["staleness_distance"] = apart
-                table.add((algorithm, condition, "merges of another staleness, share"), apart, None)
+                variation = statistics.median(
+                    distance(prediction.staleness, measurement.staleness) for prediction, measurement in pairs
+                )
+                report.figures[name]["staleness_distance"] = variation
+                table.add((algorithm, condition, "staleness histogram, total variation"), variation, None)
     report.notes += table.lines
 
 
-Pairs = Sequence[tuple[RunStatus, RunStatus]]
+Pairs = Sequence[tuple[RunStats, RunStats]]
 """(predicted, measured) of each seed."""
 
 
 def quantities(pairs: Pairs) -> dict[str, list[tuple[float, float]]]:
-    """What is compared, each with (predicted, measured) of each seed."""
+    """Returns the (predicted, measured) values of each seed, keyed by the name of the quantity."""
     first, _ = pairs[0]
-    values = {"local steps/s, all ranks": [(one.steps_per_s, other.steps_per_s) for one, other in pairs]}
+    values = {
+        "local steps/s, all ranks": [
+            (prediction.steps_per_s, measurement.steps_per_s) for prediction, measurement in pairs
+        ]
+    }
     for rank in range(len(first.steps_per_s_of_rank)):
         values[f"local steps/s, rank {rank}"] = [
-            (one.steps_per_s_of_rank[rank], other.steps_per_s_of_rank[rank]) for one, other in pairs
+            (prediction.steps_per_s_of_rank[rank], measurement.steps_per_s_of_rank[rank])
+            for prediction, measurement in pairs
         ]
-    values["time per round, s"] = [(one.s_per_round, other.s_per_round) for one, other in pairs]
+    values["time per round, s"] = [
+        (prediction.s_per_round, measurement.s_per_round) for prediction, measurement in pairs
+    ]
     if first.all_reduce_s:
         values["all-reduces of the vector, s"] = [
-            (one.all_reduce_s or 0.0, other.all_reduce_s or 0.0) for one, other in pairs
+            (prediction.all_reduce_s or 0.0, measurement.all_reduce_s or 0.0) for prediction, measurement in pairs
         ]
     if first.staleness:
-        values["staleness, mean steps"] = [(one.staleness_mean, other.staleness_mean) for one, other in pairs]
-        values["staleness, most steps"] = [(one.staleness_max, other.staleness_max) for one, other in pairs]
-        values["fragments"] = [(one.fragments or 0, other.fragments or 0) for one, other in pairs]
-    values["share of the time waited"] = [(one.waited_share, other.waited_share) for one, other in pairs]
+        values["staleness, mean steps"] = [
+            (prediction.staleness_mean, measurement.staleness_mean) for prediction, measurement in pairs
+        ]
+        values["staleness, max steps"] = [
+            (prediction.staleness_max, measurement.staleness_max) for prediction, measurement in pairs
+        ]
+        values["fragments"] = [
+            (prediction.fragments or 0, measurement.fragments or 0) for prediction, measurement in pairs
+        ]
+    values["wait fraction"] = [(prediction.waited_share, measurement.waited_share) for prediction, measurement in pairs]
     return values
 
 
-HELD = ("local steps/s, all ranks", "time per round, s", "all-reduces of the vector, s")
+CHECKED_QUANTITIES = ("local steps/s, all ranks", "time per round, s", "all-reduces of the vector, s")
 
 
 def time_bars(name: str, pairs: Pairs) -> list[Bar]:
-    """The rate of all ranks, of the rank that is foretold worst, the time per round and that of an all-reduce."""
+    """Returns bars on the error in total and worst-rank throughput, round interval and all-reduce time."""
     compared = quantities(pairs)
-    of_ranks = {key: values for key, values in compared.items() if key.startswith("local steps/s, rank")}
-    bars = [_bar(f"{name}: {key}", [deviation(*pair) for pair in compared[key]]) for key in HELD if key in compared]
-    worst = max(of_ranks.values(), key=lambda values: abs(statistics.median(deviation(*pair) for pair in values)))
+    by_rank = {key: values for key, values in compared.items() if key.startswith("local steps/s, rank")}
+    bars = [
+        _bar(f"{name}: {key}", [deviation(*pair) for pair in compared[key]])
+        for key in CHECKED_QUANTITIES
+        if key in compared
+    ]
+    worst = max(by_rank.values(), key=lambda values: abs(statistics.median(deviation(*pair) for pair in values)))
     bars.insert(1, _bar(f"{name}: local steps/s, worst rank", [deviation(*pair) for pair in worst]))
     return bars
 
 
 def samples_for(algorithm: str, condition: str, seconds: float, elements: int) -> int:
-    """The budget that is foretold to take so long."""
-    short = predicted(algorithm, condition, RANKS * BATCH_SIZE * 100, 0, elements)
+    """Returns the sample budget that is predicted to take `seconds`."""
+    short = predict_stats(algorithm, condition, RANKS * BATCH_SIZE * 100, 0, elements)
     return BATCH_SIZE * max(RANKS, math.ceil(short.steps_per_s * seconds))
 
 
 def vector_elements() -> int:
-    """How many numbers cnn4 averages, for ten classes of colour images."""
+    """Returns the number of averaged elements of cnn4 for RGB images and ten classes."""
     from lasgd.core.layout import Layout
     from lasgd.recipe.models import build_model
 
     return Layout(build_model(MODEL, num_classes=10, channels=3)).size
 
 
-def learning_part(
+def calibrate_accuracy(
     report: Report,
     algorithms: Sequence[str],
     seeds: Sequence[int],
     data: Path | None,
     samples: int,
-    more: Mapping[str, Any],
+    extra_options: Mapping[str, Any],
     folder: Path,
 ) -> None:
-    """Final top-1 of both, and that of the means on the way."""
+    """Compares the final top-1 accuracy of simulated and real runs, and stores their curves."""
     if data is None:
         report.notes.append("Learning: not measured, because no `--data` was given.")
     table = _Table("algorithm", "quantity")
     for algorithm in algorithms:
         name = f"learning: {algorithm}, {LEARNING_CONDITION}: top-1 after {samples:,} samples"
         if data is None:
-            report.add(Bar(f"{name}, off by", None, at_most=WITHIN_POINTS, unit=" points"))
+            report.add(Bar(f"{name}, error", None, at_most=MAX_ERROR_POINTS, unit=" points"))
             continue
         curves: dict[str, list[list[dict[str, Any]]]] = {"simulate": [], "train": []}
         for seed in seeds:
-            options = options_of(algorithm, LEARNING_CONDITION, samples, seed) | {"data": data, "evaluations": 5}
-            for command, of_seeds in curves.items():
+            options = command_options(algorithm, LEARNING_CONDITION, samples, seed) | {"data": data, "evaluations": 5}
+            for command, seed_curves in curves.items():
                 out = folder / f"learning-{command}-{algorithm}-{seed}"
-                ran(command, out, options | more, report.card["commit"])
-                of_seeds.append(read_metrics(out / "metrics.jsonl"))
-        final = {command: spread([curve[-1]["top1"] for curve in of_seeds]) for command, of_seeds in curves.items()}
+                run_cached(command, out, options | extra_options, report.card["commit"])
+                seed_curves.append(read_metrics(out / "metrics.jsonl"))
+        final = {
+            command: spread([curve[-1]["top1"] for curve in seed_curves]) for command, seed_curves in curves.items()
+        }
         report.figures[name] = {"final_top1": final, "metrics": curves}
         report.add(top1_bar(name, final["simulate"]["values"], final["train"]["values"]))
         means = [statistics.fmean(final[command]["values"]) for command in ("simulate", "train")]
@@ -514,25 +542,27 @@ def learning_part(
 
 
 def top1_bar(name: str, simulated_top1: Sequence[float], real_top1: Sequence[float]) -> Bar:
-    """A bar on the points by which the means of the seeds differ."""
+    """Returns a bar on the difference in mean top-1 between simulated and real runs, in points."""
     points = 100 * abs(statistics.fmean(simulated_top1) - statistics.fmean(real_top1))
-    return Bar(f"{name}, off by", points, at_most=WITHIN_POINTS, unit=" points")
+    return Bar(f"{name}, error", points, at_most=MAX_ERROR_POINTS, unit=" points")
 
 
-# How it is told
+# Reporting
 
 
 def _bar(what: str, deviations: Sequence[float] | None) -> Bar:
-    """A bar on the median deviation in per cent, whichever way it goes, with the range of the values."""
+    """Returns a bar on the absolute value of the median relative error, in percent."""
     if deviations is None:
-        return Bar(f"{what}, off by", None, at_most=100 * WITHIN, unit=" %")
+        return Bar(f"{what}, error", None, at_most=100 * MAX_ERROR, unit=" %")
     percent = [100 * value for value in deviations]
-    among = min(map(abs, percent)), max(map(abs, percent))
-    return Bar(f"{what}, off by", abs(statistics.median(percent)), at_most=100 * WITHIN, unit=" %", among=among)
+    value_range = min(map(abs, percent)), max(map(abs, percent))
+    return Bar(
+        f"{what}, error", abs(statistics.median(percent)), at_most=100 * MAX_ERROR, unit=" %", value_range=value_range
+    )
 
 
 class _Table:
-    """Predicted beside measured, in Markdown and on stdout."""
+    """Builds a Markdown table of predicted and measured values, and prints each row."""
 
     def __init__(self, *columns: str, unit: str = "") -> None:
         self._unit = f", {unit}" if unit else ""
@@ -549,37 +579,37 @@ class _Table:
 
     @property
     def lines(self) -> list[str]:
-        """One note."""
+        """The table as a list with one report note, or an empty list if it has no rows."""
         head = [*self._columns, f"predicted{self._unit}", f"measured{self._unit}", "off"]
         return ["\n".join([f"| {' | '.join(head)} |", f"|{'---|' * len(head)}", *self._rows])] if self._rows else []
 
 
-def of_figure(result: Mapping[str, Any]) -> list[list[Any]]:
-    """What it says beside each dot, and the median of predicted over measured."""
+def figure_data(result: Mapping[str, Any]) -> list[list[Any]]:
+    """Returns the label and the median ratio of predicted to measured value for each point of the figure."""
     return [
         [f"{name}: {quantity.removesuffix(', s')}", 1 + statistics.median(deviation(*pair) for pair in values)]
         for name, figures in result["figures"].items()
         if isinstance(figures, dict) and "predicted" in figures
         for quantity, values in quantities(
             [
-                (_from_json(one), _from_json(other))
-                for one, other in zip(figures["predicted"], figures["measured"], strict=True)
+                (_from_json(prediction), _from_json(measurement))
+                for prediction, measurement in zip(figures["predicted"], figures["measured"], strict=True)
             ]
         ).items()
-        if quantity in HELD
+        if quantity in CHECKED_QUANTITIES
     ]
 
 
 def draw(result: Mapping[str, Any]) -> None:
-    """Predicted over measured, a dot each, around the band that the bars allow."""
-    rows = of_figure(result)
+    """Plots the ratios of predicted to measured values with the tolerance band."""
+    rows = figure_data(result)
     labels, ratios = zip(*rows, strict=True)
     figure, axes = pyplot().subplots(figsize=(8, 0.26 * len(rows) + 0.8), layout="constrained")
-    axes.axvspan(1 - WITHIN, 1 + WITHIN, color=GREY, alpha=0.2, linewidth=0)
+    axes.axvspan(1 - MAX_ERROR, 1 + MAX_ERROR, color=GREY, alpha=0.2, linewidth=0)
     axes.axvline(1, color=GREY, linewidth=0.8)
     axes.plot(ratios, range(len(rows), 0, -1), "o", color=BLUE)
     axes.set_yticks(range(len(rows), 0, -1), labels)
-    reach = max(2 * WITHIN, *(abs(ratio - 1) * 1.1 for ratio in ratios))
+    reach = max(2 * MAX_ERROR, *(abs(ratio - 1) * 1.1 for ratio in ratios))
     axes.set_xlim(1 - reach, 1 + reach)
     axes.set_xlabel("predicted / measured")
     axes.tick_params(labelsize=8, length=0)
@@ -587,27 +617,31 @@ def draw(result: Mapping[str, Any]) -> None:
     save(figure, FIGURE, rows)
 
 
-def _from_json(fields: Mapping[str, Any]) -> RunStatus:
-    return RunStatus(**dict(fields) | {"staleness": {int(steps): n for steps, n in fields["staleness"].items()}})
+def _from_json(fields: Mapping[str, Any]) -> RunStats:
+    return RunStats(**dict(fields) | {"staleness": {int(steps): n for steps, n in fields["staleness"].items()}})
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the chosen parts; returns the exit code."""
-    parser = arguments_for("calibrate", __doc__)
-    parser.add_argument("--part", type=_some_of(PARTS), default=PARTS, help=f"some of {','.join(PARTS)}; default all")
+    parser = make_parser("calibrate", __doc__)
     parser.add_argument(
-        "--algorithms", type=_some_of(ALGORITHMS), default=ALGORITHMS, help="of the part `time`; default all three"
+        "--part", type=_subset_parser(PARTS), default=PARTS, help=f"some of {','.join(PARTS)}; default all"
     )
-    parser.add_argument("--conditions", type=_conditions, default=CONDITIONS, help="of `time`, with commas between")
     parser.add_argument(
-        "--learning", type=_some_of(ALGORITHMS), default=("lasgd",), help="algorithms of the part `learning`"
+        "--algorithms", type=_subset_parser(ALGORITHMS), default=ALGORITHMS, help="algorithms for `time`; default all"
     )
-    parser.add_argument("--seeds", type=_numbers, help="of runs; default 0,1,2, and 0 alone with --quick")
+    parser.add_argument(
+        "--conditions", type=_conditions, default=CONDITIONS, help="comma-separated conditions for `time`"
+    )
+    parser.add_argument(
+        "--learning", type=_subset_parser(ALGORITHMS), default=("lasgd",), help="algorithms of the part `learning`"
+    )
+    parser.add_argument("--seeds", type=_numbers, help="comma-separated; default 0,1,2, and 0 alone with --quick")
     parser.add_argument("--seconds", type=float, help="length of a run of the part `time`; default 60")
-    parser.add_argument("--samples", type=int, help=f"of a run of `learning`; default {LEARNING_SAMPLES:,}")
-    parser.add_argument("--lr", type=float, help="of `learning`; default lasgd's own")
+    parser.add_argument("--samples", type=int, help=f"sample budget for `learning`; default {LEARNING_SAMPLES:,}")
+    parser.add_argument("--lr", type=float, help="learning rate for `learning`; default that of `lasgd train`")
     parser.add_argument("--data", type=Path, help="CIFAR-10, a folder or an archive in ImageNet layout")
-    parser.add_argument("--runs", type=Path, help="a folder that keeps the runs, and from which they are taken again")
+    parser.add_argument("--runs", type=Path, help="folder for the runs; finished runs in it are reused")
     arguments = parser.parse_args(argv)
     quick = arguments.quick
     seeds = arguments.seeds or ([arguments.seed] if quick else [0, 1, 2])
@@ -625,45 +659,45 @@ def main(argv: Sequence[str] | None = None) -> int:
         "data": arguments.data.name if arguments.data else "random noise, 32x32 JPEG, 10 classes",
     }
     report = Report("calibrate", run_card(settings, seeds))
-    more = {} if arguments.lr is None else {"lr": arguments.lr}
+    extra_options = {} if arguments.lr is None else {"lr": arguments.lr}
     with tempfile.TemporaryDirectory(prefix="lasgd-calibrate-") as name:
         folder = arguments.runs or Path(name)
         folder.mkdir(parents=True, exist_ok=True)
         if "network" in arguments.part:
-            network_part(report, 5 if quick else 15)
+            calibrate_network(report, 5 if quick else 15)
         if "messages" in arguments.part:
-            messages_part(report, 3 if quick else 10)
+            calibrate_messages(report, 3 if quick else 10)
         if "time" in arguments.part:
-            time_part(report, arguments.algorithms, arguments.conditions, seeds, seconds, folder)
+            calibrate_timing(report, arguments.algorithms, arguments.conditions, seeds, seconds, folder)
         if "learning" in arguments.part:
-            learning_part(report, arguments.learning, seeds, arguments.data, samples, more, folder)
-        commits = commits_of(folder)
+            calibrate_accuracy(report, arguments.learning, seeds, arguments.data, samples, extra_options, folder)
+        commits = cached_commits(folder)
     if commits not in ([], [report.card["commit"] or "unknown"]):
         report.notes.append(f"Runs were kept from commits {', '.join(commits)}.")
     is_whole = set(arguments.part) == set(PARTS) and {*arguments.algorithms} == {*ALGORITHMS}
-    is_record = is_whole and tuple(arguments.conditions) == CONDITIONS
-    store = where_to_store("calibrate", arguments, is_record)
+    is_complete = is_whole and tuple(arguments.conditions) == CONDITIONS
+    store = result_path("calibrate", arguments, is_complete)
     code = report.finish(store)
     if store == RESULTS / "calibrate.json":
         draw(report.as_json())
     return code
 
 
-def _some_of(known: Sequence[str]) -> Any:
-    def chosen(text: str) -> tuple[str, ...]:
+def _subset_parser(known: Sequence[str]) -> Any:
+    def parse_subset(text: str) -> tuple[str, ...]:
         names = tuple(dict.fromkeys(text.split(",")))
         if unknown := [name for name in names if name not in known]:
             raise argparse.ArgumentTypeError(f"{unknown[0]!r} is not known; known: {', '.join(known)}")
         return names
 
-    return chosen
+    return parse_subset
 
 
 def _conditions(text: str) -> tuple[str, ...]:
     conditions = tuple(dict.fromkeys(text.split(",")))
     for condition in conditions:
         if parse_condition(condition).step_s is None:
-            raise argparse.ArgumentTypeError(f"{condition!r} does not say how long a step takes, as in step=100ms")
+            raise argparse.ArgumentTypeError(f"{condition!r} needs a step time, such as step=100ms")
     return conditions
 
 

@@ -1,16 +1,15 @@
-"""What the virtual cluster says of the algorithms: who loses how much time where, and what never waiting costs.
+"""Simulates the throughput and staleness of LASGD, local SGD and synchronous SGD on large clusters.
 
-    ranks        4 to 10,000 ranks on slow, ordinary and fast links
-    stragglers   one slow rank among 16, up to 16 times slower
-    crossover    how long a round may take until synchronous SGD loses 5 % of its steps to waiting
+    ranks        4 to 10,000 ranks on slow, medium and fast links
+    stragglers   one of 16 ranks is up to 16 times slower
+    crossover    the round duration at which synchronous SGD loses 5 % of its throughput
 
-All without gradients, for the times of ResNet-50 (25.6 million parameters, 102 MB; 0.2 s a local step). Retention is
-local steps per second of all ranks together, over the same without any communication. Each all-reduce is by the method
-that is fastest for its bytes and ranks on these links, as MPI libraries choose; its bytes include the header of 80
-bytes a rank. LASGD's fragments are those at which `auto` settles when delays are the network's.
+The simulations compute no gradients and use the size and timing of ResNet-50 (102 MB, 0.2 s per local step). Retention
+is the total throughput relative to ranks that never communicate. Each all-reduce includes the header and uses the
+fastest method for its size, as MPI libraries do. LASGD uses the number of fragments to which `auto` converges.
 
-    python benchmarks/simulator/clusters.py              about 5 minutes on one free core; draws docs/images/*.svg
-    python benchmarks/simulator/clusters.py --quick      few ranks: does it work?
+    python benchmarks/simulator/clusters.py            about 5 minutes; draws three figures in docs/images
+    python benchmarks/simulator/clusters.py --quick    smoke test
 """
 
 from __future__ import annotations
@@ -32,35 +31,35 @@ from lasgd.lab.simulator.ddp_buckets import GradientBuckets
 from lasgd.lab.simulator.simulation import SimulationConfig, SimulationResult, simulate
 from lasgd.lab.simulator.timing_replica import VectorSize
 from shared.drawing import BLUE, GREEN, IMAGES, ORANGE, PURPLE, pyplot, save
-from shared.reporting import Bar, Report, arguments_for, run_card, where_to_store
+from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 VECTOR = VectorSize(25_557_032)  # ResNet-50's parameters, float32
 STEP_S, SIGMA = 0.2, 0.05
 HEADER_BYTES = 8 * len(Column)
-"""Of each rank, in every round."""
+"""The size of the round header per rank."""
 METHODS = ("ring", "halving_doubling")
 """On equal links a tree is never faster than both."""
-LEAST_STEPS, MIN_ROUNDS = 40, 3
+MIN_STEPS, MIN_ROUNDS = 40, 3
 DRIFTING_STEPS = 200
-"""Of LASGD's runs: ranks begin together, a straggler late, and staleness is another once they have drifted apart."""
+"""The minimum length of LASGD runs. Ranks start in phase, and staleness changes once they are out of phase."""
 
 
 @dataclass(frozen=True)
-class Links:
-    """Equal links of all ranks."""
+class LinkType:
+    """The bandwidth and latency of every link in a homogeneous network."""
 
     name: str
     bytes_per_s: float
     latency_s: float
 
     def between(self, ranks: int) -> NetworkModel:
-        """The network."""
+        """Returns a network of `ranks` ranks with these links."""
         return NetworkModel(ranks, self.bytes_per_s, latency_s=self.latency_s)
 
 
 @dataclass(frozen=True)
-class Line:
-    """An algorithm, and how the figures show it."""
+class Series:
+    """An algorithm configuration and its plot style."""
 
     name: str
     algorithm: str
@@ -70,21 +69,21 @@ class Line:
 
 
 LINKS = (
-    Links("20 Mbit/s, 5 ms", 2.5e6, 5e-3),
-    Links("1 Gbit/s, 0.2 ms", 1.25e8, 2e-4),
-    Links("25 Gbit/s, 20 µs", 3.125e9, 2e-5),
+    LinkType("20 Mbit/s, 5 ms", 2.5e6, 5e-3),
+    LinkType("1 Gbit/s, 0.2 ms", 1.25e8, 2e-4),
+    LinkType("25 Gbit/s, 20 µs", 3.125e9, 2e-5),
 )
 LINES = (
-    Line("lasgd", "lasgd", 1, BLUE, "o"),
-    Line("local_sgd, H = 100", "local_sgd", 100, GREEN, "s"),
-    Line("local_sgd, H = 10", "local_sgd", 10, PURPLE, "^"),
-    Line("sync_sgd", "sync_sgd", 1, ORANGE, "D"),
+    Series("lasgd", "lasgd", 1, BLUE, "o"),
+    Series("local_sgd, H = 100", "local_sgd", 100, GREEN, "s"),
+    Series("local_sgd, H = 10", "local_sgd", 10, PURPLE, "^"),
+    Series("sync_sgd", "sync_sgd", 1, ORANGE, "D"),
 )
 RANKS = (4, 16, 64, 256, 1_024, 4_096, 10_000)
 FACTORS = (1, 1.5, 2, 3, 4, 6, 8, 12, 16)
 STRAGGLING = (16, LINKS[1:])
-"""Ranks, and the links that are shown."""
-LOST = 0.05
+"""The world size and the links of the straggler study."""
+THROUGHPUT_LOSS = 0.05
 CROSSOVER_RANKS = (4, 16, 64, 256, 1_024)
 SIGMAS = (0.0, 0.01, 0.02, 0.05, 0.1)
 ROUND_STEPS = (0.1, 0.15, 0.2, 0.25, 0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9, 1.0, 1.2, 1.5, 2.0, 3.0, 5.0, 8.0, 12.0, 20.0)
@@ -95,36 +94,36 @@ CURVE_RANKS, CURVE_SIGMAS, CURVE_STEPS = 16, (0.0, 0.02, 0.05, 0.1), 1_000
 
 
 def best_method(network: NetworkModel, n_bytes: float) -> str:
-    """The fastest all-reduce of `n_bytes` among all ranks."""
+    """Returns the name of the fastest all-reduce method for `n_bytes`."""
     members = range(network.world_size)
     return min(METHODS, key=lambda method: network.all_reduce_s(n_bytes, members, method))
 
 
-def round_s(network: NetworkModel, parts: int = 1) -> float:
-    """Seconds of a round that carries one of `parts` fragments, and the header."""
-    n_bytes = VECTOR.nbytes / parts + HEADER_BYTES * network.world_size
+def round_s(network: NetworkModel, num_fragments: int = 1) -> float:
+    """Returns the duration of a round that carries the header and one of `num_fragments` fragments."""
+    n_bytes = VECTOR.nbytes / num_fragments + HEADER_BYTES * network.world_size
     return network.all_reduce_s(n_bytes, range(network.world_size), best_method(network, n_bytes))
 
 
 def settled_fragments(delay_steps: Callable[[int], float]) -> int:
-    """What `--fragments auto` ends at, if a round with one of F fragments always takes delay_steps(F) local steps."""
-    delay, asked = FragmentCountTuner(), 1
-    for _ in range(20):  # it changes its mind once or twice
-        parts = asked
-        for _ in range(max(parts, FragmentCountTuner.MIN_ROUNDS)):
-            asked = delay.fragments(asked, parts, delay_steps(parts))
-        if asked == parts:
+    """Returns the count to which `--fragments auto` converges if a round takes `delay_steps(count)` steps."""
+    delay, requested = FragmentCountTuner(), 1
+    for _ in range(20):  # converges after one or two changes
+        num_fragments = requested
+        for _ in range(max(num_fragments, FragmentCountTuner.MIN_ROUNDS)):
+            requested = delay.fragments(requested, num_fragments, delay_steps(num_fragments))
+        if requested == num_fragments:
             break
-    return asked
+    return requested
 
 
-def run(line: Line, compute: ComputeModel, network: NetworkModel, least_steps: int) -> tuple[SimulationResult, str]:
-    """One run in virtual time, long enough to say how fast it goes; and how it all-reduced."""
+def run(line: Series, compute: ComputeModel, network: NetworkModel, min_steps: int) -> tuple[SimulationResult, str]:
+    """Simulates enough steps to measure throughput. Returns the result and the all-reduce method."""
     ranks, fragments = network.world_size, 1
     algorithm = registry.find(line.algorithm)
-    steps = line.steps_per_round * -(-least_steps // line.steps_per_round)
+    steps = line.steps_per_round * -(-min_steps // line.steps_per_round)
     if algorithm.supports_fragments:
-        fragments = settled_fragments(lambda parts: round_s(network, parts) / STEP_S)
+        fragments = settled_fragments(lambda num_fragments: round_s(network, num_fragments) / STEP_S)
         steps = max(steps, round(MIN_ROUNDS * round_s(network, fragments) / STEP_S))
     method = best_method(network, VECTOR.nbytes / fragments + HEADER_BYTES * ranks)
     simulation = SimulationConfig(
@@ -142,25 +141,25 @@ def run(line: Line, compute: ComputeModel, network: NetworkModel, least_steps: i
     return simulate(simulation), method
 
 
-def alone(compute: ComputeModel, ranks: int) -> float:
-    """Local steps per second of all ranks that never communicate."""
-    samples = ranks * 2 * LEAST_STEPS
+def baseline_steps_per_s(compute: ComputeModel, ranks: int) -> float:
+    """Returns the total local steps per second of ranks that never communicate."""
+    samples = ranks * 2 * MIN_STEPS
     simulation = SimulationConfig(
         registry.find("independent"), ranks, compute, NetworkModel(ranks, 1.0), VECTOR, samples, batch_size=1
     )
     return simulate(simulation).steps_per_s
 
 
-def point(
-    line: Line, compute: ComputeModel, network: NetworkModel, alone_per_s: float, least_steps: int | None = None
+def simulate_point(
+    line: Series, compute: ComputeModel, network: NetworkModel, baseline_per_s: float, min_steps: int | None = None
 ) -> dict[str, Any]:
-    """What the figures show of one run."""
-    enough = DRIFTING_STEPS if line.algorithm == "lasgd" else LEAST_STEPS
-    outcome, method = run(line, compute, network, least_steps or enough)
+    """Simulates one configuration and returns its retention, wait fraction and staleness."""
+    default_steps = DRIFTING_STEPS if line.algorithm == "lasgd" else MIN_STEPS
+    outcome, method = run(line, compute, network, min_steps or default_steps)
     local_steps = sum(rank.counters.local_steps for rank in outcome.ranks) / len(outcome.ranks)
-    rounds = outcome.rounds - outcome.fragments * (line.algorithm == "lasgd")  # but for the last exact average
+    rounds = outcome.rounds - outcome.fragments * (line.algorithm == "lasgd")  # excludes the final average
     return {
-        "retention": outcome.steps_per_s / alone_per_s,
+        "retention": outcome.steps_per_s / baseline_per_s,
         "waited_share": outcome.waited_share,
         "staleness_steps": outcome.staleness_steps,
         "steps_between_averages": local_steps / rounds * outcome.fragments,
@@ -170,56 +169,59 @@ def point(
 
 
 def step_times(sigma: float, seed: int) -> ComputeModel:
-    """Log-normal around STEP_S."""
+    """Returns log-normal step times with median `STEP_S`, or constant ones if `sigma` is 0."""
     return LogNormalStepTime(STEP_S, sigma, seed) if sigma else ConstantStepTime(STEP_S)
 
 
-# The three questions
+# Parameter sweeps
 
 
-def against_ranks(numbers: Sequence[int], seed: int) -> list[dict[str, Any]]:
-    """Every algorithm on every network."""
-    found = []
-    for ranks in numbers:
+def sweep_ranks(world_sizes: Sequence[int], seed: int) -> list[dict[str, Any]]:
+    """Simulates every algorithm on every kind of link for each world size."""
+    points = []
+    for ranks in world_sizes:
         compute = step_times(SIGMA, seed)
-        alone_per_s = alone(compute, ranks)
+        baseline_per_s = baseline_steps_per_s(compute, ranks)
         for links in LINKS:
             network = links.between(ranks)
             for line in LINES:
-                measured = point(line, compute, network, alone_per_s)
-                found.append({"ranks": ranks, "links": links.name, "line": line.name} | measured)
-                say(f"{ranks:6} ranks, {links.name:17} {line.name:18}", measured)
-    return found
+                metrics = simulate_point(line, compute, network, baseline_per_s)
+                points.append({"ranks": ranks, "links": links.name, "line": line.name} | metrics)
+                print_progress(f"{ranks:6} ranks, {links.name:17} {line.name:18}", metrics)
+    return points
 
 
-def against_straggler(factors: Sequence[float], seed: int) -> list[dict[str, Any]]:
-    """One rank slower than the others."""
-    found = []
-    ranks, shown = STRAGGLING
+def sweep_straggler(factors: Sequence[float], seed: int) -> list[dict[str, Any]]:
+    """Simulates every algorithm with one straggler for each slowdown factor."""
+    points = []
+    ranks, link_types = STRAGGLING
     for factor in factors:
         compute = StepTimesWithStragglers(step_times(SIGMA, seed), {ranks - 1: float(factor)})
-        alone_per_s = alone(compute, ranks)
-        for links in shown:
+        baseline_per_s = baseline_steps_per_s(compute, ranks)
+        for links in link_types:
             for line in LINES:
-                measured = point(line, compute, links.between(ranks), alone_per_s)
-                found.append({"factor": factor, "links": links.name, "line": line.name} | measured)
-    say(f"stragglers up to {factors[-1]}x", found[-1])
-    return found
+                metrics = simulate_point(line, compute, links.between(ranks), baseline_per_s)
+                points.append({"factor": factor, "links": links.name, "line": line.name} | metrics)
+    print_progress(f"stragglers up to {factors[-1]}x", points[-1])
+    return points
 
 
-def taking(ranks: int, round_steps: float) -> NetworkModel:
-    """A network in which a round of the whole vector takes so many local steps, in proportion to its bytes."""
+def network_with_delay(ranks: int, round_steps: float) -> NetworkModel:
+    """Returns a network without latency on which a round of the whole model takes `round_steps` local steps."""
     n_bytes = VECTOR.nbytes + HEADER_BYTES * ranks
     return NetworkModel(ranks, 2 * (ranks - 1) / ranks * n_bytes / (round_steps * STEP_S))
 
 
 def crossover(ranks: int, sigma: float, seed: int) -> float | None:
-    """Local steps that a round may take until synchronous SGD loses LOST; None where it always does."""
+    """Returns the round duration, in steps, at which synchronous SGD loses 5 % throughput; None if it always does."""
     sync, compute = LINES[-1], step_times(sigma, seed)
-    alone_per_s = alone(compute, ranks)
+    baseline_per_s = baseline_steps_per_s(compute, ranks)
 
     def loses(round_steps: float) -> bool:
-        return point(sync, compute, taking(ranks, round_steps), alone_per_s)["retention"] < 1 - LOST
+        return (
+            simulate_point(sync, compute, network_with_delay(ranks, round_steps), baseline_per_s)["retention"]
+            < 1 - THROUGHPUT_LOSS
+        )
 
     low, high = 1e-3, 1.0
     if loses(low):
@@ -231,59 +233,61 @@ def crossover(ranks: int, sigma: float, seed: int) -> float | None:
 
 
 def crossover_of_equal_steps(ranks: int) -> float:
-    """The crossover on paper, where all steps take the same time.
+    """Returns the crossover in closed form, for constant step times.
 
-    The step ends when the all-reduce of the last bucket does, which begins with its end, or that of the whole vector,
-    which begins when the first bucket is full; whichever is later is LOST late.
+    A step ends with the later of two transfers: the last bucket, which starts at the end of the backward pass, and the
+    whole model, which starts when the first bucket is ready.
     """
     buckets, header_bytes = GradientBuckets(), HEADER_BYTES * ranks
-    late = 1 / (1 - LOST) - 1
-    last_share = (buckets.last_bytes(VECTOR.nbytes) + header_bytes) / (VECTOR.nbytes + header_bytes)
-    return min(late / last_share, late + buckets.ready_before_end_s(VECTOR.nbytes, 1.0))
+    late = 1 / (1 - THROUGHPUT_LOSS) - 1
+    last_fraction = (buckets.last_bytes(VECTOR.nbytes) + header_bytes) / (VECTOR.nbytes + header_bytes)
+    return min(late / last_fraction, late + buckets.ready_before_end_s(VECTOR.nbytes, 1.0))
 
 
 def curves(seed: int) -> list[dict[str, Any]]:
-    """Synchronous SGD and LASGD against the length of a round."""
-    found = []
+    """Simulates synchronous SGD and LASGD over a range of round durations."""
+    points = []
     for sigma in CURVE_SIGMAS:
         compute = step_times(sigma, seed)
-        alone_per_s = alone(compute, CURVE_RANKS)
+        baseline_per_s = baseline_steps_per_s(compute, CURVE_RANKS)
         for steps in ROUND_STEPS:
-            for line, least_steps in ((LINES[-1], None), (LINES[0], CURVE_STEPS)):
+            for line, min_steps in ((LINES[-1], None), (LINES[0], CURVE_STEPS)):
                 if line.algorithm == "sync_sgd" or sigma == SIGMA:
-                    measured = point(line, compute, taking(CURVE_RANKS, steps), alone_per_s, least_steps)
-                    found.append({"sigma": sigma, "round_steps": steps, "line": line.name} | measured)
-    return found
+                    metrics = simulate_point(
+                        line, compute, network_with_delay(CURVE_RANKS, steps), baseline_per_s, min_steps
+                    )
+                    points.append({"sigma": sigma, "round_steps": steps, "line": line.name} | metrics)
+    return points
 
 
-def say(what: str, measured: dict[str, Any]) -> None:
-    """Progress."""
-    print(f"{what} retention {measured['retention']:.3f}", flush=True)
+def print_progress(what: str, metrics: dict[str, Any]) -> None:
+    """Prints the retention of one simulation as a progress line."""
+    print(f"{what} retention {metrics['retention']:.3f}", flush=True)
 
 
-# Pictures
+# Figures
 
 
 def draw(result: dict[str, Any]) -> None:
-    """All of them."""
-    for name, (path, drawn) in PICTURES.items():
-        drawn(result["figures"][name], path)
+    """Draws all figures of this benchmark from its result."""
+    for name, (path, plot) in FIGURES.items():
+        plot(result["figures"][name], path)
 
 
 def draw_ranks(points: list[dict[str, Any]], path: Path) -> None:
-    """Retention above, what LASGD pays below, a column for each kind of link."""
+    """Plots retention and LASGD's staleness against the world size, with one column per kind of link."""
     plt = pyplot()
     figure, axes = plt.subplots(2, 3, figsize=(8, 5.2), sharex=True, sharey="row", height_ratios=(1.35, 1))
     for column, links in enumerate(LINKS):
         top, bottom = axes[0][column], axes[1][column]
         top.set_title(links.name, loc="left")
         for line in LINES:
-            of_line = [p for p in points if (p["links"], p["line"]) == (links.name, line.name)]
-            ranks = [p["ranks"] for p in of_line]
-            top.plot(ranks, [p["retention"] for p in of_line], line.mark + "-", color=line.color)
+            line_points = [p for p in points if (p["links"], p["line"]) == (links.name, line.name)]
+            ranks = [p["ranks"] for p in line_points]
+            top.plot(ranks, [p["retention"] for p in line_points], line.mark + "-", color=line.color)
             if line.algorithm == "lasgd":
-                bottom.plot(ranks, [p["staleness_steps"] for p in of_line], "o-", color=BLUE)
-                bottom.plot(ranks, [p["steps_between_averages"] for p in of_line], "o:", color=BLUE, markersize=3)
+                bottom.plot(ranks, [p["staleness_steps"] for p in line_points], "o-", color=BLUE)
+                bottom.plot(ranks, [p["steps_between_averages"] for p in line_points], "o:", color=BLUE, markersize=3)
         top.set_xscale("log", base=4)
         top.set_ylim(0, 1.05)
         top.grid(axis="y")
@@ -307,16 +311,19 @@ def draw_ranks(points: list[dict[str, Any]], path: Path) -> None:
 
 
 def draw_stragglers(points: list[dict[str, Any]], path: Path) -> None:
-    """Retention against the straggler's factor."""
+    """Plots retention against the straggler's slowdown factor."""
     plt = pyplot()
-    ranks, shown = STRAGGLING
-    figure, axes = plt.subplots(1, len(shown), figsize=(8, 3.2), sharey=True)
-    for panel, links in zip(axes, reversed(shown), strict=True):
+    ranks, link_types = STRAGGLING
+    figure, axes = plt.subplots(1, len(link_types), figsize=(8, 3.2), sharey=True)
+    for panel, links in zip(axes, reversed(link_types), strict=True):
         panel.set_title(f"{ranks} ranks, {links.name}", loc="left")
         for line in LINES:
-            of_line = [p for p in points if (p["links"], p["line"]) == (links.name, line.name)]
+            line_points = [p for p in points if (p["links"], p["line"]) == (links.name, line.name)]
             panel.plot(
-                [p["factor"] for p in of_line], [p["retention"] for p in of_line], line.mark + "-", color=line.color
+                [p["factor"] for p in line_points],
+                [p["retention"] for p in line_points],
+                line.mark + "-",
+                color=line.color,
             )
         panel.set_xscale("log", base=2)
         panel.set_xticks([1, 2, 4, 8, 16], ["1x", "2x", "4x", "8x", "16x"])
@@ -333,19 +340,19 @@ def draw_stragglers(points: list[dict[str, Any]], path: Path) -> None:
 
 
 def draw_crossover(points: list[dict[str, Any]], path: Path) -> None:
-    """Left what waiting costs synchronous SGD, right what not waiting costs LASGD, against the length of a round."""
+    """Plots the retention of synchronous SGD and the staleness of LASGD against the round duration."""
     plt = pyplot()
     figure, (left, right) = plt.subplots(1, 2, figsize=(8, 3.4))
-    of_first = 0.0
-    left.axhspan(1 - LOST, 1, color=ORANGE, alpha=0.18, linewidth=0)
+    label_y = 0.0
+    left.axhspan(1 - THROUGHPUT_LOSS, 1, color=ORANGE, alpha=0.18, linewidth=0)
     for number, sigma in enumerate(CURVE_SIGMAS):
-        of_sync = [p for p in points if (p["sigma"], p["line"]) == (sigma, "sync_sgd") and p["round_steps"] <= 2]
-        x, y = [p["round_steps"] for p in of_sync], [p["retention"] for p in of_sync]
+        sync_points = [p for p in points if (p["sigma"], p["line"]) == (sigma, "sync_sgd") and p["round_steps"] <= 2]
+        x, y = [p["round_steps"] for p in sync_points], [p["retention"] for p in sync_points]
         left.plot(x, y, "-", color=ORANGE, alpha=1 - 0.16 * number, linewidth=2 - 0.2 * number)
         left.text(x[0] * 0.93, y[0], f"{sigma:g}", color=ORANGE, ha="right", va="center", fontsize=8)
-        of_first = max(of_first, y[0])
-    left.text(0.093, of_first + 0.012, "sigma", color=ORANGE, ha="right", va="bottom", fontsize=8)
-    left.text(1.9, 1 - LOST / 2, "less than 5 % lost", color=ORANGE, ha="right", va="center", fontsize=9)
+        label_y = max(label_y, y[0])
+    left.text(0.093, label_y + 0.012, "sigma", color=ORANGE, ha="right", va="bottom", fontsize=8)
+    left.text(1.9, 1 - THROUGHPUT_LOSS / 2, "less than 5 % lost", color=ORANGE, ha="right", va="center", fontsize=9)
     left.set_title("sync_sgd: retention", loc="left", color=ORANGE)
     left.set_xscale("log")
     left.set_xlim(0.06, 2)
@@ -354,10 +361,10 @@ def draw_crossover(points: list[dict[str, Any]], path: Path) -> None:
     ticks = (0.1, 0.2, 0.5, 1, 2)
     left.set_xticks(ticks, [f"{tick:g}" for tick in ticks])
     left.minorticks_off()
-    of_lasgd = [p for p in points if (p["sigma"], p["line"]) == (SIGMA, "lasgd")]
-    x = [p["round_steps"] for p in of_lasgd]
-    right.plot(x, [p["steps_between_averages"] for p in of_lasgd], "o:", color=BLUE, markersize=3)
-    right.plot(x, [p["staleness_steps"] for p in of_lasgd], "o-", color=BLUE)
+    lasgd_points = [p for p in points if (p["sigma"], p["line"]) == (SIGMA, "lasgd")]
+    x = [p["round_steps"] for p in lasgd_points]
+    right.plot(x, [p["steps_between_averages"] for p in lasgd_points], "o:", color=BLUE, markersize=3)
+    right.plot(x, [p["staleness_steps"] for p in lasgd_points], "o-", color=BLUE)
     right.text(9, 13, "between two averages\nof an element", color=BLUE, ha="right", va="center", fontsize=9)
     right.text(20, 1.55, "staleness", color=BLUE, ha="right", va="center", fontsize=9)
     right.set_title("lasgd: local steps", loc="left", color=BLUE)
@@ -374,17 +381,17 @@ def draw_crossover(points: list[dict[str, Any]], path: Path) -> None:
     save(figure, path, points)
 
 
-PICTURES = {
+FIGURES = {
     "ranks": (IMAGES / "ranks.svg", draw_ranks),
     "stragglers": (IMAGES / "stragglers.svg", draw_stragglers),
     "curves": (IMAGES / "crossover.svg", draw_crossover),
 }
-"""By the name of the figures that they show."""
+"""The output path and plot function for each key of the result's `figures`."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Simulates, judges, stores and draws; returns the exit code."""
-    parser = arguments_for("clusters", __doc__)
+    """Runs the benchmark, draws its figures and returns the exit code."""
+    parser = make_parser("clusters", __doc__)
     arguments = parser.parse_args(argv)
     quick, seed = arguments.quick, arguments.seed
     settings = {
@@ -395,42 +402,40 @@ def main(argv: Sequence[str] | None = None) -> int:
         "all-reduce": list(METHODS),
     }
     report = Report("clusters", run_card(settings, [seed]))
-    of_ranks = against_ranks(RANKS[:3] if quick else RANKS, seed)
-    stragglers = against_straggler(FACTORS[::4] if quick else FACTORS, seed)
+    rank_points = sweep_ranks(RANKS[:3] if quick else RANKS, seed)
+    stragglers = sweep_straggler(FACTORS[::4] if quick else FACTORS, seed)
     crossovers = [
         {"ranks": ranks, "sigma": sigma, "round_steps": crossover(ranks, sigma, seed)}
         for ranks in (CROSSOVER_RANKS[:2] if quick else CROSSOVER_RANKS)
         for sigma in SIGMAS
     ]
     report.figures = {
-        "ranks": of_ranks,
+        "ranks": rank_points,
         "stragglers": stragglers,
         "crossover": crossovers,
         "curves": curves(seed),
     }
-    for bar in judge(report.figures):
+    for bar in evaluate(report.figures):
         report.add(bar)
-    store = where_to_store("clusters", arguments)
+    store = result_path("clusters", arguments)
     code = report.finish(store)
     if store is not None and not quick:
         draw(report.as_json())
     return code
 
 
-def judge(figures: dict[str, Any]) -> list[Bar]:
-    """What must hold whatever else the figures show."""
-    everywhere = [p["retention"] for p in figures["ranks"] + figures["stragglers"] if p["line"] == "lasgd"]
-    on_paper = [
-        abs(found["round_steps"] - crossover_of_equal_steps(found["ranks"]))
-        for found in figures["crossover"]
-        if found["sigma"] == 0
+def evaluate(figures: dict[str, Any]) -> list[Bar]:
+    """Returns the bars on LASGD's retention and staleness and on the accuracy of the crossover."""
+    retentions = [p["retention"] for p in figures["ranks"] + figures["stragglers"] if p["line"] == "lasgd"]
+    errors = [
+        abs(p["round_steps"] - crossover_of_equal_steps(p["ranks"])) for p in figures["crossover"] if p["sigma"] == 0
     ]
     within_a_step = [p["staleness_steps"] for p in figures["curves"] if p["line"] == "lasgd" and p["round_steps"] < 1]
     return [
-        Bar("lasgd: retention, least of all clusters", min(everywhere), at_least=0.97),
-        Bar("lasgd: retention, most of all clusters", max(everywhere), at_most=1.05),
+        Bar("lasgd: retention, minimum over all clusters", min(retentions), at_least=0.97),
+        Bar("lasgd: retention, maximum over all clusters", max(retentions), at_most=1.05),
         Bar("lasgd, rounds shorter than a step: staleness", max(within_a_step), at_most=2.0, unit=" steps"),
-        Bar("sync_sgd, equal steps: crossover, largest error to the closed form", max(on_paper), at_most=0.01),
+        Bar("sync_sgd, equal steps: crossover, largest error to the closed form", max(errors), at_most=0.01),
     ]
 
 

@@ -1,17 +1,16 @@
-"""What a large virtual cluster costs: time and memory of runs of LASGD without gradients.
+"""Measures the time and memory of large LASGD simulations without gradients.
 
-    a   link=20mbit+step=100ms             10,000 ranks x 1,000 local steps <= 60 s, and <= 4 GB
-    b   step=100ms, links cost nothing     a round in every local step, the most there can be
-    c   the same, log-normal step times    besides, hardly two ranks act at the same moment: the dearest of all
+    a   link=20mbit+step=100ms           10,000 ranks x 1,000 local steps in <= 60 s and <= 4 GB
+    b   step=100ms, free links           one round per local step, the maximum
+    c   log-normal steps, free links     also few simultaneous events, the most expensive case
 
-and how the cost grows with ranks x local steps: seconds / (n log2 n) at the largest size over the least of all smaller
-ones that take long enough to be timed. A heap of n things costs n log n; a machine's caches, which hold the state of a
-hundred ranks and not that of ten thousand, are what the bar leaves room for.
+With n = ranks x local steps, growth is seconds / (n log2 n) at the largest size, divided by its minimum over the
+smaller sizes. The event heap costs n log n, and the bar leaves a margin for CPU cache misses.
 
-Every size is run in a fresh process, on one core. Seconds are of that process's CPU time and of the clock on the wall.
+Each size runs in a fresh process on one core. Both CPU time and wall time are reported.
 
-    python benchmarks/simulator/scale.py              about 8 minutes on one free core; draws docs/images/scale.svg
-    python benchmarks/simulator/scale.py --quick      small sizes: does it work?
+    python benchmarks/simulator/scale.py            about 8 minutes; draws docs/images/scale.svg
+    python benchmarks/simulator/scale.py --quick    smoke test
 """
 
 from __future__ import annotations
@@ -32,16 +31,16 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from shared.drawing import BLUE, GREEN, GREY, IMAGES, PURPLE, pyplot, save
-from shared.reporting import Bar, Report, arguments_for, run_card, where_to_store
+from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
-SECONDS, BYTES, GROWTH = 60.0, 4e9, 1.5
+MAX_SECONDS, MAX_BYTES, MAX_GROWTH = 60.0, 4e9, 1.5
 FULL = (10_000, 1_000)
 RANKS_AT_100_STEPS = (100, 300, 1_000, 3_000, 10_000)
 STEPS_AT_1000_RANKS = (30, 300, 1_000, 3_000)
-TIMED_S = 0.2
-"""A run that takes less is no yardstick: a single disturbance doubles its time."""
+MIN_TIMED_S = 0.2
+"""Shorter runs are too noisy to serve as a reference."""
 REPEAT_WITHIN_S = 3.0
-"""Runs shorter than this are repeated, and the shortest counts: nothing makes a run faster than it is."""
+"""Shorter runs are repeated and the fastest is used, because noise only adds time."""
 ELEMENTS = 391_466  # of cnn4
 BATCH_SIZE = 32
 FIGURE = IMAGES / "scale.svg"
@@ -65,7 +64,7 @@ CELLS = {
 
 
 def measure(cell: Cell, ranks: int, steps: int, seed: int) -> dict[str, Any]:
-    """Runs it in this process; repeated where it is short."""
+    """Simulates one size in this process and returns its time and peak memory. Short runs are repeated."""
     from lasgd.algorithms import registry
     from lasgd.lab.simulator.compute_text import parse_compute
     from lasgd.lab.simulator.network_text import parse_network
@@ -92,22 +91,22 @@ def measure(cell: Cell, ranks: int, steps: int, seed: int) -> dict[str, Any]:
         }
 
     run(10, 100)
-    done = [run(ranks, steps)]
-    while sum(each["wall_s"] for each in done) + done[-1]["wall_s"] < REPEAT_WITHIN_S:
-        done.append(run(ranks, steps))
+    results = [run(ranks, steps)]
+    while sum(result["wall_s"] for result in results) + results[-1]["wall_s"] < REPEAT_WITHIN_S:
+        results.append(run(ranks, steps))
     unit = 1 if sys.platform == "darwin" else 1024
     peak_bytes = unit * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    return min(done, key=lambda each: each["cpu_s"]) | {"peak_bytes": peak_bytes}
+    return min(results, key=lambda result: result["cpu_s"]) | {"peak_bytes": peak_bytes}
 
 
-def in_a_fresh_process(key: str, ranks: int, steps: int, seed: int) -> dict[str, Any]:
-    """`measure`, elsewhere. Raises SystemExit with its output if it fails."""
+def measure_in_subprocess(key: str, ranks: int, steps: int, seed: int) -> dict[str, Any]:
+    """Measures one simulation size in a subprocess. Raises SystemExit with its output on failure."""
     command = [sys.executable, __file__, f"--one={key},{ranks},{steps}", f"--seed={seed}"]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=3600, env=environment)
-    if ended.returncode != 0:
-        raise SystemExit(f"{ranks} ranks x {steps} steps ended with {ended.returncode}:\n{ended.stderr[-4000:]}")
-    size = json.loads(ended.stdout.splitlines()[-1])
+    process = subprocess.run(command, capture_output=True, text=True, timeout=3600, env=environment)
+    if process.returncode != 0:
+        raise SystemExit(f"{ranks} ranks x {steps} steps ended with {process.returncode}:\n{process.stderr[-4000:]}")
+    size = json.loads(process.stdout.splitlines()[-1])
     print(
         f"{key}: {ranks:6} ranks x {steps:5} steps: {size['cpu_s']:7.2f} s of a core, {size['wall_s']:7.2f} s, "
         f"{size['peak_bytes'] / 1e6:5.0f} MB",
@@ -117,23 +116,23 @@ def in_a_fresh_process(key: str, ranks: int, steps: int, seed: int) -> dict[str,
 
 
 def cost(size: dict[str, Any]) -> float:
-    """Seconds over n log2 n, with n the local steps of all ranks."""
+    """Returns the CPU time divided by n log2 n, where n is the total number of local steps."""
     n = size["local_steps"]
     return size["cpu_s"] / (n * math.log2(n))
 
 
 def growth(sizes: Sequence[dict[str, Any]]) -> float | None:
-    """Cost of the largest size over the least of the smaller ones that can be timed; None where there is none.
+    """Returns the normalized cost of the largest size relative to the cheapest smaller size, or None without one.
 
-    The least, because whatever disturbs a small one makes it dearer and would hide growth.
+    The minimum is used because noise in a small run would otherwise hide growth.
     """
     *smaller, largest = sorted(sizes, key=lambda size: size["local_steps"])
-    costs = [cost(size) for size in smaller if size["cpu_s"] >= TIMED_S]
+    costs = [cost(size) for size in smaller if size["cpu_s"] >= MIN_TIMED_S]
     return cost(largest) / min(costs) if costs else None
 
 
 def plan(is_quick: bool) -> list[tuple[int, int]]:
-    """(ranks, local steps of each), from small to large."""
+    """Returns the (ranks, local steps per rank) to simulate, from small to large."""
     if is_quick:
         return [(100, 100), (300, 100), (1_000, 100)]
     sizes = [(ranks, 100) for ranks in RANKS_AT_100_STEPS]
@@ -141,46 +140,46 @@ def plan(is_quick: bool) -> list[tuple[int, int]]:
     return [*sorted(sizes, key=math.prod), FULL]
 
 
-def judge(sizes: dict[str, list[dict[str, Any]]]) -> tuple[list[Bar], list[str]]:
-    """The bars, and what is said of the cells that have none on their time."""
+def evaluate(sizes: dict[str, list[dict[str, Any]]]) -> tuple[list[Bar], list[str]]:
+    """Returns the bars, and a note with the times of the conditions that have no time limit."""
     bars = []
     name, largest = CELLS["a"].name, sizes["a"][-1]
-    of = f"{largest['ranks']:,} ranks x {largest['steps']:,} local steps"
-    bars.append(Bar(f"{name}, {of}: time of one core", largest["cpu_s"], at_most=SECONDS, unit=" s"))
-    bars.append(Bar(f"{name}, {of}: time on the wall", largest["wall_s"], at_most=SECONDS, unit=" s"))
-    for key, done in sizes.items():
-        peak_gb = done[-1]["peak_bytes"] / 1e9
-        bars.append(Bar(f"{CELLS[key].name}, {of}: peak memory", peak_gb, at_most=BYTES / 1e9, unit=" GB"))
-        bars.append(Bar(f"{CELLS[key].name}: growth of seconds / (n log n)", growth(done), at_most=GROWTH))
+    size_label = f"{largest['ranks']:,} ranks x {largest['steps']:,} local steps"
+    bars.append(Bar(f"{name}, {size_label}: CPU time", largest["cpu_s"], at_most=MAX_SECONDS, unit=" s"))
+    bars.append(Bar(f"{name}, {size_label}: wall time", largest["wall_s"], at_most=MAX_SECONDS, unit=" s"))
+    for key, results in sizes.items():
+        peak_gb = results[-1]["peak_bytes"] / 1e9
+        bars.append(Bar(f"{CELLS[key].name}, {size_label}: peak memory", peak_gb, at_most=MAX_BYTES / 1e9, unit=" GB"))
+        bars.append(Bar(f"{CELLS[key].name}: growth of seconds / (n log n)", growth(results), at_most=MAX_GROWTH))
     others = [
-        f"{CELLS[key].name}: {done[-1]['cpu_s']:.0f} s of one core, {done[-1]['rounds']:,} rounds"
-        for key, done in sizes.items()
+        f"{CELLS[key].name}: {results[-1]['cpu_s']:.0f} s of one core, {results[-1]['rounds']:,} rounds"
+        for key, results in sizes.items()
         if key != "a"
     ]
     return bars, [
-        f"The same {of} under conditions that no bar on time is held to, for how many rounds there are: "
+        f"The same {size_label} under conditions without a time limit, because they have more rounds: "
         + "; ".join(others)
         + f". (With {name} there are {largest['rounds']:,}.)"
     ]
 
 
 def draw(result: dict[str, Any]) -> None:
-    """Seconds, and seconds over n log n, against ranks x steps."""
+    """Plots the CPU time and the normalized cost against the total number of local steps."""
     plt = pyplot()
     figure, (left, right) = plt.subplots(1, 2, figsize=(8, 3.3), width_ratios=(1.15, 1))
     for key, sizes in result["figures"]["sizes"].items():
         for series, style in (("steps", "o-"), ("ranks", "o:")):
-            shown = [size for size in sizes if size[series] == {"steps": 100, "ranks": 1_000}[series]] + sizes[-1:]
-            n, color = [size["local_steps"] for size in shown], CELLS[key].color
-            left.plot(n, [size["cpu_s"] for size in shown], style, color=color)
-            right.plot(n, [cost(size) * 1e9 for size in shown], style, color=color)
+            points = [size for size in sizes if size[series] == {"steps": 100, "ranks": 1_000}[series]] + sizes[-1:]
+            n, color = [size["local_steps"] for size in points], CELLS[key].color
+            left.plot(n, [size["cpu_s"] for size in points], style, color=color)
+            right.plot(n, [cost(size) * 1e9 for size in points], style, color=color)
     for axes in (left, right):
         axes.set_xscale("log")
         axes.set_xlabel("n = local steps of all ranks")
         axes.grid(axis="y")
     left.set_yscale("log")
-    left.axhline(SECONDS, color=GREY, linewidth=1, linestyle=(0, (4, 3)))
-    left.text(left.get_xlim()[0], SECONDS * 1.15, " 60 s", va="bottom", fontsize=9)
+    left.axhline(MAX_SECONDS, color=GREY, linewidth=1, linestyle=(0, (4, 3)))
+    left.text(left.get_xlim()[0], MAX_SECONDS * 1.15, " 60 s", va="bottom", fontsize=9)
     left.set_title("seconds of one core", loc="left")
     right.set_title("nanoseconds / (n log₂ n)", loc="left")
     right.set_ylim(0, None)
@@ -196,9 +195,9 @@ def draw(result: dict[str, Any]) -> None:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measures, judges, stores and draws; returns the exit code."""
-    parser = arguments_for("scale", __doc__)
-    parser.add_argument("--one", type=_one, help=argparse.SUPPRESS)
+    """Runs the benchmark, draws its figure and returns the exit code."""
+    parser = make_parser("scale", __doc__)
+    parser.add_argument("--one", type=_parse_size, help=argparse.SUPPRESS)
     arguments = parser.parse_args(argv)
     if arguments.one:
         key, ranks, steps = arguments.one
@@ -212,19 +211,21 @@ def main(argv: Sequence[str] | None = None) -> int:
         "all-reduce": "ring",
     }
     report = Report("scale", run_card(settings, [arguments.seed]))
-    sizes = {key: [in_a_fresh_process(key, *size, arguments.seed) for size in plan(arguments.quick)] for key in CELLS}
+    sizes = {
+        key: [measure_in_subprocess(key, *size, arguments.seed) for size in plan(arguments.quick)] for key in CELLS
+    }
     report.figures["sizes"] = sizes
-    bars, report.notes = judge(sizes)
+    bars, report.notes = evaluate(sizes)
     for bar in bars:
         report.add(bar)
-    store = where_to_store("scale", arguments)
+    store = result_path("scale", arguments)
     code = report.finish(store)
     if store is not None and not arguments.quick:
         draw(report.as_json())
     return code
 
 
-def _one(text: str) -> tuple[str, int, int]:
+def _parse_size(text: str) -> tuple[str, int, int]:
     key, ranks, steps = text.split(",")
     return key, int(ranks), int(steps)
 

@@ -1,4 +1,4 @@
-"""What benchmarks/simulator/calibrate.py says of a simulated and of a real run means the same of both."""
+"""Tests that calibrate.py computes the same statistics for simulated and real runs."""
 
 from __future__ import annotations
 
@@ -22,15 +22,17 @@ def test_a_round_lasts_from_when_the_last_rank_joined_whatever_the_clocks_say():
     }
     assert rounds_within(intervals, 0.0, 10.0) == [(3.0, 0.5), (5.5, 0.5)]
     assert rounds_within(intervals, 4.0, 10.0) == [(5.5, 0.5)]
-    assert rounds_within(intervals, 0.0, 5.0) == [(3.0, 0.5)], "what begins at the agreed end is no round of the run"
+    assert rounds_within(intervals, 0.0, 5.0) == [(3.0, 0.5)], "the final average is not counted"
 
 
-def test_messages_that_share_a_link_are_foretold_from_when_each_begins():
+def test_messages_that_share_a_link_are_predicted_from_when_each_begins():
     from lasgd.lab.cluster.network_model import NetworkModel
-    from simulator.calibrate import shared
+    from simulator.calibrate import simulate_messages
 
-    assert shared(NetworkModel(3, 100.0), [0.0, 0.5], 100) == pytest.approx({0: 1.5, 1: 1.5})
-    assert shared(NetworkModel(3, 100.0, first_window_bytes=1.0, full_window_s=10.0), [0.0, 0.5], 100)[0] < 1.2
+    assert simulate_messages(NetworkModel(3, 100.0), [0.0, 0.5], 100) == pytest.approx({0: 1.5, 1: 1.5})
+    assert (
+        simulate_messages(NetworkModel(3, 100.0, first_window_bytes=1.0, full_window_s=10.0), [0.0, 0.5], 100)[0] < 1.2
+    )
 
 
 def test_staleness_counts_the_steps_from_snapshot_to_merge():
@@ -43,7 +45,7 @@ def test_staleness_counts_the_steps_from_snapshot_to_merge():
     assert staleness({0: of_rank, 1: of_rank}, wall_s=4.5) == {1: 2, 3: 2}
 
 
-def test_histograms_are_as_far_apart_as_the_share_that_differs():
+def test_histograms_are_as_far_apart_as_the_fraction_that_differs():
     from simulator.calibrate import distance
 
     assert distance({1: 3, 2: 1}, {1: 30, 2: 10}) == 0
@@ -64,8 +66,8 @@ def as_real(virtual, folder, algorithm):
             timeline.add(kind, begin_s + timeline.start_s, end_s + timeline.start_s)
     write_chrome_trace(folder / "timeline.json.gz", timelines)
     ranks = [
-        rank_record(rank, steps, 0.0, waited_s, virtual["rounds"]) | {"staleness_steps": {"mean": mean, "max": most}}
-        for rank, (steps, waited_s, (mean, most)) in enumerate(
+        rank_record(rank, steps, 0.0, waited_s, virtual["rounds"]) | {"staleness_steps": {"mean": mean, "max": maximum}}
+        for rank, (steps, waited_s, (mean, maximum)) in enumerate(
             zip(virtual["local_steps"], virtual["waited_s"], virtual["staleness_steps"], strict=True)
         )
     ]
@@ -75,41 +77,41 @@ def as_real(virtual, folder, algorithm):
 
 
 @pytest.mark.parametrize("algorithm", ["lasgd", "local_sgd", "sync_sgd"])
-def test_a_real_run_that_went_as_foretold_is_seen_as_foretold(algorithm, tmp_path, monkeypatch):
+def test_a_real_run_that_went_as_predicted_is_measured_as_predicted(algorithm, tmp_path, monkeypatch):
     from simulator import calibrate
 
     virtual = {}
-    seen = calibrate.seen
+    compute_stats = calibrate.compute_stats
 
     def keep(name, intervals, **figures):
         virtual.update(figures, intervals=intervals)
-        return seen(name, intervals, **figures)
+        return compute_stats(name, intervals, **figures)
 
-    monkeypatch.setattr(calibrate, "seen", keep)
+    monkeypatch.setattr(calibrate, "compute_stats", keep)
     # Not 6400, of which half is the very moment at which a round ends: it counts or not by a microsecond.
-    foretold = calibrate.predicted(algorithm, LINK, 6336, 0, 391_466)
+    prediction = calibrate.predict_stats(algorithm, LINK, 6336, 0, 391_466)
     monkeypatch.undo()
-    measured = calibrate.measured(*as_real(virtual, tmp_path, algorithm))
-    assert measured.staleness == foretold.staleness
-    compared = calibrate.quantities([(foretold, measured)])
+    measured = calibrate.measure_stats(*as_real(virtual, tmp_path, algorithm))
+    assert measured.staleness == prediction.staleness
+    compared = calibrate.quantities([(prediction, measured)])
     assert {"local steps/s, all ranks", "local steps/s, rank 3", "time per round, s"} <= compared.keys()
-    for key, [(predicted, seen_in_real)] in compared.items():
-        assert seen_in_real == pytest.approx(predicted, rel=1e-4, abs=1e-9), key
+    for key, [(predicted, actual)] in compared.items():
+        assert actual == pytest.approx(predicted, rel=1e-4, abs=1e-9), key
     assert all(
-        bar.value == pytest.approx(0.0, abs=0.01) for bar in calibrate.time_bars("x", [(foretold, measured)] * 2)
+        bar.value == pytest.approx(0.0, abs=0.01) for bar in calibrate.time_bars("x", [(prediction, measured)] * 2)
     )
 
 
-def test_an_all_reduce_of_cnn4_is_foretold_with_frames_and_header():
+def test_an_all_reduce_of_cnn4_is_predicted_with_frames_and_header():
     from lasgd.core.header import Column
-    from simulator.calibrate import predicted, vector_elements
+    from simulator.calibrate import predict_stats, vector_elements
 
     elements = vector_elements()
     assert elements == 391_466
-    foretold = predicted("local_sgd", LINK, 6400, 0, elements)
-    assert foretold.all_reduce_s == pytest.approx(1.5 * (4 * elements + 4 * len(Column) * 8) / 2.5e6 * 9014 / 8948)
-    assert foretold.s_per_round == pytest.approx(1.0 + foretold.all_reduce_s)
-    assert foretold.staleness == {} and predicted("sync_sgd", LINK, 6400, 0, elements).all_reduce_s is None
+    prediction = predict_stats("local_sgd", LINK, 6400, 0, elements)
+    assert prediction.all_reduce_s == pytest.approx(1.5 * (4 * elements + 4 * len(Column) * 8) / 2.5e6 * 9014 / 8948)
+    assert prediction.s_per_round == pytest.approx(1.0 + prediction.all_reduce_s)
+    assert prediction.staleness == {} and predict_stats("sync_sgd", LINK, 6400, 0, elements).all_reduce_s is None
 
 
 def test_a_bar_is_missed_by_more_than_ten_per_cent_either_way():
@@ -122,7 +124,7 @@ def test_a_bar_is_missed_by_more_than_ten_per_cent_either_way():
     assert _bar("x", None).holds is None
 
 
-def test_learning_is_held_to_the_means_of_the_seeds():
+def test_learning_is_compared_with_the_means_of_the_seeds():
     from simulator.calibrate import top1_bar
 
     assert top1_bar("x", [0.40, 0.50, 0.45], [0.50, 0.42, 0.46]).value == pytest.approx(1.0)
@@ -130,14 +132,14 @@ def test_learning_is_held_to_the_means_of_the_seeds():
 
 
 def test_a_budget_takes_the_wanted_time():
-    from simulator.calibrate import BATCH_SIZE, predicted, samples_for
+    from simulator.calibrate import BATCH_SIZE, predict_stats, samples_for
 
     samples = samples_for("local_sgd", LINK, 40.0, 391_466)
-    foretold = predicted("local_sgd", LINK, samples, 0, 391_466)
-    assert samples / BATCH_SIZE / foretold.steps_per_s == pytest.approx(40.0, rel=0.05)
+    prediction = predict_stats("local_sgd", LINK, samples, 0, 391_466)
+    assert samples / BATCH_SIZE / prediction.steps_per_s == pytest.approx(40.0, rel=0.05)
 
 
-def test_a_kept_run_is_not_run_again_unless_asked_for_otherwise(tmp_path, monkeypatch):
+def test_a_cached_run_is_not_run_again_unless_asked_for_otherwise(tmp_path, monkeypatch):
     from simulator import calibrate
 
     commands = []
@@ -153,46 +155,46 @@ def test_a_kept_run_is_not_run_again_unless_asked_for_otherwise(tmp_path, monkey
     monkeypatch.setattr(calibrate.subprocess, "run", run)
     out = tmp_path / "run"
     for samples in (100, 100, 200):
-        assert calibrate.ran("train", out, {"samples": samples}, "abc").status == "finished"
+        assert calibrate.run_cached("train", out, {"samples": samples}, "abc").status == "finished"
     assert [command[4] for command in commands] == ["--samples=100", "--samples=200"]
-    assert calibrate.commits_of(tmp_path) == ["abc"]
+    assert calibrate.cached_commits(tmp_path) == ["abc"]
 
 
 def test_all_reduces_are_timed_from_the_last_joining():
-    from shared.all_reduces import from_last_joining_s
+    from shared.all_reduces import all_reduce_durations_s
 
-    assert from_last_joining_s([[(0.0, 3.0), (4.0, 5.0)], [(2.5, 3.5), (3.0, 5.0)]]) == [1.0, 1.0]
+    assert all_reduce_durations_s([[(0.0, 3.0), (4.0, 5.0)], [(2.5, 3.5), (3.0, 5.0)]]) == [1.0, 1.0]
 
 
 def test_learning_compares_the_same_options_of_both_commands(tmp_path, monkeypatch, capsys):
     from shared.reporting import Report
     from simulator import calibrate
 
-    asked = {}
+    requests = {}
 
-    def ran(command, out, options, commit):
-        asked[command, options["seed"]] = options
+    def run_cached(command, out, options, commit):
+        requests[command, options["seed"]] = options
         out.mkdir()
         top1 = {"simulate": 0.44, "train": 0.45}[command] + 0.01 * options["seed"]
         lines = [{"wall_s": 1.0, "samples": 100 * k, "top1": top1 * k / 2, "loss": 1.0} for k in (1, 2)]
         (out / "metrics.jsonl").write_text("\n".join(map(json.dumps, lines)))
 
-    monkeypatch.setattr(calibrate, "ran", ran)
+    monkeypatch.setattr(calibrate, "run_cached", run_cached)
     report = Report("calibrate", {"commit": None})
-    calibrate.learning_part(report, ["lasgd"], [0, 1], tmp_path / "data", 200, {"lr": 0.05}, tmp_path)
+    calibrate.calibrate_accuracy(report, ["lasgd"], [0, 1], tmp_path / "data", 200, {"lr": 0.05}, tmp_path)
     [bar] = report.bars
     assert bar.value == pytest.approx(1.0) and bar.holds
-    assert asked["simulate", 1] == asked["train", 1] and asked["train", 1]["lr"] == 0.05
+    assert requests["simulate", 1] == requests["train", 1] and requests["train", 1]["lr"] == 0.05
     assert "| lasgd | top-1, mean of the seeds | 0.445 | 0.455 | -2.2 % |" in report.notes[-1]
     without = Report("calibrate", {"commit": None})
-    calibrate.learning_part(without, ["lasgd"], [0], None, 200, {}, tmp_path)
+    calibrate.calibrate_accuracy(without, ["lasgd"], [0], None, 200, {}, tmp_path)
     assert without.holds is None and "no `--data` was given" in without.notes[0]
 
 
 def test_the_figure_shows_how_far_each_prediction_was_off():
     from simulator import calibrate
 
-    foretold = calibrate.predicted("lasgd", LINK, 3200, 0, 391_466)
-    figures = {"lasgd, x": {"predicted": [vars(foretold)], "measured": [vars(foretold)]}, "network": {}}
-    shown = calibrate.of_figure(json.loads(json.dumps({"figures": figures})))
-    assert ["lasgd, x: local steps/s, all ranks", 1.0] in shown
+    prediction = calibrate.predict_stats("lasgd", LINK, 3200, 0, 391_466)
+    figures = {"lasgd, x": {"predicted": [vars(prediction)], "measured": [vars(prediction)]}, "network": {}}
+    points = calibrate.figure_data(json.loads(json.dumps({"figures": figures})))
+    assert ["lasgd, x: local steps/s, all ranks", 1.0] in points

@@ -1,20 +1,20 @@
-"""The documents' pictures show what is stored, and say so."""
+"""Tests that the documentation's figures match the stored results."""
 
 from __future__ import annotations
 
 import pytest
 
 import figures
-from shared.drawing import IMAGES, mark
+from shared.drawing import IMAGES, data_fingerprint
 from shared.reporting import read_results
 from simulator import calibrate
 
 RESULTS = read_results()
-SHOWN = {
-    "accuracy": figures.of_accuracy(RESULTS["comparison_cifar10"]),
-    "calibration": calibrate.of_figure(RESULTS["calibrate"]),
+FIGURE_DATA = {
+    "accuracy": figures.accuracy_data(RESULTS["comparison_cifar10"]),
+    "calibration": calibrate.figure_data(RESULTS["calibrate"]),
     "crossover": RESULTS["clusters"]["figures"]["curves"],
-    "many_ranks": figures.of_many_ranks(RESULTS),
+    "many_ranks": figures.many_ranks_data(RESULTS),
     "ranks": RESULTS["clusters"]["figures"]["ranks"],
     "scale": RESULTS["scale"]["figures"],
     "stragglers": RESULTS["clusters"]["figures"]["stragglers"],
@@ -24,23 +24,23 @@ ARCHIVED = {"drift", "learning_delay", "learning_screen", "timeline"}
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in IMAGES.glob("*.svg") if path.stem not in ARCHIVED))
-def test_a_picture_shows_the_stored_figures(name):
+def test_a_figure_shows_the_stored_figures(name):
     shown = (IMAGES / f"{name}.svg").read_text(encoding="utf-8")
-    assert mark(SHOWN[name]) in shown, "run python benchmarks/figures.py"
+    assert data_fingerprint(FIGURE_DATA[name]) in shown, "run python benchmarks/figures.py"
 
 
-def test_a_picture_of_other_figures_is_marked_otherwise():
-    assert mark({"a": 1.0}) == mark({"a": 1.0}) != mark({"a": 1.5})
+def test_a_figure_of_other_figures_is_marked_otherwise():
+    assert data_fingerprint({"a": 1.0}) == data_fingerprint({"a": 1.0}) != data_fingerprint({"a": 1.5})
 
 
-def test_the_readmes_picture_shows_the_times_of_the_comparisons_table():
-    shown = SHOWN["accuracy"]
+def test_the_readmes_figure_shows_the_times_of_the_comparisons_table():
+    shown = FIGURE_DATA["accuracy"]
     times = shown["seconds"]
     assert times["lasgd"] < times["sync_sgd"] / 4
     assert all(curve[-1][0] > times["sync_sgd"] for curves in shown["curves"].values() for curve in curves)
 
 
-def test_an_unknown_picture_is_refused_by_name(capsys):
+def test_an_unknown_figure_is_refused_by_name(capsys):
     with pytest.raises(SystemExit):
         figures.main(["acuracy"])
     assert "'acuracy' is not known; known: accuracy," in capsys.readouterr().err

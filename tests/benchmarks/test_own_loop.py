@@ -1,4 +1,4 @@
-"""The benchmark of one's own loop trains what it says, and judges it by all seeds."""
+"""Tests the script patching and the bars of own_loop.py."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ import pytest
 @pytest.mark.parametrize("ddp", [False, True])
 @pytest.mark.parametrize("optimizer", ["adamw", "sgd"])
 def test_only_what_is_compared_is_changed_in_the_example(optimizer, ddp):
-    from shared.own_loop_rank import Asked, script_of
+    from shared.own_loop_rank import RunConfig, patch_script
 
-    script, text = script_of(Asked(optimizer, [], ddp=ddp))
+    script, text = patch_script(RunConfig(optimizer, [], ddp=ddp))
     changed = {*text.splitlines()} - {*script.read_text(encoding="utf-8").splitlines()}
     assert len(changed) == ddp + (optimizer == "sgd")
     assert ("lasgd" in text) != ddp

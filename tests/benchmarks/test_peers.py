@@ -1,4 +1,4 @@
-"""The peers are trained fairly, and what is said of them means the same as what is said of lasgd."""
+"""Tests that the peers train under the same conditions as lasgd and report comparable measurements."""
 
 from __future__ import annotations
 
@@ -36,20 +36,20 @@ def test_the_last_step_is_a_synchronisation_and_the_budget_is_used_up(every, fir
 
 
 def test_equal_replicas_are_their_own_mean_bit_for_bit():
-    from peers.common import Replica, mean_of
+    from peers.common import ReplicaSnapshot, average_snapshots
 
     vector = torch.randn(1000)
-    assert torch.equal(mean_of([Replica(vector, 1, 0.0)] * 3), vector)
-    unequal = [Replica(torch.tensor([value]), 1, 0.0) for value in (1.0, 2.0, 6.0)]
-    assert mean_of(unequal).item() == 3.0
+    assert torch.equal(average_snapshots([ReplicaSnapshot(vector, 1, 0.0)] * 3), vector)
+    unequal = [ReplicaSnapshot(torch.tensor([value]), 1, 0.0) for value in (1.0, 2.0, 6.0)]
+    assert average_snapshots(unequal).item() == 3.0
 
 
 def test_replicas_of_all_ranks_come_back_by_evaluation_and_the_files_are_gone(tmp_path):
-    from peers.common import Replica, _read_replicas, _write_replicas
+    from peers.common import ReplicaSnapshot, _read_replicas, _write_replicas
 
-    here = {1: Replica(torch.ones(2), 10, 5.5), 3: Replica(torch.zeros(2), 30, 7.5)}
+    here = {1: ReplicaSnapshot(torch.ones(2), 10, 5.5), 3: ReplicaSnapshot(torch.zeros(2), 30, 7.5)}
     _write_replicas(tmp_path, 0, 1.25, here)
-    _write_replicas(tmp_path, 1, 1.5, {3: Replica(torch.ones(2), 40, 8.0)})
+    _write_replicas(tmp_path, 1, 1.5, {3: ReplicaSnapshot(torch.ones(2), 40, 8.0)})
     begin_s, found = _read_replicas(tmp_path, 2)
     assert begin_s == 1.25
     assert list(found) == [3], "what one rank alone has kept has no mean"
@@ -63,10 +63,10 @@ def test_replicas_of_all_ranks_come_back_by_evaluation_and_the_files_are_gone(tm
 @pytest.mark.parametrize("fragments", [1, 2, 3])
 def test_diloco_gets_fragments_that_hold_every_parameter_once_and_are_as_equal_as_layers_allow(fragments):
     from lasgd.recipe.models import build_model
-    from peers.torchft_diloco import cut
+    from peers.torchft_diloco import split_model
 
     model = build_model("cnn4", num_classes=10, channels=3, norm="group")
-    parts = cut(model, fragments)
+    parts = split_model(model, fragments)
     assert len(parts) == fragments
     held = [parameter for part in parts for parameter in part.parameters()]
     assert [id(p) for p in held] == [id(p) for p in model.parameters()]
@@ -75,24 +75,24 @@ def test_diloco_gets_fragments_that_hold_every_parameter_once_and_are_as_equal_a
 
 
 def test_hiveminds_groups_are_counted_from_what_it_logs():
-    from peers.hivemind_optimizer import _Met
+    from peers.hivemind_optimizer import _GroupSizeHandler
 
-    met = _Met()
+    group_log = _GroupSizeHandler()
     for text in ("Averaged parameters with 4 peers", "Averaged parameters with 2 peers", "Averaging failed with X"):
-        met.emit(logging.makeLogRecord({"msg": text}))
-    logging.getLogger("hivemind").removeHandler(met)
-    assert met.groups == [4, 2]
-    assert str(met) == "averages: 1 in a group of 2, 1 in a group of 4; 1 failed"
+        group_log.emit(logging.makeLogRecord({"msg": text}))
+    logging.getLogger("hivemind").removeHandler(group_log)
+    assert group_log.groups == [4, 2]
+    assert str(group_log) == "averages: 1 in a group of 2, 1 in a group of 4; 1 failed"
 
 
-# What cannot be
+# Invalid configurations
 
 
 def test_a_condition_that_a_peer_cannot_have_is_refused(monkeypatch):
     from lasgd.recipe.settings import Settings
     from peers import run
 
-    with pytest.raises(ConfigurationError, match="round= is made within lasgd's own group"):
+    with pytest.raises(ConfigurationError, match="round= is emulated in lasgd's transport"):
         run.check_condition(Settings(condition="round=1s"), 4)
     monkeypatch.setattr(run.links, "namespaces_unavailable_reason", lambda *_: "network namespaces need root")
     with pytest.raises(ConfigurationError, match=r"network namespaces only.*need root"):
@@ -102,25 +102,25 @@ def test_a_condition_that_a_peer_cannot_have_is_refused(monkeypatch):
 
 
 def test_a_peer_of_another_version_says_what_to_install(monkeypatch):
-    from peers import named
+    from peers import registry
 
-    monkeypatch.setattr(named, "installed_version", lambda package: None)
+    monkeypatch.setattr(registry, "installed_version", lambda package: None)
     with pytest.raises(ConfigurationError, match=r"hivemind 1\.1\.12, which is not installed.*requirements\.txt"):
-        named.load("hivemind_optimizer")
-    monkeypatch.setattr(named, "installed_version", lambda package: "0.1.0")
-    assert "and 0.1.0 is installed here" in named.why_not("torchft_diloco")
-    assert named.why_not("torch_ddp") is None
+        registry.load("hivemind_optimizer")
+    monkeypatch.setattr(registry, "installed_version", lambda package: "0.1.0")
+    assert "and 0.1.0 is installed here" in registry.unavailable_reason("torchft_diloco")
+    assert registry.unavailable_reason("torch_ddp") is None
 
 
 def test_the_versions_that_are_measured_are_those_of_the_requirements():
-    from peers import named
+    from peers import registry
 
     lines = (BENCHMARKS / "peers" / "requirements.txt").read_text().splitlines()
     pinned = {line for line in lines if line and not line.startswith("#")}
-    assert pinned == {f"{peer.package}=={peer.version}" for peer in named.PEERS.values() if peer.version}
+    assert pinned == {f"{peer.package}=={peer.version}" for peer in registry.PEERS.values() if peer.version}
 
 
-def test_wrong_options_are_told_without_a_traceback(tmp_path, capsys):
+def test_wrong_options_are_reported_without_a_traceback(tmp_path, capsys):
     from peers import run
 
     assert run.main(["torch_ddp", "--out", str(tmp_path / "run"), "--samples", "3"]) == 2
@@ -133,12 +133,12 @@ def test_wrong_options_are_told_without_a_traceback(tmp_path, capsys):
 
 
 def test_a_budget_in_seconds_is_as_many_samples_as_take_so_long():
-    from peers.run import within
+    from peers.run import with_sample_budget
 
     settings = Settings(seconds=30.0, batch_size=16)
-    assert within(settings, 30.0, 62.4, ranks=4).samples == 1872
-    assert within(settings, 30.0, 62.4, ranks=4).seconds is None
-    assert within(settings, 30.0, 0.1, ranks=4).samples == 64  # a step of every rank at least
+    assert with_sample_budget(settings, 30.0, 62.4, ranks=4).samples == 1872
+    assert with_sample_budget(settings, 30.0, 62.4, ranks=4).seconds is None
+    assert with_sample_budget(settings, 30.0, 0.1, ranks=4).samples == 64  # a step of every rank at least
 
 
 def test_diloco_with_fragments_that_would_overtake_themselves_is_refused():
@@ -160,15 +160,15 @@ def test_diloco_with_fragments_that_would_overtake_themselves_is_refused():
 SHARED = (*WIDE, "--ranks", "2", "--samples", "1500", "--workers", "0", "--evaluations", "3", "--seed", "1")
 
 
-def said_by(*options: str, cwd: Path) -> str:
-    """What a run that ends well has printed."""
+def run_command(*options: str, cwd: Path) -> str:
+    """Runs peers/run.py, checks that it succeeds and returns its output."""
     with running(Command(*options, command=(str(RUN),), cwd=cwd)) as peer:
         assert peer.wait(LIMIT_S) == 0, peer.out + peer.err
         return peer.out
 
 
 def run_peer(name: str, out: Path, *options: str) -> RunRecord:
-    said_by(name, *SHARED, *options, "--out", str(out), cwd=out.parent)
+    run_command(name, *SHARED, *options, "--out", str(out), cwd=out.parent)
     record = read_run(out)
     assert record.status == "finished"
     assert record.algorithm == f"peer:{name}"
@@ -208,23 +208,23 @@ def test_ddp_ends_with_the_weights_of_sync_sgd(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.timeout(120)
-def test_a_peers_own_pace_decides_what_fits_into_seconds(tmp_path):
+def test_a_peers_throughput_decides_what_fits_into_seconds(tmp_path):
     options = ("--model", "cnn4", "--ranks", "2", "--workers", "0", "--condition", "step=20ms", "--seconds", "1")
-    out = said_by("torch_ddp", *options, "--out", "run", cwd=tmp_path)
+    out = run_command("torch_ddp", *options, "--out", "run", cwd=tmp_path)
     record = read_run(tmp_path / "run")
-    # How long that takes in the end is the machine's affair, which may be busier than a moment ago.
-    said = re.search(r"(\d+) samples/s, so ([\d,]+) samples take 1 seconds", out)
-    assert said, out
+    # The actual duration depends on the machine's load, so it is not checked.
+    match = re.search(r"(\d+) samples/s, so ([\d,]+) samples take 1 seconds", out)
+    assert match, out
     batch, step_s = record.settings["batch_size"], 0.02
-    assert 0 < int(said[1]) <= 2 * batch / step_s
-    assert record.settings["samples"] == int(said[2].replace(",", "")) == pytest.approx(int(said[1]), abs=1)
+    assert 0 < int(match[1]) <= 2 * batch / step_s
+    assert record.settings["samples"] == int(match[2].replace(",", "")) == pytest.approx(int(match[1]), abs=1)
     assert record.samples == pytest.approx(record.settings["samples"], abs=2 * batch)
-    assert not (tmp_path / "run" / "pace").exists()
+    assert not (tmp_path / "run" / "probe").exists()
 
 
 @pytest.mark.processes
 @pytest.mark.timeout(120)
-def test_post_local_sgd_averages_as_often_as_it_is_told(tmp_path):
+def test_post_local_sgd_averages_as_often_as_configured(tmp_path):
     record = run_peer("torch_post_local_sgd", tmp_path / "run", "--sync-every", "6", "--ddp-share", "0.2")
     assert record.settings["peer"] == {"sync_every": 6, "ddp_share": 0.2}
     for rank in record.ranks:
@@ -238,9 +238,9 @@ def test_post_local_sgd_averages_as_often_as_it_is_told(tmp_path):
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("name", ["torchft_local_sgd", "torchft_diloco", "hivemind_optimizer"])
 def test_a_peer_that_is_installed_trains(tmp_path, name):
-    from peers import named
+    from peers import registry
 
-    if (reason := named.why_not(name)) is not None:
+    if (reason := registry.unavailable_reason(name)) is not None:
         pytest.skip(reason)
     own = {
         "torchft_local_sgd": ("--sync-every", "4"),

@@ -1,4 +1,4 @@
-"""Documents show what the stored results say, and the figures in them mean what they claim."""
+"""Tests the rendering of stored results, the report format and the retention benchmark."""
 
 from __future__ import annotations
 
@@ -73,11 +73,13 @@ def test_check_names_the_page_that_is_out_of_date_and_changes_nothing(tmp_path, 
 
     assert render.main(["--check"]) == 0
     page = tmp_path / "results.md"
-    page.write_text("<!-- begin: speed_kept -->\nstale\n<!-- end: speed_kept -->\n", encoding="utf-8")
+    page.write_text(
+        "<!-- begin: throughput_retention -->\nstale\n<!-- end: throughput_retention -->\n", encoding="utf-8"
+    )
     monkeypatch.setattr(render, "PAGES", (page,))
     monkeypatch.setattr(render, "FOLDER", tmp_path)
     assert render.main(["--check"]) == 1
-    assert "results.md is not what" in capsys.readouterr().out and "stale" in page.read_text(encoding="utf-8")
+    assert "results.md is out of date" in capsys.readouterr().out and "stale" in page.read_text(encoding="utf-8")
     assert render.main([]) == 0 and render.main(["--check"]) == 0
 
 
@@ -150,7 +152,7 @@ def test_the_run_card_names_no_folder():
     assert command == "python benchmarks/overhead/retention.py --data images --out=x.json --quick"
 
 
-def test_pairs_of_runs_are_turned_round_from_one_to_the_next():
+def test_pairs_of_runs_alternate_their_order():
     from overhead.retention import CELLS, plan
 
     first, second = plan(CELLS["c"], 2)
@@ -179,7 +181,7 @@ def test_a_rank_is_timed_while_it_steps():
 
 
 def test_one_slow_rank_waiting_or_disturbed_pair_is_a_missed_bar():
-    from overhead.retention import CELLS, judge
+    from overhead.retention import CELLS, evaluate
 
     cell = CELLS["a"]
 
@@ -188,10 +190,10 @@ def test_one_slow_rank_waiting_or_disturbed_pair_is_a_missed_bar():
         ranks = [rank_record(0, steps, 10.0, waited_s), *(rank_record(rank, others, 10.0) for rank in (1, 2, 3))]
         lasgd = run_record("lasgd", ranks, link_emulation="namespaces")
         runs = {("independent", cell.condition): independent, ("lasgd", cell.condition): lasgd}
-        return [bar.what.rpartition(": ")[2] for bar in judge(cell, [runs])[1] if not bar.holds]
+        return [bar.what.rpartition(": ")[2] for bar in evaluate(cell, [runs])[1] if not bar.holds]
 
     assert bars() == []
-    assert bars(steps=95) == ["retention of the slowest held rank"]
+    assert bars(steps=95) == ["retention of the slowest checked rank"]
     assert bars(waited_s=0.06) == ["waited_s / wall_s, worst rank and run"]
     assert bars(others=120) == ["retention, undisturbed"]
 

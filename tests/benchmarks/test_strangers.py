@@ -1,4 +1,4 @@
-"""What strangers try in benchmarks/resilience/strangers.py, on a store alone; and that it would notice if one got in."""
+"""Tests that a store rejects the attacks of strangers.py, and that a successful attack would be detected."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ import pytest
 
 from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
-from resilience.strangers import ATTEMPTS, speaks_zeromq
+from resilience.strangers import ATTEMPTS, zeromq_attack
 
 SECRET = Secret("correct horse battery staple")
 
 
 @pytest.mark.parametrize("what", ATTEMPTS)
-def test_no_stranger_gets_in(what):
+def test_an_unauthenticated_client_is_rejected(what):
     with StoreServer("127.0.0.1", 0, SECRET) as server:
         host, _, number = server.address.partition(":")
         assert not ATTEMPTS[what]((host, int(number)))
 
 
-def test_who_has_the_secret_does(monkeypatch):
+def test_a_client_with_the_secret_is_accepted(monkeypatch):
     monkeypatch.setattr("resilience.strangers.WAIT_S", 10.0)
     with StoreServer("127.0.0.1", 0, SECRET) as server:
         host, _, number = server.address.partition(":")
-        assert speaks_zeromq(SECRET)((host, int(number)))
+        assert zeromq_attack(SECRET)((host, int(number)))

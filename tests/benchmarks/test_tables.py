@@ -1,21 +1,21 @@
-"""The small tables of docs/results.md say what their sentences say of them."""
+"""Tests the summary tables of docs/results.md."""
 
 from __future__ import annotations
 
-from shared.answers import time_to_target
+from shared.tables import time_to_target
 
 
 def run(label, seconds):
-    """Gets to half of the images in a straight line."""
+    """Returns a run whose accuracy rises linearly to 50 %."""
     curve = [[seconds * part / 10, 100 * part, 0.05 * part, None] for part in range(1, 11)]
     return {"algorithm": label, "seed": 0, "status": "finished", "final_top1": 0.5, "curve": curve}
 
 
 def test_the_next_best_is_neither_lasgd_with_other_settings_nor_synchronous_sgd(monkeypatch):
-    import shared.answers
+    import shared.tables
 
-    monkeypatch.setattr(shared.answers, "WHAT_IS_SLOW", {("slow", "9 seconds"): "links"})
+    monkeypatch.setattr(shared.tables, "BOTTLENECKS", {("slow", "9 seconds"): "links"})
     times = {"lasgd": 10, "lasgd:outer-momentum=0": 20, "osgp": 40, "sgp": 60, "peer:torch_ddp": 30, "sync_sgd": 100}
     runs = [run(label, seconds) | {"condition": "slow", "budget": "9 seconds"} for label, seconds in times.items()]
     row = time_to_target({"comparison_cifar10": {"figures": {"runs": runs}}}).splitlines()[-1]
-    assert row == "| links | **10 s** | 95 s | 28 s | 38 s (`osgp`) | 10.0 times sooner |"
+    assert row == "| links | **10 s** | 38 s (`osgp`) | 95 s | 28 s |"

@@ -1,4 +1,4 @@
-"""The peers by name, and where each comes from."""
+"""The registry of peers (baselines from other libraries) and their required packages."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from lasgd.errors import ConfigurationError, unknown
 
 @dataclass(frozen=True)
 class Peer:
-    """One library's way to train on several machines."""
+    """A distributed training baseline from another library."""
 
     module: str
     package: str
-    """What must be installed."""
+    """The name of the required package."""
     version: str | None = None
-    """The one that is measured; None: whatever PyTorch there is."""
+    """The required version, or None for any."""
 
 
 PEERS = {
@@ -35,30 +35,30 @@ PEERS = {
 
 
 def installed_version(package: str) -> str | None:
-    """None where it is not installed."""
+    """Returns the installed version of a package, or None if it is not installed."""
     try:
         return importlib.metadata.version(package)
     except importlib.metadata.PackageNotFoundError:
         return None
 
 
-def why_not(name: str) -> str | None:
-    """Why the peer cannot run here, in words for the user; None where it can. Raises ConfigurationError: unknown."""
+def unavailable_reason(name: str) -> str | None:
+    """Returns why a peer cannot run here, or None if it can. Raises ConfigurationError for an unknown name."""
     if name not in PEERS:
         raise unknown("peer", name, PEERS)
     peer = PEERS[name]
-    found = installed_version(peer.package)
-    if peer.version is None or found == peer.version:
+    version = installed_version(peer.package)
+    if peer.version is None or version == peer.version:
         return None
-    what = "which is not installed here" if found is None else f"and {found} is installed here"
+    problem = "which is not installed here" if version is None else f"and {version} is installed here"
     return (
-        f"peer {name} is {peer.package} {peer.version}, {what}. Install it: "
+        f"peer {name} is {peer.package} {peer.version}, {problem}. Install it: "
         "pip install -c constraints.txt -r benchmarks/peers/requirements.txt"
     )
 
 
 def load(name: str) -> ModuleType:
-    """The peer's module: `Options` and `train`. Raises ConfigurationError where it cannot run here."""
-    if (reason := why_not(name)) is not None:
+    """Imports a peer's module, which defines `Options` and `train`. Raises ConfigurationError if it cannot run."""
+    if (reason := unavailable_reason(name)) is not None:
         raise ConfigurationError(reason)
     return importlib.import_module(f"peers.{name}")

@@ -1,4 +1,4 @@
-"""The benchmarks of the virtual cluster: what their figures mean, and that the documents' pictures show them."""
+"""Tests the measurements and bars of scale.py and clusters.py."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_growth_is_one_where_the_time_is_n_log_n():
     assert growth([size(10**5, 1.0), size(10**7, 1e4)]) == pytest.approx(100 * 5 / 7), "n squared"
 
 
-def test_growth_is_not_told_from_runs_too_short_to_be_timed():
+def test_growth_is_not_estimated_from_runs_too_short_to_be_timed():
     from simulator.scale import growth
 
     assert growth([size(10**3, 0.001), size(10**7, 100.0)]) is None
@@ -48,23 +48,23 @@ def test_a_small_run_that_was_disturbed_hides_no_growth():
 
 
 def test_slow_large_or_steep_runs_miss_their_bars():
-    from simulator.scale import judge
+    from simulator.scale import evaluate
 
     def missed(of_a, of_b=()):
         sizes = {"a": [size(10**5, 0.8), size(10**7, 110.0) | dict(of_a)], "b": [size(10**7, 900.0) | dict(of_b)]}
-        return [bar.what.rpartition(": ")[2] for bar in judge(sizes)[0] if bar.holds is False]
+        return [bar.what.rpartition(": ")[2] for bar in evaluate(sizes)[0] if bar.holds is False]
 
     assert missed({"cpu_s": 59.0, "wall_s": 59.0}) == []
-    assert missed({"cpu_s": 61.0, "wall_s": 59.0}) == ["time of one core"]
-    assert missed({"cpu_s": 59.0, "wall_s": 61.0}) == ["time on the wall"]
+    assert missed({"cpu_s": 61.0, "wall_s": 59.0}) == ["CPU time"]
+    assert missed({"cpu_s": 59.0, "wall_s": 61.0}) == ["wall time"]
     assert missed({"cpu_s": 59.0, "wall_s": 59.0}, {"peak_bytes": 5e9}) == ["peak memory"]
     assert "growth of seconds / (n log n)" in missed({"cpu_s": 180.0})
 
 
-def test_conditions_that_are_dearer_than_the_promised_one_are_told_beside_it():
-    from simulator.scale import judge
+def test_conditions_that_are_more_expensive_than_the_promised_one_are_reported_beside_it():
+    from simulator.scale import evaluate
 
-    _, [note] = judge({"a": [size(10**7, 50.0)], "b": [size(10**7, 70.0)], "c": [size(10**7, 130.0)]})
+    _, [note] = evaluate({"a": [size(10**7, 50.0)], "b": [size(10**7, 70.0)], "c": [size(10**7, 130.0)]})
     assert "70 s of one core" in note and "130 s of one core" in note
 
 
@@ -127,15 +127,15 @@ def test_the_method_is_the_one_that_suits_the_message():
 
 def test_a_network_that_takes_so_many_steps_takes_them():
     from lasgd.core.header import Column
-    from simulator.clusters import STEP_S, VECTOR, round_s, taking
+    from simulator.clusters import STEP_S, VECTOR, network_with_delay, round_s
 
-    network = taking(16, 2.5)
+    network = network_with_delay(16, 2.5)
     assert round_s(network) == pytest.approx(2.5 * STEP_S)
     assert network.all_reduce_s(VECTOR.nbytes + 8 * len(Column) * 16, range(16)) == pytest.approx(2.5 * STEP_S)
 
 
 @pytest.mark.parametrize("ranks", [2, 4])
-def test_the_crossover_of_equal_steps_is_the_one_on_paper(ranks):
+def test_the_crossover_of_equal_steps_is_the_one_in_closed_form(ranks):
     from simulator.clusters import crossover, crossover_of_equal_steps
 
     assert crossover(ranks, 0.0, seed=0) == pytest.approx(crossover_of_equal_steps(ranks), abs=2e-3)
@@ -148,7 +148,7 @@ def test_where_step_times_alone_cost_more_there_is_no_crossover():
 
 
 def test_lasgd_that_waits_or_a_crossover_that_is_off_misses_its_bar():
-    from simulator.clusters import crossover_of_equal_steps, judge
+    from simulator.clusters import crossover_of_equal_steps, evaluate
 
     def missed(retention=1.0, staleness=1.5, off=0.0):
         point = {"line": "lasgd", "retention": retention}
@@ -158,20 +158,20 @@ def test_lasgd_that_waits_or_a_crossover_that_is_off_misses_its_bar():
             "curves": [{"line": "lasgd", "round_steps": 0.5, "staleness_steps": staleness}],
             "crossover": [{"ranks": 4, "sigma": 0.0, "round_steps": crossover_of_equal_steps(4) + off}],
         }
-        return [bar.what for bar in judge(figures) if not bar.holds]
+        return [bar.what for bar in evaluate(figures) if not bar.holds]
 
     assert missed() == []
-    assert missed(retention=0.96) == ["lasgd: retention, least of all clusters"]
-    assert missed(retention=1.06) == ["lasgd: retention, most of all clusters"]
+    assert missed(retention=0.96) == ["lasgd: retention, minimum over all clusters"]
+    assert missed(retention=1.06) == ["lasgd: retention, maximum over all clusters"]
     assert missed(staleness=2.1) == ["lasgd, rounds shorter than a step: staleness"]
     assert missed(off=0.02) == ["sync_sgd, equal steps: crossover, largest error to the closed form"]
 
 
 def test_the_stored_figures_are_what_the_code_says_today():
-    from simulator.clusters import against_ranks
+    from simulator.clusters import sweep_ranks
 
     figures = stored("clusters")["figures"]
     seed = stored("clusters")["card"]["seeds"][0]
     few = [found for found in figures["ranks"] if found["ranks"] <= 16]
-    for found, again in zip(few, against_ranks((4, 16), seed), strict=True):
+    for found, again in zip(few, sweep_ranks((4, 16), seed), strict=True):
         assert again == pytest.approx(found), "run python benchmarks/simulator/clusters.py"
