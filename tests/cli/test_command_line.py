@@ -114,7 +114,7 @@ def test_the_command_line_wins_over_the_config_file(launched, tmp_path):
         ("--samples 60", "60 is less than one batch on every rank: 4 ranks times a batch of 32 need at least 128"),
         ("--algorithm lasdg", "algorithm 'lasdg' is not known"),
         ("--algorithm lasdg", "Did you mean 'lasgd'?"),
-        ("--merge ful", "Did you mean 'full'?"),
+        ("--elastic --nodes 2", "--elastic and --join cannot be combined with --nodes"),
         ("--condition stpe=10ms", "Did you mean 'step'?"),
         ("--condition straggler=4:2x", "no rank 4 among 4 ranks"),
         ("--data digit", "Did you mean 'digits'?"),
@@ -238,7 +238,7 @@ def test_errors_during_the_run_exit_with_one_and_mistakes_with_two(launched, cap
 
 
 def test_names_that_are_no_text_are_refused(launched, capsys):
-    assert r"caf\udce9: names of files and folders have to be in UTF-8" in refused(capsys, "--out", "caf\udce9")
+    assert r"caf\udce9: file and folder names must be valid UTF-8" in refused(capsys, "--out", "caf\udce9")
     assert launched.calls == []
 
 
@@ -246,7 +246,7 @@ def test_an_interrupted_run_says_how_to_go_on(launched, capsys, tmp_path):
     started_run(tmp_path / "my run", Settings())
     launched.returns = 130
     assert main(["train", "--resume", "my run"]) == 130
-    assert "go on with: lasgd train --resume 'my run'" in capsys.readouterr().err
+    assert "resume with: lasgd train --resume 'my run'" in capsys.readouterr().err
 
 
 def test_an_unexpected_error_is_a_line_and_its_traceback_a_file(launched, capsys, tmp_path):
@@ -298,7 +298,7 @@ def test_under_torchrun_disagreement_and_a_missing_folder_are_refused(torchrun, 
     assert "--ranks 4 disagrees with torchrun, which started 3" in refused(capsys, "--out", "a", "--ranks", "4")
     assert "give --out" in refused(capsys)
     monkeypatch.setenv("WORLD_SIZE", "1")
-    assert "make no sense together" in refused(capsys)
+    assert "are inconsistent" in refused(capsys)
     assert torchrun == []
 
 
@@ -312,6 +312,14 @@ def test_help_names_every_setting_within_the_width(capsys, monkeypatch, width):
     assert "Peak learning rate" in text  # the settings' docstrings show
     assert "train/<class>/*" in text
     assert max(len(line) for line in text.splitlines()) <= width
+
+
+@pytest.mark.parametrize("command", ["train", "simulate", "compare", "chaos"])
+def test_help_puts_every_option_in_a_section_with_the_common_ones_first(capsys, command):
+    assert main([command, "--help"]) == 0
+    text = capsys.readouterr().out
+    assert "─ Parameters" not in text  # the section for options without a group
+    assert text.index("─ Common options") < text.index("│ --batch-size") < text.index("─ Optimizer")
 
 
 def test_help_names_every_algorithm():
@@ -357,16 +365,16 @@ def test_closed_standard_streams_do_no_harm():
 
 def test_ctrl_c_ends_the_command_at_once_but_raises_where_something_is_tidied_away(launched, monkeypatch, tmp_path):
     seen = {}
-    check, before = lasgd.cli.train.check, signal.getsignal(signal.SIGINT)
+    check_settings, before = lasgd.cli.train.check_settings, signal.getsignal(signal.SIGINT)
 
     def noting(*arguments) -> None:
         seen["check"] = signal.getsignal(signal.SIGINT)
-        check(*arguments)
+        check_settings(*arguments)
 
     def open_data(*_) -> None:
         seen["open_data"] = signal.getsignal(signal.SIGINT)
 
-    monkeypatch.setattr(lasgd.cli.train, "check", noting)
+    monkeypatch.setattr(lasgd.cli.train, "check_settings", noting)
     monkeypatch.setattr("lasgd.recipe.data.dataset.open_data", open_data)
     (tmp_path / "images.tar").touch()
     assert main(["train", "--data", "images.tar"]) == 0

@@ -12,7 +12,7 @@ import lasgd.lab.compare.runner as engine
 from compare_folders import write_run_folder
 from lasgd.cli.algorithm_specs import parse_entries
 from lasgd.cli.app import main
-from lasgd.cli.compare import Scope, _announced, planned
+from lasgd.cli.compare import ComparisonOptions, _describe_plan, build_plan
 from lasgd.errors import ConfigurationError
 from lasgd.lab.compare.entry import ComparisonEntry
 from lasgd.lab.compare.plan import PlannedRun
@@ -61,18 +61,18 @@ def refused(capsys, *options: str) -> str:
         ("--algorithms lasgd:lr=abc", "entry 'lasgd:lr=abc': --lr: must be a valid number, got abc"),
         ("--algorithms lasgd:lr=-1", "--lr: must be greater than 0, got -1"),
         ("--algorithms lasgd:momntum=1", "Did you mean 'momentum'?"),
-        ("--algorithms lasgd:lr", "'lr' is no setting. Expected setting=value"),
+        ("--algorithms lasgd:lr", "'lr' is not a setting. Expected setting=value"),
         ("--algorithms lasgd:lr=1:lr=2", "'lr' is given twice"),
         ("--algorithms lasgd,,sync_sgd", "names no algorithm"),
         ("--algorithms lasgd:samples=5", "samples is the same for all entries"),
         ("--algorithms lasgd:seed=1", "Give --seeds."),
         ("--algorithms lasgd:merge=ful", "Did you mean 'full'?"),
-        ("--seeds a", "'a' is no seed"),
+        ("--seeds a", "'a' is not a seed"),
         ("--seeds 0,1,0", "0 is given twice"),
         ("--seed 1", "Did you mean --seeds?"),
-        ("--lr-grid 0.1,0", "'0' is no learning rate"),
+        ("--lr-grid 0.1,0", "'0' is not a learning rate"),
         ("--lr-grid 0.1,0.1", "0.1 is given twice"),
-        ("--tune virtual", "goes with --lr-grid"),
+        ("--tune virtual", "requires --lr-grid"),
         ("--target 90", "Did you mean 0.9?"),
         ("--target nan", "--target: must be above 0"),
         ("--reference sync", "Did you mean 'sync_sgd'?"),
@@ -99,7 +99,9 @@ def test_under_torchrun_it_refuses(capsys, monkeypatch):
 
 def test_settings_come_from_file_and_command_line(tmp_path):
     Path("c.toml").write_text("lr = 0.3\nbatch-size = 8\nepochs = 3.0\n")
-    asked = planned(tmp_path, Scope(), config=Path("c.toml"), settings=Settings(batch_size=16, samples=1000))
+    asked = build_plan(
+        tmp_path, ComparisonOptions(), config=Path("c.toml"), settings=Settings(batch_size=16, samples=1000)
+    )
     wanted = {"lr": 0.3, "batch_size": 16, "samples": 1000, "ranks": 4, "evaluations": 20, "checkpoints": 0}
     assert asked.shared == Settings(**wanted)
 
@@ -107,13 +109,15 @@ def test_settings_come_from_file_and_command_line(tmp_path):
 def test_what_differs_from_run_to_run_is_refused_in_the_file(tmp_path):
     Path("c.toml").write_text("seed = 3\n")
     with pytest.raises(ConfigurationError, match=r"'seed' differs from run to run.*--seeds"):
-        planned(tmp_path, Scope(), config=Path("c.toml"))
+        build_plan(tmp_path, ComparisonOptions(), config=Path("c.toml"))
 
 
 def test_the_reference_is_sync_sgd_if_it_is_there_and_else_the_first(tmp_path):
-    assert planned(tmp_path, Scope(algorithms=["lasgd,sync_sgd"])).reference == "sync_sgd"
-    assert planned(tmp_path, Scope(algorithms=["local_sgd,lasgd"])).reference == "local_sgd"
-    assert planned(tmp_path, Scope(algorithms=["sync_sgd,lasgd"], reference="lasgd")).reference == "lasgd"
+    assert build_plan(tmp_path, ComparisonOptions(algorithms=["lasgd,sync_sgd"])).reference == "sync_sgd"
+    assert build_plan(tmp_path, ComparisonOptions(algorithms=["local_sgd,lasgd"])).reference == "local_sgd"
+    assert (
+        build_plan(tmp_path, ComparisonOptions(algorithms=["sync_sgd,lasgd"], reference="lasgd")).reference == "lasgd"
+    )
 
 
 def test_the_same_entry_twice_gets_two_names():
@@ -198,7 +202,7 @@ def test_an_interrupt_gives_130_a_report_and_the_way_on(monkeypatch, capsys):
     monkeypatch.setattr(engine, "run_child", run_child)
     assert main(["compare", *OPTIONS]) == 130
     err = capsys.readouterr().err
-    assert err.startswith("interrupted; go on with: lasgd compare --algorithms lasgd,sync_sgd:lr=0.2")
+    assert err.startswith("interrupted; resume with: lasgd compare --algorithms lasgd,sync_sgd:lr=0.2")
     assert Path("there/report.html").exists()
     assert {run["status"] for run in read_json(Path("there/results.json"))["runs"]} == {"interrupted", "missing"}
 
@@ -253,7 +257,9 @@ def _write(value: Any) -> None:
 def test_entries_whose_learning_rate_is_given_are_named_where_a_grid_is_tried():
     def said(grid):
         entries = ["lasgd", "sync_sgd:lr=0.4"]
-        return _announced(planned(Path("there"), Scope(algorithms=entries, lr_grid=grid)), Path("there"))
+        return _describe_plan(
+            build_plan(Path("there"), ComparisonOptions(algorithms=entries, lr_grid=grid)), Path("there")
+        )
 
     assert said(["0.1,0.2"]).splitlines()[1] == "not tuned, because their learning rate is given: sync_sgd:lr=0.4"
     assert len(said(None).splitlines()) == 1

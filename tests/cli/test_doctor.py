@@ -9,22 +9,22 @@ import pytest
 
 from lasgd.cli import doctor
 from lasgd.cli.app import main
-from lasgd.diagnostics.finding import Finding, wrong
+from lasgd.diagnostics.host_checks import CheckResult, failure
 from training_runs import wait_until
 from two_hosts import two_hosts
 
 
 def test_the_exit_code_is_1_only_if_something_is_wrong(monkeypatch, capsys):
-    found = [Finding("cores", "2"), Finding("host name", "localhost", "On several hosts, rename it.")]
-    monkeypatch.setattr(doctor, "findings", lambda _: found)
+    found = [CheckResult("cores", "2"), CheckResult("host name", "localhost", "On several hosts, rename it.")]
+    monkeypatch.setattr(doctor, "check_host", lambda _: found)
     assert main(["doctor"]) == 0
-    found.append(wrong("disk", "0 GB free", "Free some space."))
+    found.append(failure("disk", "0 GB free", "Free some space."))
     assert main(["doctor"]) == 1
-    assert capsys.readouterr().out.endswith("wrong disk: 0 GB free\n      -> Free some space.\n")
+    assert capsys.readouterr().out.endswith("error disk: 0 GB free\n      -> Free some space.\n")
 
 
 def test_what_another_host_says_cannot_command_the_terminal(capsys):
-    assert doctor.show([Finding("host", "\x1b[2J\x9b1m", "Rename \x1b[8mit.")])
+    assert doctor.print_results([CheckResult("host", "\x1b[2J\x9b1m", "Rename \x1b[8mit.")])
     assert capsys.readouterr().out == "note  host: \\x1b[2J\\x9b1m\n      -> Rename \\x1b[8mit.\n"
 
 
@@ -32,7 +32,7 @@ def test_mistakes_are_told_before_anything_is_looked_at(monkeypatch, capsys):
     monkeypatch.delenv("LASGD_SECRET", raising=False)
     monkeypatch.delenv("LASGD_SECRET_FILE", raising=False)
     for arguments, said in (
-        (["10.0.0.1:29500", "--listen"], "leave either it or HOST:PORT out"),
+        (["10.0.0.1:29500", "--listen"], "either --listen or HOST:PORT"),
         (["10.0.0.1:http"], "'10.0.0.1:http' should be HOST:PORT"),
         (["10.0.0.1"], "copy the whole command that `lasgd doctor --listen` prints at 10.0.0.1:29500"),
     ):
@@ -48,18 +48,18 @@ def test_the_command_that_one_host_prints_finds_nothing_wrong_on_another(tmp_pat
         first, second = both.hosts
         first.start("-m", "lasgd", "doctor", "--listen")
         shown = wait_until(
-            lambda: re.search(r"^ +(LASGD_SECRET=\S+) (lasgd doctor \S+)$", first.said, re.M), "a command"
+            lambda: re.search(r"^ +(LASGD_SECRET_FILE=\S+) (lasgd doctor \S+)$", first.said, re.M), "a command"
         )
         secret, command = shown[1].partition("=")[2], shlex.split(shown[2])
         assert command[2] == f"{first.address}:29500"
-        assert second.start("-m", *command, LASGD_SECRET=secret).wait(60) == 0, second.said
+        assert second.start("-m", *command, LASGD_SECRET_FILE=secret).wait(60) == 0, second.said
         for word in (
             "Mbit/s to first-host",
             "from first-host to second-host: open",
             "from second-host to first-host: open",
         ):
             assert word in second.said
-        assert "wrong" not in second.said
+        assert "error" not in second.said
         both.cut()
-        assert second.start("-m", *command, LASGD_SECRET=secret).wait(60) == 1, second.said
+        assert second.start("-m", *command, LASGD_SECRET_FILE=secret).wait(60) == 1, second.said
         assert "no store can be reached" in second.said

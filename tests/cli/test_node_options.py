@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from helpers import wait_all
-from lasgd.cli.nodes import refuse_nodes, with_a_rank_for_each_node, with_nodes
+from lasgd.cli.nodes import collapse_nodes, reject_nodes, resolve_nodes
 from lasgd.errors import ConfigurationError
 from lasgd.recipe.nodes import _wait_own_gpus, wait_agreed_nodes
 from lasgd.recipe.settings import Settings, SimulationSettings
@@ -14,7 +14,7 @@ from lasgd.transport.scripted import ScriptedNetwork
 
 
 def nodes(environment: dict[str, str] | None = None, **settings) -> int | None:
-    return with_nodes(Settings(**settings), environment or {}).nodes
+    return resolve_nodes(Settings(**settings), environment or {}).nodes
 
 
 def test_every_rank_trains_by_itself_unless_nodes_are_asked_for():
@@ -44,12 +44,11 @@ def test_with_a_gpu_for_every_rank_the_ranks_of_a_node_train_together_by_themsel
     [
         ({"nodes": 3}, "4 ranks cannot be divided among them equally"),
         ({"within_node": "sync"}, "all ranks are on one node, .* --nodes 2"),
-        ({"within_node": "sync", "nodes": 4}, "nodes of one rank have nobody to wait for"),
-        ({"nodes": 2, "within_node": "async"}, "Leave one of them out"),
-        ({"nodes": 2, "algorithm": "sgp"}, "sgp averages single ranks"),
-        ({"nodes": 2, "elastic": True}, "single ranks come and go"),
-        ({"nodes": 2, "condition": "round=1s"}, "round=, are emulated only for single ranks"),
-        ({"nodes": 2, "faults": "cut=0,1|2,3@1s:1s"}, "separates single ranks"),
+        ({"within_node": "sync", "nodes": 4}, "each node has only one rank"),
+        ({"nodes": 2, "within_node": "async"}, "cannot be combined with --within-node async"),
+        ({"nodes": 2, "algorithm": "sgp"}, "sgp does not support nodes"),
+        ({"nodes": 2, "condition": "round=1s"}, "round= in --condition cannot be emulated"),
+        ({"nodes": 2, "faults": "cut=0,1|2,3@1s:1s"}, "partitions cannot be combined"),
     ],
 )
 def test_what_does_not_go_together_is_refused(settings, said):
@@ -98,16 +97,16 @@ def test_ranks_choose_nodes_by_themselves_only_where_machines_are_alike():
 def test_a_resumed_run_keeps_its_nodes(monkeypatch):
     monkeypatch.setattr("torch.cuda.device_count", lambda: 4)
     environment = {"LOCAL_WORLD_SIZE": "4"}
-    begun = with_nodes(Settings(ranks=8), environment)
-    assert begun.nodes == 2 and with_nodes(begun, environment, resumes=True) == begun
+    begun = resolve_nodes(Settings(ranks=8), environment)
+    assert begun.nodes == 2 and resolve_nodes(begun, environment, resumes=True) == begun
     alone = Settings(ranks=8)  # as it was on machines that differed
-    assert with_nodes(alone, environment, resumes=True) == alone
-    asked = with_nodes(Settings(ranks=8, nodes=4), environment)
-    assert with_nodes(asked, environment, resumes=True) == asked
+    assert resolve_nodes(alone, environment, resumes=True) == alone
+    asked = resolve_nodes(Settings(ranks=8, nodes=4), environment)
+    assert resolve_nodes(asked, environment, resumes=True) == asked
 
 
 def test_nodes_that_are_asked_for_are_told_from_those_that_ranks_choose():
-    assert with_nodes(Settings(ranks=4, nodes=2), {}).within_node == "sync"
+    assert resolve_nodes(Settings(ranks=4, nodes=2), {}).within_node == "sync"
     errors = agreed([2, None], "sync")
     assert all("ranks disagree" in str(error) for error in errors)
 
@@ -128,14 +127,14 @@ def test_ranks_that_share_a_gpu_are_named():
 
 
 def test_a_simulation_takes_a_node_for_one_rank_with_all_its_samples():
-    settings = with_a_rank_for_each_node(SimulationSettings(ranks=64, nodes=8, batch_size=32))
+    settings = collapse_nodes(SimulationSettings(ranks=64, nodes=8, batch_size=32))
     assert (settings.world_size, settings.batch_size, settings.nodes) == (8, 256, None)
     with pytest.raises(ConfigurationError, match="10 ranks cannot be divided"):
-        with_a_rank_for_each_node(SimulationSettings(ranks=10, nodes=4))
-    with pytest.raises(ConfigurationError, match="Leave its nodes= out, or --nodes"):
-        with_a_rank_for_each_node(SimulationSettings(ranks=64, nodes=8, network="nodes=8x8,between=10gbit"))
+        collapse_nodes(SimulationSettings(ranks=10, nodes=4))
+    with pytest.raises(ConfigurationError, match="Remove either its nodes= or --nodes"):
+        collapse_nodes(SimulationSettings(ranks=64, nodes=8, network="nodes=8x8,between=10gbit"))
 
 
 def test_other_commands_say_what_to_do_instead():
-    with pytest.raises(ConfigurationError, match="let one rank stand for a node"):
-        refuse_nodes(Settings(nodes=2))
+    with pytest.raises(ConfigurationError, match="Use one rank per node"):
+        reject_nodes(Settings(nodes=2))

@@ -12,8 +12,8 @@ import pytest
 from documents import DOCUMENTS, ROOT, blocks, text_of
 
 from lasgd.cli.app import app
-from lasgd.cli.checks import check, check_simulation
-from lasgd.cli.compare import Scope, planned
+from lasgd.cli.checks import check_settings, check_simulation
+from lasgd.cli.compare import ComparisonOptions, build_plan
 from lasgd.errors import LasgdError
 from lasgd.extras import EXTRAS
 from lasgd.lab.simulator.recipe_setup import build_cluster_models
@@ -39,12 +39,12 @@ def check_lasgd(arguments: list[str]) -> None:
         check_simulation(bound.kwargs["settings"])
         return
     if arguments[0] == "compare":
-        planned(**{"out": Path("runs/compared"), "scope": Scope()} | bound.kwargs)
+        build_plan(**{"out": Path("runs/compared"), "selection": ComparisonOptions()} | bound.kwargs)
         return
     if arguments[0] in ("report", "watch"):
         return
     settings = bound.kwargs.get("settings") or Settings()
-    check(settings)
+    check_settings(settings)
     if isinstance(settings, SimulationSettings):
         build_cluster_models(settings, 0.1)
 

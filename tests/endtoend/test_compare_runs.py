@@ -26,7 +26,7 @@ def test_two_algorithms_are_compared_interrupted_and_gone_on_with(tmp_path):
         wait_until(lambda: (second / "settings.json").exists(), "the second run starts")
         command.signal(signal.SIGINT)
         assert command.wait() == 130
-        assert "go on with: lasgd compare --algorithms lasgd,independent" in command.err
+        assert "resume with: lasgd compare --algorithms lasgd,independent" in command.err
         command.wait_gone()
     statuses = {run["algorithm"]: run["status"] for run in read_json(out / "results.json")["runs"]}
     assert statuses == {"lasgd": "finished", "independent": "interrupted"}

@@ -79,7 +79,7 @@ def test_an_elastic_run_goes_on_without_those_that_are_cut_off_and_merges_them_a
 
 def test_chaos_trains_twice_and_judges(folder):
     faults = ("--faults", "kill=1@round1+nan=2@round2")
-    bars = ("--most-gap-s", "30", "--most-pause-s", "30", "--most-points", "30")  # a busy machine is no reason to fail
+    bars = ("--max-gap-s", "30", "--max-pause-s", "30", "--max-points", "30")  # a busy machine is no reason to fail
     options = ("--model", "own:small", "--workers", "0", "--ranks", "3", "--seconds", "7", "--condition", "step=40ms")
     command = ("-m", "lasgd", "chaos")
     with running(Command(*options, *faults, *bars, "--out", "trial", cwd=folder, command=command)) as run:

@@ -36,7 +36,7 @@ def test_invalid_elastic_options_are_rejected_before_anything_starts(monkeypatch
     for options, message in (
         (["--join", "10.0.0.1:29600"], "Set LASGD_SECRET to what `lasgd lighthouse` says"),
         (["--join", "10.0.0.1"], "'10.0.0.1' should be HOST:PORT"),
-        (["--elastic", "--algorithm", "sync_sgd"], "sync_sgd needs the same ranks to its end"),
+        (["--elastic", "--algorithm", "sync_sgd"], "sync_sgd, which needs a fixed set of ranks"),
         (["--max-restarts", "3"], "Add --elastic"),
         (["--min-ranks", "3"], "Add --elastic"),
     ):
@@ -56,16 +56,16 @@ def test_a_machine_joins_and_another_one_leaves_on_sigterm_with_exit_code_0(tmp_
 
     lighthouse_command, command = (
         ("-m", "lasgd", "lighthouse"),
-        re.compile(r"LASGD_SECRET=(\S+) lasgd train --join (\S+)"),
+        re.compile(r"LASGD_SECRET_FILE=(\S+) lasgd train --join (\S+)"),
     )
     with running(Command("--host", "127.0.0.1", "--port", "0", cwd=tmp_path, command=lighthouse_command)) as lighthouse:
         match = wait_until(lambda: command.search(lighthouse.out), "a command")
         join = ("--join", match[2], *options)
         with running(
-            Command(*join, "--min-ranks", "2", "--out", "first", cwd=tmp_path, LASGD_SECRET=match[1])
+            Command(*join, "--min-ranks", "2", "--out", "first", cwd=tmp_path, LASGD_SECRET_FILE=match[1])
         ) as first:
             wait_until(lambda: trains(tmp_path / "first"), "the first one trains")
-            with running(Command(*join, "--out", "second", cwd=tmp_path, LASGD_SECRET=match[1])) as second:
+            with running(Command(*join, "--out", "second", cwd=tmp_path, LASGD_SECRET_FILE=match[1])) as second:
                 wait_until(lambda: trains(tmp_path / "second"), "the second one trains")
                 first.signal(signal.SIGTERM)
                 assert first.wait() == 0, first.err

@@ -143,7 +143,7 @@ def test_ranks_die_with_the_command_and_the_run_resumes_where_it_was(tmp_path):
         command.signal(signal.SIGINT)
         assert command.wait() == 130, command.err
         command.wait_gone()
-    assert "go on with: lasgd train --resume run" in command.err
+    assert "resume with: lasgd train --resume run" in command.err
     record = read_run(out)
     assert record.status == "interrupted"
     assert record.final is None

@@ -117,7 +117,7 @@ def test_options_take_precedence_over_the_config_file_and_this_over_the_preset(t
     monkeypatch.delenv("WORLD_SIZE", raising=False)
     file = tmp_path / "own.toml"
     file.write_text("samples = 5000\nlabel-smoothing = 0.2\nwarmup = 0.5")
-    merged = config.merged(Settings(data="x", warmup=0.25), file, preset="imagenet")
+    merged = config.resolve_settings(Settings(data="x", warmup=0.25), file, preset="imagenet")
     assert (merged.samples, merged.epochs, merged.label_smoothing, merged.warmup) == (5000, None, 0.2, 0.25)
     assert merged.model == "resnet50" and merged.weight_decay == IMAGENET["weight_decay"]
 
@@ -134,6 +134,6 @@ def test_a_preset_is_met_by_bad_values_and_changes_nothing_in_a_resumed_run(tmp_
     file = tmp_path / "own.toml"
     file.write_text('batch-size = "64"')
     with pytest.raises(ConfigurationError, match="batch-size"):
-        config.merged(Settings(data="x"), file, preset="imagenet")
+        config.resolve_settings(Settings(data="x"), file, preset="imagenet")
     stored = Settings(data="x", ranks=8, lr=0.8)
-    assert config.merged(Settings(data="x"), None, stored, preset="imagenet") == stored
+    assert config.resolve_settings(Settings(data="x"), None, stored, preset="imagenet") == stored

@@ -1,4 +1,4 @@
-"""`lasgd simulate --advise`, which recommends an algorithm for a cluster that the user describes or a run measured."""
+"""Implements `lasgd simulate --advise`, which recommends an algorithm for a specified or measured cluster."""
 
 from __future__ import annotations
 
@@ -13,117 +13,96 @@ from lasgd.errors import ConfigurationError, counted
 from lasgd.lab.cluster.spec import ClusterSpec
 from lasgd.lab.compare.advisor import advice_table, advise
 from lasgd.lab.compare.cluster_profile import ClusterProfile, read_cluster_profile
-from lasgd.lab.simulator.recipe_setup import (
-    DEFAULT_STEP_S,
-    build_cluster_models,
-    default_step_time,
-    lacks_step_time,
-    load_workload,
-)
+from lasgd.lab.simulator import recipe_setup
 from lasgd.processes.signals import raise_on_sigint
 from lasgd.recipe.settings import SimulationSettings, option
 
-_READ = frozenset(
-    {
-        "ranks",
-        "nodes",
-        "condition",
-        "network",
-        "compute",
-        "all_reduce",
-        "model_bytes",
-        "data",
-        "model",
-        "norm",
-        "image_size",
-    }
-    | {"batch_size", "seed", "no_gradients"}
-)
-"""Settings that change the advice, or that `--advise` implies."""
+_CLUSTER_SETTINGS = {"ranks", "nodes", "condition", "network", "compute", "all_reduce"}
+_WORKLOAD_SETTINGS = {"model_bytes", "data", "model", "norm", "image_size", "batch_size", "seed", "no_gradients"}
 
 
-def check_is_read(given: Iterable[str]) -> None:
-    """Raises ConfigurationError for options that advice does not depend on."""
-    if unread := [option(name) for name in given if name not in _READ]:
+def check_advice_options(explicit: Iterable[str]) -> None:
+    """Raises ConfigurationError if any of the explicitly set options has no effect with --advise."""
+    if unused := [option(name) for name in explicit if name not in _CLUSTER_SETTINGS | _WORKLOAD_SETTINGS]:
         raise ConfigurationError(
-            f"{', '.join(unread)} would change nothing: --advise simulates every algorithm with its usual settings. "
-            "Leave it out, or simulate one algorithm without --advise."
+            f"{', '.join(unused)} would change nothing: --advise simulates every algorithm with its default settings. "
+            "Omit it, or simulate one algorithm without --advise."
         )
 
 
-def print_advice(settings: SimulationSettings, given: frozenset[str], run: Path | None, console: Console) -> None:
-    """Prints the figures of the cluster with their sources, and a table of the algorithms. Raises LasgdError.
+def print_advice(settings: SimulationSettings, explicit: frozenset[str], run: Path | None, console: Console) -> None:
+    """Prints the cluster's parameters and a table of recommended algorithms. Raises LasgdError.
 
-    `given` holds the names of the settings that the user has chosen, `run` the folder of a run to take the others from.
+    `explicit` names the settings that the user set. The others are taken from the run folder `run`, if there is one.
     """
     with raise_on_sigint():
-        measured = _from_settings(settings) if run is None else _from_run(settings, given, run)
-        for line in measured.notes:
+        profile = _profile_from_settings(settings) if run is None else _profile_from_run(settings, explicit, run)
+        for line in profile.notes:
             console.print(Text(line, style="dim"), soft_wrap=True)
         with console.status("simulating") as status:
-            advices = advise(measured, all_reduce=settings.all_reduce, progress=status.update)
+            advice = advise(profile, all_reduce=settings.all_reduce, progress=status.update)
     console.print()
-    console.print(advice_table(advices, measured.ranks), crop=False)
+    console.print(advice_table(advice, profile.ranks), crop=False)
 
 
-def _from_settings(settings: SimulationSettings) -> ClusterProfile:
-    subject = load_workload(settings)
-    own = default_step_time(settings, subject)
-    compute, network = build_cluster_models(settings, own.seconds)
-    whose = "as given" if subject.data is None else f"{settings.model} on {Path(settings.data).name}"
-    said = [
-        f"{counted(settings.world_size, 'rank')}, batch size {settings.batch_size} a rank",
-        f"model: {subject.vector.nbytes / 1e6:.3g} MB, {whose}",
-        f"cluster: {described(settings)}",
+def _profile_from_settings(settings: SimulationSettings) -> ClusterProfile:
+    workload = recipe_setup.load_workload(settings)
+    step_time = recipe_setup.default_step_time(settings, workload)
+    compute, network = recipe_setup.build_cluster_models(settings, step_time.seconds)
+    origin = "as given" if workload.data is None else f"{settings.model} on {Path(settings.data).name}"
+    notes = [
+        f"{counted(settings.world_size, 'rank')}, batch size {settings.batch_size} per rank",
+        f"model: {workload.vector.nbytes / 1e6:.3g} MB, {origin}",
+        f"cluster: {describe_cluster(settings)}",
     ]
-    if lacks_step_time(settings):
-        said.append(f"a local step: {own.seconds * 1e3:.4g} ms, {own.said}")
-    if says_no_link(settings):
-        said.append("links: infinitely fast, because neither --network nor link= in --condition is given")
-    return ClusterProfile(settings.world_size, compute, network, subject.vector, settings.batch_size, said)
+    if recipe_setup.lacks_step_time(settings):
+        notes.append(f"a local step: {step_time.seconds * 1e3:.4g} ms, {step_time.said}")
+    if _lacks_network(settings):
+        notes.append("links: infinitely fast, because neither --network nor link= in --condition is given")
+    return ClusterProfile(settings.world_size, compute, network, workload.vector, settings.batch_size, notes)
 
 
-def _from_run(settings: SimulationSettings, given: frozenset[str], run: Path) -> ClusterProfile:
+def _profile_from_run(settings: SimulationSettings, explicit: frozenset[str], run: Path) -> ClusterProfile:
     for name in ("model_bytes", "data", "model"):
-        if name in given:
-            raise ConfigurationError(f"{option(name)} and --run both say what the model is. Keep one of them.")
-    if "compute" in given and settings.compute == "measured":
+        if name in explicit:
+            raise ConfigurationError(f"{option(name)} and --run both specify the model. Keep one of them.")
+    if "compute" in explicit and settings.compute == "measured":
         raise ConfigurationError(
-            "--compute measured would time a model here, and --run has step times already. Leave --compute out, or "
+            "--compute measured would time a model here, and --run has step times already. Omit --compute, or "
             "give a duration, as in --compute 100ms."
         )
-    measured = read_cluster_profile(run, settings.ranks if "ranks" in given else None)
-    said = list(measured.notes)
-    compute, network = measured.compute, measured.network
-    if given & {"compute", "network", "condition"}:
-        settings = settings.model_copy(update={"ranks": measured.ranks})
-        own_compute, own_network = build_cluster_models(settings, DEFAULT_STEP_S)
-        if not lacks_step_time(settings):
-            compute = own_compute
-        elif "condition" in given and says_no_link(settings):
+    profile = read_cluster_profile(run, settings.ranks if "ranks" in explicit else None)
+    notes = list(profile.notes)
+    compute, network = profile.compute, profile.network
+    if explicit & {"compute", "network", "condition"}:
+        settings = settings.model_copy(update={"ranks": profile.ranks})
+        new_compute, new_network = recipe_setup.build_cluster_models(settings, recipe_setup.DEFAULT_STEP_S)
+        if not recipe_setup.lacks_step_time(settings):
+            compute = new_compute
+        elif "condition" in explicit and _lacks_network(settings):
             raise ConfigurationError(
                 f"--condition {settings.condition} and --run both describe the steps. Give their length too, as in "
-                "step=100ms+straggler=last:4x, or leave --condition out."
+                "step=100ms+straggler=last:4x, or omit --condition."
             )
-        if not says_no_link(settings):
-            network = own_network
-        said.append(f"replaced by your options: {described(settings)}")
-    batch_size = measured.batch_size
-    if "batch_size" in given:
+        if not _lacks_network(settings):
+            network = new_network
+        notes.append(f"replaced by your options: {describe_cluster(settings)}")
+    batch_size = profile.batch_size
+    if "batch_size" in explicit:
         batch_size = settings.batch_size
-        said.append(f"batch size: {batch_size}, as given")
-    return replace(measured, compute=compute, network=network, notes=said, batch_size=batch_size)
+        notes.append(f"batch size: {batch_size}, as given")
+    return replace(profile, compute=compute, network=network, notes=notes, batch_size=batch_size)
 
 
-def described(settings: SimulationSettings) -> str:
-    """The cluster as the options describe it."""
-    said = [f"condition {settings.condition}"] if settings.condition != ClusterSpec() else []
-    said += [f"network {settings.network}"] if settings.network else []
-    said += [f"compute {settings.compute}"] if settings.compute else []
-    return ", ".join(said) or "condition fast"
+def describe_cluster(settings: SimulationSettings) -> str:
+    """Returns a one-line summary of the --condition, --network and --compute options."""
+    notes = [f"condition {settings.condition}"] if settings.condition != ClusterSpec() else []
+    notes += [f"network {settings.network}"] if settings.network else []
+    notes += [f"compute {settings.compute}"] if settings.compute else []
+    return ", ".join(notes) or "condition fast"
 
 
-def says_no_link(settings: SimulationSettings) -> bool:
-    """Whether neither --network nor the condition describes the links."""
+def _lacks_network(settings: SimulationSettings) -> bool:
+    """Returns whether the network is specified by neither --network nor --condition."""
     condition = settings.condition
     return settings.network is None and condition.bandwidth_bytes_per_s is None and condition.round_s is None

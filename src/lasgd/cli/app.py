@@ -1,7 +1,7 @@
-"""The command `lasgd`, which runs a subcommand and turns every error into a line on stderr and an exit code.
+"""The `lasgd` command: dispatches to a subcommand and converts errors into a message on stderr and an exit code.
 
-Exit codes: 0 success, 1 an error during the run, 2 a mistake in options or files, 130 interrupted. Subcommands import
-torch only when they need it, so that --help is quick.
+Exit codes are 0 for success, 1 for an error during the run, 2 for invalid options or files, and 130 for an interrupt.
+Subcommands import torch lazily to keep --help fast.
 """
 
 from __future__ import annotations
@@ -10,36 +10,30 @@ import contextlib
 import os
 import sys
 from collections.abc import Sequence
+from functools import partial
 
 from cyclopts import App, CycloptsError, Parameter, UnusedCliTokensError
 from pydantic import ValidationError
 from rich.text import Text
 
 from lasgd import __version__
-from lasgd.cli import chaos as trying
-from lasgd.cli import compare as comparing
-from lasgd.cli import doctor as checking
-from lasgd.cli import lighthouse as meeting
-from lasgd.cli import report as reporting
-from lasgd.cli import simulate as simulating
-from lasgd.cli import watch as watching
-from lasgd.cli.config import problems
-from lasgd.cli.train import HELP, train
-from lasgd.cli.unexpected_errors import keep_traceback, surprise
+from lasgd.cli import chaos, compare, doctor, lighthouse, report, simulate, train, watch
+from lasgd.cli.config import format_validation_error
+from lasgd.cli.option_groups import assign_help_groups
+from lasgd.cli.unexpected_errors import describe_unexpected_error
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.lab.cluster import faults
 from lasgd.lab.cluster.spec import ClusterSpec, parse_condition
 from lasgd.processes.console import EscapingConsole
-from lasgd.processes.output import escape_controls
 from lasgd.processes.signals import exit_on_sigint
+from lasgd.recipe.settings import Settings, SimulationSettings
 
-# A condition is one word on the command line, and an object in the settings. So are faults.
-Parameter(n_tokens=1, accepts_keys=False, metavar="STR", converter=lambda _, tokens: parse_condition(tokens[0].value))(
-    ClusterSpec
-)
-Parameter(
-    n_tokens=1, accepts_keys=False, metavar="STR", converter=lambda _, tokens: faults.parse_faults(tokens[0].value)
-)(faults.FaultPlan)
+# Conditions and fault plans are objects in the settings, but a single token on the command line.
+_single_token = partial(Parameter, n_tokens=1, accepts_keys=False, metavar="SPEC")
+_single_token(converter=lambda _, tokens: parse_condition(tokens[0].value))(ClusterSpec)
+_single_token(converter=lambda _, tokens: faults.parse_faults(tokens[0].value))(faults.FaultPlan)
+for _model in (Settings, SimulationSettings, compare.SharedSettings, chaos.ChaosSettings):
+    assign_help_groups(_model)
 
 app = App(
     name="lasgd",
@@ -48,14 +42,14 @@ app = App(
     help_format="plaintext",
     default_parameter=Parameter(negative=()),
 )
-app.command(train, help=HELP)
-app.command(simulating.simulate, help=simulating.HELP)
-app.command(comparing.compare, help=comparing.HELP)
-app.command(reporting.report, help=reporting.HELP)
-app.command(watching.watch, help=watching.HELP)
-app.command(checking.doctor, help=checking.HELP)
-app.command(trying.chaos, help=trying.HELP)
-app.command(meeting.lighthouse, help=meeting.HELP)
+app.command(train.train, help=train.HELP, sort_key=0)
+app.command(watch.watch, help=watch.HELP, sort_key=1)
+app.command(report.report, help=report.HELP, sort_key=2)
+app.command(simulate.simulate, help=simulate.HELP, sort_key=3)
+app.command(compare.compare, help=compare.HELP, sort_key=4)
+app.command(chaos.chaos, help=chaos.HELP, sort_key=5)
+app.command(lighthouse.lighthouse, help=lighthouse.HELP, sort_key=6)
+app.command(doctor.doctor, help=doctor.HELP, sort_key=7)
 
 
 def main(tokens: Sequence[str] | None = None) -> int:
@@ -68,18 +62,16 @@ def main(tokens: Sequence[str] | None = None) -> int:
 def _run(tokens: list[str]) -> int:
     for token in tokens:
         if not token.isascii() and token != token.encode(errors="replace").decode():
-            return _complain(
-                [f"{escape_controls(token)}: names of files and folders have to be in UTF-8. Rename it."], 2
-            )
+            return _report_error([f"{token}: file and folder names must be valid UTF-8. Rename it."], 2)
     try:
         command, bound, _ = app.parse_args(tokens, exit_on_error=False, print_error=False)
         return command(*bound.args, **bound.kwargs) or 0
     except CycloptsError as error:
-        return _complain(_misuse(error), 2)
+        return _report_error(_format_usage_error(error), 2)
     except ConfigurationError as error:
-        return _complain(str(error).splitlines(), 2)
+        return _report_error(str(error).splitlines(), 2)
     except LasgdError as error:
-        return _complain(str(error).splitlines(), 1)
+        return _report_error(str(error).splitlines(), 1)
     except KeyboardInterrupt:
         return 130
     except BrokenPipeError:  # `lasgd --help | head`
@@ -87,27 +79,27 @@ def _run(tokens: list[str]) -> int:
             os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         return 1
     except Exception as error:
-        return _complain([surprise(error, keep_traceback(error))], 1)
+        return _report_error([describe_unexpected_error(error)], 1)
 
 
-def _misuse(error: CycloptsError) -> list[str]:
+def _format_usage_error(error: CycloptsError) -> list[str]:
     if isinstance(error.__cause__, ValidationError):
-        return problems(error.__cause__)
+        return format_validation_error(error.__cause__)
     if isinstance(error, UnusedCliTokensError):
         return [f"unexpected: {' '.join(error.unused_tokens or [])}. See --help."]
     return [" ".join(str(error).split())]
 
 
-def _complain(lines: list[str], code: int) -> int:
+def _report_error(lines: list[str], code: int) -> int:
     console, rank = EscapingConsole(stderr=True), os.environ.get("RANK", "0")
-    who = "lasgd:" if rank == "0" else f"lasgd: rank {rank}:"
+    prefix = "lasgd:" if rank == "0" else f"lasgd: rank {rank}:"
     for line in lines:
-        console.print(Text.assemble((who, "bold red"), " ", line), soft_wrap=not console.is_terminal)
+        console.print(Text.assemble((prefix, "bold red"), " ", line), soft_wrap=not console.is_terminal)
     return code
 
 
 def _open_standard_streams() -> None:
-    """Opens /dev/null for each standard stream that the shell closed, so that no file or socket takes its number."""
+    """Opens /dev/null for each closed standard stream, so that no file or socket is assigned its descriptor."""
     for descriptor in (0, 1, 2):
         try:
             os.fstat(descriptor)

@@ -1,4 +1,4 @@
-"""The command `lasgd chaos`, which trains while ranks die, hang and join, and judges what that has cost."""
+"""The `lasgd chaos` command, which injects faults into a run and compares it with a baseline run."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from cyclopts import Group, Parameter
 from pydantic import Field
 from rich.table import Table
 
-from lasgd.cli import config as sources
-from lasgd.cli.checks import check, check_data_and_model, check_faults
-from lasgd.cli.nodes import refuse_nodes
+from lasgd.cli.checks import check_data_and_model, check_settings
+from lasgd.cli.config import resolve_settings
+from lasgd.cli.nodes import reject_nodes
+from lasgd.cli.option_groups import FLATTEN, CommonPath, ConfigFile
 from lasgd.errors import ConfigurationError, counted, unknown
 from lasgd.lab.cluster.faults import KINDS, FaultKind, FaultPlan
 from lasgd.lab.cluster.random_faults import draw_fault_plan
@@ -27,93 +28,88 @@ from lasgd.recipe.settings import Positive, Settings, WrittenCondition
 from lasgd.run_folder.lock import new_run_path
 
 HELP = (
-    "Train while ranks die, hang and join, and judge what that has cost.\n\n"
-    "Runs `lasgd train` twice: with faults that --seed decides, or with those of --faults, and then without any, for "
-    "as many samples. The exit code is 0 only if every check of the verdict holds."
+    "Test fault tolerance: train while ranks are killed, hang and join, and measure the cost.\n\n"
+    "Runs `lasgd train` twice: first with random faults drawn from --seed, or with those in --faults, and then as a "
+    "baseline without faults for the same number of samples. The exit code is 0 only if all checks pass."
 )
 
+DEFAULT_SECONDS = 60.0
+FAULT_WINDOW_FRACTION = 0.9
+"""Faults are scheduled within this fraction of the run, because slow restarts on a busy machine delay later ones."""
 
-class TrialSettings(Settings):
-    """The settings of both runs. Those that are here have other defaults than with `lasgd train`."""
+_CHAOS = Parameter(group=Group("Chaos test", sort_key=0))
+
+
+class ChaosSettings(Settings):
+    """The training settings of `lasgd chaos`, with defaults that suit a short fault injection test."""
 
     model: str = "cnn4"
-    """`resnet20`, `resnet50`, `resnet56`, `cnn4`, or your own as package.module:callable, called with num_classes=."""
     seconds: Positive | None = None
-    """Seconds for which the first run trains. Default: 60."""
+    """Duration of the run with faults, in seconds. Default: 60."""
     condition: WrittenCondition = parse_condition("step=100ms")
-    """What is slow, as in `lasgd train --help`."""
     evaluations: Annotated[int, Field(ge=0, le=10_000)] = 1
-    """Number of times that the averaged model is saved during a run, to be evaluated after it."""
     checkpoints: Annotated[int, Field(ge=0, le=10_000)] = 0
-    """Number of checkpoints to save during a run."""
     elastic: bool = True
-    """Go on without ranks that are lost. That is what is tried out."""
     max_restarts: Annotated[int, Field(ge=0)] | None = 0
-    """How many lost ranks are replaced by new ones."""
-
-
-SECONDS = 60.0
-PLANNED_SHARE = 0.9
-"""The share of the time in which faults are planned. On a busy machine they come later: lost ranks are back later."""
-
-_TRIAL = Group("Trial", sort_key=2)
-_OUT = "Folder for the results, new or empty. Default: runs/chaos-TIME."
-_NUMBER = "Number of faults, unless --faults lists them."
-_KINDS = f"Kinds of faults to draw, with commas between them: {', '.join(KINDS)}."
-_GAP = "Longest gap between two local steps of a rank that nothing befalls, beyond a usual step, in seconds."
-_PAUSE = "Longest time without an average, in seconds."
-_POINTS = "Points of top-1 accuracy by which the run may be worse than the calm one."
+    """Maximum number of failed ranks to replace."""
 
 
 def chaos(
     *,
-    out: Annotated[Path | None, Parameter(group=sources.FILES, help=_OUT)] = None,
-    config: sources.ConfigFile = None,
-    number: Annotated[int, Parameter(group=_TRIAL, help=_NUMBER)] = 6,
-    kinds: Annotated[str, Parameter(group=_TRIAL, help=_KINDS)] = "kill,hang,join",
-    most_gap_s: Annotated[float, Parameter(group=_TRIAL, help=_GAP)] = ChaosLimits.gap_s,
-    most_pause_s: Annotated[float, Parameter(group=_TRIAL, help=_PAUSE)] = ChaosLimits.pause_s,
-    most_points: Annotated[float, Parameter(group=_TRIAL, help=_POINTS)] = ChaosLimits.points,
-    settings: Annotated[TrialSettings | None, Parameter(name="*", group=Group("Settings", sort_key=3))] = None,
+    settings: Annotated[ChaosSettings | None, FLATTEN] = None,
+    out: CommonPath = None,
+    config: ConfigFile = None,
+    number: Annotated[int, _CHAOS] = 6,
+    kinds: Annotated[str, _CHAOS, Parameter(help=f"Fault kinds to draw from {','.join(KINDS)}.")] = "kill,hang,join",
+    max_gap_s: Annotated[float, _CHAOS] = ChaosLimits.gap_s,
+    max_pause_s: Annotated[float, _CHAOS] = ChaosLimits.pause_s,
+    max_points: Annotated[float, _CHAOS] = ChaosLimits.points,
 ) -> int:
-    """Tries it out, as `HELP` describes, and returns the exit code. Raises LasgdError."""
-    merged = _for_train(sources.merged(settings, config, kind=TrialSettings))
-    if not merged.faults:
-        merged = merged.model_copy(update={"faults": _drawn(merged, number, kinds)})
-    refuse_nodes(merged)
-    check(merged)
-    check_faults(merged)
-    check_data_and_model(merged)
+    """Runs `lasgd chaos` and returns its exit code.
+
+    Args:
+        out: Folder for the results, new or empty. Default: runs/chaos-TIME.
+        number: Number of random faults to inject, unless --faults is given.
+        max_gap_s: Maximum extra delay between two local steps of a rank without faults, in seconds.
+        max_pause_s: Maximum time without a completed averaging round, in seconds.
+        max_points: Maximum loss of top-1 accuracy against the baseline run, in percentage points.
+    """
+    resolved = _to_train_settings(resolve_settings(settings, config, schema=ChaosSettings))
+    if not resolved.faults:
+        resolved = resolved.model_copy(update={"faults": _draw_faults(resolved, number, kinds)})
+    reject_nodes(resolved)
+    check_settings(resolved, "local")
+    check_data_and_model(resolved)
     out = out or new_run_path("chaos")
     if out.exists() and any(out.iterdir()):
-        raise ConfigurationError(f"--out: {out} is not empty. Name another folder or remove it.")
+        raise ConfigurationError(f"--out: {out} is not empty. Choose another folder or remove it.")
     prepare(out)
     print_line(
-        f"{counted(len(merged.faults.planned), 'fault')} in {merged.seconds:g} s of {merged.model} on "
-        f"{counted(merged.world_size, 'rank')}, then a calm run; results go to {out}"
+        f"{counted(len(resolved.faults.planned), 'fault')} in {resolved.seconds:g} s of {resolved.model} on "
+        f"{counted(resolved.world_size, 'rank')}, then a baseline run; results go to {out}"
     )
-    for fault in merged.faults.planned:
+    for fault in resolved.faults.planned:
         print_line(f"  {fault}")
     with raise_on_sigint():
-        trial = run_chaos_test(merged, ChaosLimits(most_gap_s, most_pause_s, most_points), out)
-    if trial.interrupted:
+        result = run_chaos_test(resolved, ChaosLimits(max_gap_s, max_pause_s, max_points), out)
+    if result.interrupted:
         return INTERRUPTED
-    _print(trial, out)
-    return 0 if trial.holds else 1
+    _print_result(result, out)
+    return 0 if result.holds else 1
 
 
-def _for_train(given: TrialSettings) -> Settings:
-    if given.samples is not None or given.epochs is not None:
-        raise ConfigurationError("lasgd chaos trains for a time: give --seconds, not --samples or --epochs.")
-    chosen = given.model_dump(include={*TrialSettings.__annotations__, *given.model_fields_set})
-    return Settings.model_validate(chosen | {"seconds": given.seconds or SECONDS})
+def _to_train_settings(settings: ChaosSettings) -> Settings:
+    if settings.samples is not None or settings.epochs is not None:
+        raise ConfigurationError("lasgd chaos needs a time budget: give --seconds, not --samples or --epochs.")
+    values = settings.model_dump(include={*ChaosSettings.__annotations__, *settings.model_fields_set})
+    return Settings.model_validate(values | {"seconds": settings.seconds or DEFAULT_SECONDS})
 
 
-def _drawn(settings: Settings, number: int, kinds: str) -> FaultPlan:
+def _draw_faults(settings: Settings, number: int, kinds: str) -> FaultPlan:
     if number < 1:
-        raise ConfigurationError(f"--number: a trial needs at least one fault, got {number}.")
-    named = [kind.strip() for kind in kinds.split(",")]
-    for kind in named:
+        raise ConfigurationError(f"--number: at least one fault is required, got {number}.")
+    kind_names = [kind.strip() for kind in kinds.split(",")]
+    for kind in kind_names:
         if kind not in KINDS:
             raise unknown("--kinds:", kind, KINDS)
     seconds = settings.seconds or 0.0
@@ -122,16 +118,16 @@ def _drawn(settings: Settings, number: int, kinds: str) -> FaultPlan:
         settings.seed,
         settings.world_size,
         number,
-        seconds * PLANNED_SHARE,
-        kinds=cast(list[FaultKind], named),
+        seconds * FAULT_WINDOW_FRACTION,
+        kinds=cast(list[FaultKind], kind_names),
         lasts_s=lasts_s,
         settle_s=settle_s,
     )
 
 
-def _print(trial: ChaosResult, out: Path) -> None:
-    table = Table("", "found", "expected", "", box=None, pad_edge=False)
-    for each in trial.checks:
-        table.add_row(each.claim, each.found, each.expected, "holds" if each.holds else "[red]does not hold[/red]")
+def _print_result(result: ChaosResult, out: Path) -> None:
+    table = Table("", "measured", "expected", "", box=None, pad_edge=False)
+    for row in result.checks:
+        table.add_row(row.claim, row.found, row.expected, "passed" if row.holds else "[red]failed[/red]")
     EscapingConsole().print(table)
-    print_line(f"{'everything holds' if trial.holds else 'not everything holds'}; see {out / FILE}")
+    print_line(f"{'all checks passed' if result.holds else 'some checks failed'}; see {out / FILE}")

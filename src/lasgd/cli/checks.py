@@ -1,8 +1,9 @@
-"""Checks of the settings that run before anything is started or written."""
+"""Validates the settings of a command before any process is started or any file is written."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Literal
 
 from lasgd.errors import ConfigurationError
 from lasgd.processes.output import print_line
@@ -10,47 +11,54 @@ from lasgd.processes.signals import raise_on_sigint
 from lasgd.recipe.settings import BUILT_IN_MODELS, Settings, SimulationSettings
 
 
-def check(settings: Settings) -> None:
-    """Raises ConfigurationError for options that cannot work, alone or together."""
+def check_settings(settings: Settings, launcher: Literal["local", "torchrun"] | None = None) -> None:
+    """Raises ConfigurationError for invalid or conflicting options, and for those that `launcher` does not support."""
     settings.condition.check(settings.world_size)
     settings.faults.check(settings.world_size)
 
-    from lasgd.core import merge
     from lasgd.recipe.setup import budget, make_algorithm
 
     if settings.samples is not None:
         budget(settings, None)
-    algorithm = make_algorithm(settings)
-    merge.check(settings.merge)
-    if settings.elastic and not algorithm.supports_elastic:
-        raise ConfigurationError(f"--elastic: {algorithm.name} needs the same ranks to its end. Use --algorithm lasgd")
-    if settings.elastic and settings.condition.round_s is not None:
-        raise ConfigurationError("--elastic: rounds of a fixed length, round=, are emulated only where all ranks stay.")
-    if settings.min_ranks > 1 and not settings.elastic:
-        raise ConfigurationError("--min-ranks: ranks can only become fewer in an elastic run. Add --elastic")
-    if settings.max_restarts and not settings.elastic:
-        raise ConfigurationError("--max-restarts: a lost rank can be replaced only in an elastic run. Add --elastic")
+    _check_elastic_options(settings, make_algorithm(settings).supports_elastic, launcher)
+    if launcher == "torchrun" and settings.faults:
+        raise ConfigurationError("--faults works only if lasgd train starts the ranks itself, without torchrun.")
+    if launcher == "local" and any(fault.kind == "cut" for fault in settings.faults.planned):
+        from lasgd.lab.emulation.network_namespaces import namespaces_unavailable_reason
 
-
-def check_faults(settings: Settings) -> None:
-    """Raises ConfigurationError for faults that the ranks of `lasgd train` on this machine cannot meet with."""
-    from lasgd.lab.emulation import network_namespaces as links
-
-    kinds = {fault.kind for fault in settings.faults.planned}
-    if "join" in kinds and not settings.elastic:
-        raise ConfigurationError("--faults: join: the ranks of this run are fixed when it starts. Add --elastic")
-    if "cut" in kinds:
-        why_not = links.namespaces_unavailable_reason(settings.condition.latency_s, settings.world_size)
+        reason = namespaces_unavailable_reason(settings.condition.latency_s, settings.world_size)
         if settings.condition.bandwidth_bytes_per_s is None:
-            why_not = "the ranks share the loopback. Give them links: --condition link=1gbit"
-        if why_not is not None:
-            raise ConfigurationError(f"--faults: cut: there are no links that could be cut: {why_not}")
+            reason = "the ranks share the loopback interface. Add --condition link=1gbit"
+        if reason is not None:
+            raise ConfigurationError(f"--faults: cut: there are no emulated links to cut: {reason}")
+
+
+def _check_elastic_options(settings: Settings, supports_elastic: bool, launcher: str | None) -> None:
+    """Raises ConfigurationError for options that require --elastic or conflict with it."""
+    if settings.elastic:
+        message = "--elastic and --join cannot be combined with {}."
+        conflicts = {
+            f"--algorithm {settings.algorithm}, which needs a fixed set of ranks": not supports_elastic,
+            "--nodes or --within-node sync": settings.nodes is not None,
+            "round= in --condition": settings.condition.round_s is not None,
+            "torchrun. For several hosts, see `lasgd lighthouse --help`": launcher == "torchrun",
+        }
+    else:
+        message = "{} requires an elastic run. Add --elastic"
+        conflicts = {
+            "--min-ranks": settings.min_ranks > 1,
+            "--max-restarts": settings.max_restarts,
+            "--faults: join": launcher == "local" and any(fault.kind == "join" for fault in settings.faults.planned),
+        }
+    for option, is_present in conflicts.items():
+        if is_present:
+            raise ConfigurationError(message.format(option))
 
 
 def check_data_and_model(settings: Settings) -> None:
-    """Opens data and model once before the ranks do, which also unpacks an archive only once.
+    """Opens a custom dataset and builds a custom model once, so that errors appear before the ranks start.
 
-    Raises ConfigurationError, DataError. Skips the included data and models, which cannot be wrong, to save time.
+    This also unpacks a dataset archive. Raises ConfigurationError or DataError.
     """
     if settings.model not in BUILT_IN_MODELS:
         from lasgd.recipe.models import build_model
@@ -64,29 +72,22 @@ def check_data_and_model(settings: Settings) -> None:
         from lasgd.recipe.data.dataset import open_data
 
         if Path(settings.data).is_file():
-            print_line(f"opening {settings.data}; the first time, this unpacks the archive")
-        with raise_on_sigint():  # so that Ctrl-C removes a half unpacked archive
+            print_line(f"opening {settings.data}; the archive is unpacked on first use")
+        with raise_on_sigint():  # so that Ctrl-C removes a partially unpacked archive
             open_data(settings.data, settings.image_size, settings.augmentation)
 
 
 def check_simulation(settings: SimulationSettings) -> None:
-    """Checks settings, data, model, cluster and memory of a run in virtual time. Raises LasgdError."""
-    check(settings)
-    from lasgd.lab.simulator.recipe_setup import (
-        DEFAULT_STEP_S,
-        build_cluster_models,
-        build_simulation,
-        check_memory,
-        default_step_time,
-        load_workload,
-    )
+    """Validates the options, dataset, model, cluster and memory requirements of a simulation. Raises LasgdError."""
+    check_settings(settings)
+    from lasgd.lab.simulator import recipe_setup
 
-    check_memory(settings.world_size)
+    recipe_setup.check_memory(settings.world_size)
     if settings.model_bytes is None:
-        build_cluster_models(settings, DEFAULT_STEP_S)
+        recipe_setup.build_cluster_models(settings, recipe_setup.DEFAULT_STEP_S)
         check_data_and_model(settings)
         return
     if not settings.no_gradients:
         raise ConfigurationError("--model-bytes works only with --no-gradients, because gradients need a model.")
-    subject = load_workload(settings)
-    build_simulation(settings, subject, default_step_time(settings, subject).seconds)
+    workload = recipe_setup.load_workload(settings)
+    recipe_setup.build_simulation(settings, workload, recipe_setup.default_step_time(settings, workload).seconds)

@@ -1,4 +1,4 @@
-"""The settings of a run, put together from the resumed run, the config file and the command line."""
+"""Resolves the settings of a run from the command line, a config file, a preset and the run being resumed."""
 
 from __future__ import annotations
 
@@ -6,9 +6,8 @@ import os
 import tomllib
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Any, TypeVar
 
-from cyclopts import Group, Parameter
 from pydantic import ValidationError
 
 from lasgd.errors import ConfigurationError, unknown
@@ -17,28 +16,13 @@ from lasgd.recipe import presets
 from lasgd.recipe.settings import MAY_DIFFER, Settings, option
 from lasgd.run_folder.records import read_json
 
-Kind = TypeVar("Kind", bound=Settings)
-
-FILES = Group("Files", sort_key=1)
-_CONFIG = "TOML file with settings, such as batch-size = 64. Options on the command line take precedence."
-ConfigFile = Annotated[Path | None, Parameter(group=FILES, help=_CONFIG)]
-"""The option --config, which is the same for all commands."""
-
-_PRESET = (
-    "Settings by name: `imagenet` trains ResNet-50 as is usual today (docs/how-to/imagenet.md). Options and --config take "
-    "precedence."
-)
-PresetName = Annotated[str | None, Parameter(group=FILES, help=_PRESET)]
-"""The option --preset."""
+SettingsT = TypeVar("Kind", bound=Settings)
 
 _BUDGETS = ("samples", "epochs", "seconds")
 
 
-def read_config(path: Path, kind: type[Settings] = Settings) -> dict[str, Any]:
-    """The settings in a TOML file, whose keys are named like the options, without the leading dashes.
-
-    Raises ConfigurationError for a file that cannot be read or is not TOML, and for a key that is not a setting.
-    """
+def read_config(path: Path, schema: type[Settings] = Settings) -> dict[str, Any]:
+    """Reads settings from a TOML file whose keys are option names. Raises ConfigurationError if it is invalid."""
     try:
         with open(path, "rb") as file:
             values = tomllib.load(file)
@@ -46,113 +30,111 @@ def read_config(path: Path, kind: type[Settings] = Settings) -> dict[str, Any]:
         raise ConfigurationError(f"--config: {path} cannot be read: {error.strerror or error}.") from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise ConfigurationError(f"--config: {path} is not a TOML file: {error}.") from error
-    return check_keys(values, f"{path}: config key", kind)
+    return check_keys(values, f"{path}: config key", schema)
 
 
-def check_keys(values: Mapping[str, Any], what: str, kind: type[Settings] = Settings) -> dict[str, Any]:
-    """Returns `values` by field name. Their keys may be spelt with - or _.
-
-    Raises ConfigurationError for a key that is not a setting, and for a setting that is given in both spellings.
-    """
+def check_keys(values: Mapping[str, Any], context: str, schema: type[Settings] = Settings) -> dict[str, Any]:
+    """Returns `values` keyed by field name (- becomes _). Raises ConfigurationError for unknown or repeated keys."""
     settings = {}
     for key, value in values.items():
         field = key.replace("-", "_")
-        if field not in kind.model_fields:
-            raise unknown(what, key, (name.replace("_", "-") for name in kind.model_fields))
+        if field not in schema.model_fields:
+            raise unknown(context, key, (name.replace("_", "-") for name in schema.model_fields))
         if field in settings:
-            raise ConfigurationError(f"{what} {field.replace('_', '-')!r} is given twice, with - and with _. Keep one.")
+            raise ConfigurationError(
+                f"{context} {field.replace('_', '-')!r} is given twice, with - and with _. Keep one."
+            )
         settings[field] = value
     return settings
 
 
-def combine(
-    given: Mapping[str, Any], config: Mapping[str, Any], stored: Kind | None = None, kind: type[Kind] = Settings
-) -> Kind:
-    """The settings of a run: `given` on the command line, else from the `config` file, else as the resumed run's.
+def combine_settings(
+    cli_values: Mapping[str, Any],
+    config: Mapping[str, Any],
+    stored: SettingsT | None = None,
+    schema: type[SettingsT] = Settings,
+) -> SettingsT:
+    """Returns the settings in which `cli_values` overrides `config`, on top of the `stored` ones of a resumed run.
 
-    A budget on the command line (`samples`, `epochs` or `seconds`) replaces the config file's, whichever that is.
-    Raises ConfigurationError for values that differ from the resumed run's, except for settings in MAY_DIFFER.
+    Raises ConfigurationError if a value differs from the resumed run's and is not allowed to change.
     """
-    values = _over(config, given)
-    wanted = validated(values, kind)
+    values = _override(config, cli_values)
+    requested = validate_settings(values, schema)
     if stored is None:
-        return wanted
+        return requested
     for name in values:
-        before, now = getattr(stored, name), getattr(wanted, name)
-        if before != now and name not in MAY_DIFFER:
+        old, new = getattr(stored, name), getattr(requested, name)
+        if old != new and name not in MAY_DIFFER:
             raise ConfigurationError(
-                f"{option(name)}: {now} differs from the resumed run's {before}. A resumed run keeps its settings: "
-                "leave the option out, or start a new run."
+                f"{option(name)}: {new} differs from the resumed run's {old}. A resumed run keeps its settings: "
+                "omit the option, or start a new run."
             )
     if ":" in stored.model and "model" not in values:  # a run folder must not be able to choose the code that runs
         raise ConfigurationError(
             f"--resume: resuming this run imports and calls {stored.model!r}. If you trust that code, repeat it with "
             "--model."
         )
-    return stored.model_copy(update={name: getattr(wanted, name) for name in values if name in MAY_DIFFER})
+    return stored.model_copy(update={name: getattr(requested, name) for name in values if name in MAY_DIFFER})
 
 
-def _over(first: Mapping[str, Any], then: Mapping[str, Any]) -> dict[str, Any]:
-    """The values of `first` and `then`, which take precedence; so does their budget, whichever that is."""
-    has_budget = any(name in then for name in _BUDGETS)
-    return {name: value for name, value in first.items() if not (has_budget and name in _BUDGETS)} | dict(then)
+def _override(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Merges two dicts of settings. Any budget (samples, epochs or seconds) in `overrides` replaces that in `base`."""
+    has_budget = any(name in overrides for name in _BUDGETS)
+    return {name: value for name, value in base.items() if not (has_budget and name in _BUDGETS)} | dict(overrides)
 
 
-def merged(
-    given: Settings | None,
+def resolve_settings(
+    cli_values: Settings | None,
     config: Path | None,
-    stored: Kind | None = None,
-    kind: type[Kind] = Settings,
+    stored: SettingsT | None = None,
+    schema: type[SettingsT] = Settings,
     preset: str | None = None,
     joins: bool = False,
-) -> Kind:
-    """`combine` for a command's own arguments: the settings from its options, if any, the path of a config file, and
-    the name of a preset. `joins`: the command joins a run, of whose ranks it knows only its own.
+) -> SettingsT:
+    """Returns a command's settings from its options, config file and preset, in decreasing order of precedence.
 
-    A resumed run keeps its settings, so a preset changes nothing there.
+    `stored` has the settings of a resumed run, in which case the preset is ignored. `joins` is true for --join, where
+    the total number of ranks is unknown. Raises ConfigurationError.
     """
-    options = {} if given is None else given.model_dump(exclude_unset=True)
-    values = {} if config is None else read_config(config, kind)
+    options = {} if cli_values is None else cli_values.model_dump(exclude_unset=True)
+    values = {} if config is None else read_config(config, schema)
     if preset is not None and stored is None:
-        chosen = validated(_over(values, options), kind).model_dump(exclude_unset=True)
-        environment = os.environ if "RANK" in os.environ else {}  # else there is no launcher
-        values = _over(presets.resolve_preset(preset, chosen, environment, joins), values)
-    return combine(options, values, stored, kind)
+        explicit = validate_settings(_override(values, options), schema).model_dump(exclude_unset=True)
+        environment = os.environ if "RANK" in os.environ else {}  # RANK is set by torchrun
+        values = _override(presets.resolve_preset(preset, explicit, environment, joins), values)
+    return combine_settings(options, values, stored, schema)
 
 
-def read_stored(folder: Path) -> Settings:
-    """The settings of the run in `folder`. Raises ConfigurationError if there is none that can be resumed."""
+def read_resumed_settings(folder: Path) -> Settings:
+    """Reads the settings of the run in `folder`. Raises ConfigurationError if the run cannot be resumed."""
     if not folder.is_dir():
         raise ConfigurationError(f"--resume: {folder} is not a folder.")
     path = folder / "settings.json"
     try:
         values = read_json(path)
         if not isinstance(values, dict):
-            raise ConfigurationError(f"{path} does not hold settings.")
+            raise ConfigurationError(f"{path} does not contain settings.")
         if {"network", "compute"} <= values.keys():
             raise ConfigurationError(
                 f"the run in {folder} was simulated, and a simulation cannot be resumed. Start a new one with "
                 "lasgd simulate."
             )
-        stored = validated(check_keys(values, f"{path}: setting"))
-        return stored.model_copy(update={"faults": FaultPlan()})  # they have happened, and may be why it is resumed
+        stored = validate_settings(check_keys(values, f"{path}: setting"))
+        return stored.model_copy(update={"faults": FaultPlan()})  # do not inject the same faults again
     except ConfigurationError as error:
         raise ConfigurationError(f"--resume: {error}") from error
 
 
-def validated(values: Mapping[str, Any], kind: type[Kind] = Settings) -> Kind:
-    """Settings of `kind` from `values` of the right types: neither "32" nor true is a number.
-
-    Raises ConfigurationError with one line per problem.
-    """
+def validate_settings(values: Mapping[str, Any], schema: type[SettingsT] = Settings) -> SettingsT:
+    """Builds settings from `values` without type coercion. Raises ConfigurationError with one line per problem."""
     try:
-        return kind.model_validate(dict(values), strict=True)
+        return schema.model_validate(dict(values), strict=True)
     except ValidationError as error:
-        raise ConfigurationError("\n".join(problems(error))) from error
+        raise ConfigurationError("\n".join(format_validation_error(error))) from error
 
 
-def problems(error: ValidationError) -> list[str]:
-    """One line per problem, such as `--lr: must be greater than 0, got -0.1`."""
+def format_validation_error(error: ValidationError) -> list[str]:
+    """Formats a pydantic error as one line per option, such as `--lr: must be greater than 0, got -0.1`."""
     by_option: dict[str, tuple[list[str], Any]] = {}
     for problem in error.errors():
         name = option(str(problem["loc"][0])) if problem["loc"] else ""
@@ -162,12 +144,12 @@ def problems(error: ValidationError) -> list[str]:
         if requirement not in requirements:
             requirements.append(requirement)
     return [
-        f"{name}: {_alternatives(requirements)}, got {value}" if name else _alternatives(requirements)
+        f"{name}: {_join_alternatives(requirements)}, got {value}" if name else _join_alternatives(requirements)
         for name, (requirements, value) in by_option.items()
     ]
 
 
-def _alternatives(requirements: Iterable[str]) -> str:
-    """Joins the requirements of a union's members: `must be 'auto' or a valid integer`."""
+def _join_alternatives(requirements: Iterable[str]) -> str:
+    """Joins the validation messages for a union type, as in `must be 'auto' or a valid integer`."""
     first, *others = requirements
     return " or ".join([first, *(other.removeprefix("must be ") for other in others)])

@@ -1,17 +1,16 @@
-"""The command `lasgd doctor`, which says what is wrong before a run does."""
+"""The `lasgd doctor` command, which diagnoses problems of a host and its network before a run."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterable
+from contextlib import closing
 from pathlib import Path
-from typing import Annotated
 
-from cyclopts import Parameter
 from rich.text import Text
 
-from lasgd.diagnostics.finding import Finding
-from lasgd.diagnostics.host_checks import findings
+from lasgd.cli.lighthouse import print_remote_command
+from lasgd.diagnostics.host_checks import CheckResult, check_host
 from lasgd.errors import ConfigurationError
 from lasgd.network.secret import Secret
 from lasgd.processes.console import EscapingConsole
@@ -20,95 +19,85 @@ from lasgd.processes.signals import raise_on_sigint
 
 HELP = (
     "Check this host, and the network between hosts.\n\n"
-    "Without arguments the command looks at this host alone. For runs on several hosts, start it with --listen on one "
-    "of them, and then on each of the others the command that it prints. The exit code is 0 if nothing is wrong."
+    "Without arguments, only this host is checked. For a multi-host run, start it with --listen on one host, and run "
+    "the command that it prints on each of the others. The exit code is 0 if no check fails."
 )
 
-_HOST = "HOST:PORT of the host on which `lasgd doctor --listen` runs."
-_LISTEN = "Wait for other hosts, until Ctrl-C."
-_PORT = "The port at which hosts meet."
-_OUT = "The folder for runs, whose disk is looked at."
-
-LISTEN_S = 600.0
-"""Longest wait for the next visitor."""
+DEFAULT_PORT = 29500
+LISTEN_TIMEOUT_S = 600.0
 
 
 def doctor(
-    host: Annotated[str | None, Parameter(help=_HOST)] = None,
-    /,
-    *,
-    listen: Annotated[bool, Parameter(help=_LISTEN)] = False,
-    port: Annotated[int, Parameter(help=_PORT)] = 29500,
-    out: Annotated[Path, Parameter(help=_OUT)] = Path("runs"),
+    host: str | None = None, /, *, listen: bool = False, port: int = DEFAULT_PORT, out: Path = Path("runs")
 ) -> int:
-    """Returns the exit code. Raises ConfigurationError."""
-    if host is not None and listen:
-        raise ConfigurationError("--listen is for the host that the others visit; leave either it or HOST:PORT out")
-    there = None if host is None else _checked(host)
-    secret = None if there is None else _secret(there)
-    is_healthy = show(findings(out))
-    if there is not None and secret is not None:
-        from lasgd.diagnostics.network_checks import visit
+    """Runs `lasgd doctor` and returns its exit code.
 
-        print_line(f"\nbetween this host and {there}")
-        is_healthy &= show(visit(there, secret))
+    Args:
+        host: HOST:PORT at which `lasgd doctor --listen` is running.
+        listen: Accept checks from other hosts until Ctrl-C.
+        port: Port to listen on. Use the rendezvous port of your runs.
+        out: Folder whose disk is checked.
+    """
+    if host is not None and listen:
+        raise ConfigurationError("give either --listen or HOST:PORT, not both")
+    address = None if host is None else _normalize_address(host)
+    secret = None if address is None else Secret.from_environment()
+    if address is not None and secret is None:
+        raise ConfigurationError(
+            f"LASGD_SECRET is not set; copy the whole command that `lasgd doctor --listen` prints at {address}"
+        )
+    is_healthy = print_results(check_host(out))
+    if address is not None and secret is not None:
+        from lasgd.diagnostics.network_checks import check_network
+
+        print_line(f"\nbetween this host and {address}")
+        is_healthy &= print_results(check_network(address, secret))
     if listen:
         is_healthy &= _listen(port)
     return 0 if is_healthy else 1
 
 
-def show(found: Iterable[Finding]) -> bool:
-    """Prints each finding as soon as it is there. Returns whether nothing is wrong."""
+def print_results(results: Iterable[CheckResult]) -> bool:
+    """Prints each check result as it arrives. Returns True if none is an error."""
     console, is_healthy = EscapingConsole(highlight=False), True
-    for finding in found:
-        is_healthy &= not finding.is_wrong
-        word, style = (
-            ("wrong", "bold red") if finding.is_wrong else ("note", "yellow") if finding.remedy else ("ok", "green")
+    for result in results:
+        is_healthy &= not result.is_error
+        label, style = (
+            ("error", "bold red") if result.is_error else ("note", "yellow") if result.remedy else ("ok", "green")
         )
-        console.print(Text.assemble((f"{word:<6}", style), f"{finding.about}: {finding.found}"), soft_wrap=True)
-        if finding.remedy:
-            console.print(Text(f"      -> {finding.remedy}"), soft_wrap=True)
+        console.print(Text.assemble((f"{label:<6}", style), f"{result.topic}: {result.detail}"), soft_wrap=True)
+        if result.remedy:
+            console.print(Text(f"      -> {result.remedy}"), soft_wrap=True)
     return is_healthy
 
 
 def _listen(port: int) -> bool:
-    """Meets visitors until Ctrl-C, or until nobody has come for long. Returns whether nothing was wrong with them."""
-    from lasgd.diagnostics.network_checks import Listener, ports
+    """Serves network checks for other hosts until Ctrl-C or an idle timeout. Returns True if none failed."""
+    from lasgd.diagnostics.network_checks import NetworkCheckServer, ephemeral_ports
 
-    given, is_healthy = Secret.from_environment(), True
-    secret = given or Secret.generate()
-    with raise_on_sigint(), Listener(secret, port) as listener:
-        variables = "" if given else secret.shell_prefix()
-        print_line(f"\nRun on each of the other hosts{', with the same secret' if given else ''}:\n")
-        print_line(f"    {variables}lasgd doctor {listener.address}\n")
-        print_line(f"TCP connections to the ports {port} and {ports()} must be let in on every host. Ctrl-C ends this.")
+    secret, is_healthy = Secret.from_environment() or Secret.generate(), True
+    with raise_on_sigint(), closing(NetworkCheckServer(secret, port)) as server:
+        print_line("")
+        print_remote_command(f"lasgd doctor {server.address}", secret)
+        print_line(f"Every host must accept TCP connections on ports {port} and {ephemeral_ports()}. Stop with Ctrl-C.")
         try:
-            while (visitor := listener.wait_visitor(LISTEN_S)) is not None:
-                name, found = visitor
+            while (client := server.wait_client(LISTEN_TIMEOUT_S)) is not None:
+                name, results = client
                 print_line(f"\n{name}, {time.strftime('%H:%M:%S')}")
-                is_healthy &= show(found)
-            print_line(f"nobody has come for {LISTEN_S / 60:.0f} minutes")
+                is_healthy &= print_results(results)
+            print_line(f"no host has connected for {LISTEN_TIMEOUT_S / 60:.0f} minutes")
         except KeyboardInterrupt:
             print_line("")
     return is_healthy
 
 
-def _checked(host: str) -> str:
-    """`host:port`; without a port, the usual one is meant."""
+def _normalize_address(host: str) -> str:
+    """Validates HOST or HOST:PORT and returns HOST:PORT, adding the default port if necessary."""
     name, colon, port = host.rpartition(":")
     if not colon or host.endswith("]"):
-        name, port = host, "29500"
+        name, port = host, str(DEFAULT_PORT)
     if not name or not port.isdecimal() or not 0 < int(port) < 2**16:
         raise ConfigurationError(
             f"{host!r} should be HOST:PORT, as `lasgd doctor --listen` prints it on the other host"
         )
     return f"{name}:{port}"
-
-
-def _secret(address: str) -> Secret:
-    secret = Secret.from_environment()
-    if secret is None:
-        raise ConfigurationError(
-            f"LASGD_SECRET is not set; copy the whole command that `lasgd doctor --listen` prints at {address}"
-        )
-    return secret

@@ -1,4 +1,4 @@
-"""Which ranks of `lasgd train` train together, because they are on one node."""
+"""Resolves --nodes and --within-node, which group the ranks of a node into one synchronous (DDP) replica."""
 
 from __future__ import annotations
 
@@ -8,102 +8,99 @@ from lasgd.errors import ConfigurationError, counted
 from lasgd.recipe.settings import Settings, SimulationSettings
 
 
-def with_nodes(settings: Settings, environment: Mapping[str, str], resumes: bool = False) -> Settings:
-    """The settings with the final number of nodes whose ranks wait for each other; None if nobody waits.
+def resolve_nodes(settings: Settings, environment: Mapping[str, str], resumes: bool = False) -> Settings:
+    """Returns the settings with the final value of `nodes`, which is None if every rank is a separate replica.
 
-    Under torchrun the `environment` tells how many ranks each node has. A run that `resumes` keeps what it had. Raises
-    ConfigurationError.
+    `environment` has torchrun's variables, if any. A resumed run keeps its grouping. Raises ConfigurationError.
     """
-    chooses = settings.within_node == "auto" and (settings.nodes is None or resumes)
-    if chooses and settings.nodes is None and (resumes or not _have_several_gpus(settings, environment)):
+    is_automatic = settings.within_node == "auto" and (settings.nodes is None or resumes)
+    if is_automatic and settings.nodes is None and (resumes or not _is_multi_gpu_cluster(settings, environment)):
         return settings
     if settings.within_node == "async":
         if settings.nodes is not None:
-            raise ConfigurationError(
-                "--nodes: with --within-node async nobody waits for anybody. Leave one of them out"
-            )
+            raise ConfigurationError("--nodes cannot be combined with --within-node async")
         return settings
-    ranks, nodes = settings.world_size, settings.nodes or _nodes_of_torchrun(settings.world_size, environment)
+    ranks, nodes = settings.world_size, settings.nodes or _count_torchrun_nodes(settings.world_size, environment)
     if nodes < 2:
         raise ConfigurationError(
-            "--within-node sync: all ranks are on one node, so there is nothing to average. Say for how many nodes "
-            "they stand, as in --nodes 2, or train with --algorithm sync_sgd"
+            "--within-node sync: all ranks are on one node, so there is nothing to average. Split them into "
+            "nodes, as in --nodes 2, or train with --algorithm sync_sgd"
         )
-    _checked(settings, nodes)
+    _check_divisible(settings, nodes)
     if settings.algorithm != "lasgd":
         raise ConfigurationError(
-            f"--nodes: {settings.algorithm} averages single ranks. Use --algorithm lasgd, or --within-node async"
+            f"--nodes: {settings.algorithm} does not support nodes. Use --algorithm lasgd, or --within-node async"
         )
-    if settings.elastic:
-        raise ConfigurationError("--elastic, --join: single ranks come and go, not nodes. Leave them out, or --nodes")
     if settings.condition.round_s is not None:
-        raise ConfigurationError("--nodes: rounds of a fixed length, round=, are emulated only for single ranks")
+        raise ConfigurationError("--nodes: round= in --condition cannot be emulated for nodes")
     if settings.condition.bandwidth_bytes_per_s is not None and "RANK" in environment:
-        raise ConfigurationError("--nodes: under torchrun links cannot be emulated. Leave link= out of --condition")
+        raise ConfigurationError("--nodes: under torchrun links cannot be emulated. Remove link= from --condition")
     if any(fault.kind == "cut" for fault in settings.faults.planned):
-        raise ConfigurationError("--faults: cut: it separates single ranks, not nodes. Leave out one of the two")
+        raise ConfigurationError("--faults: cut: network partitions cannot be combined with --nodes")
     if ranks > nodes:
-        # What nobody has asked for gives way if machines differ.
-        return settings.model_copy(update={"nodes": nodes, "within_node": "auto" if chooses else "sync"})
+        # "auto" lets the ranks fall back to independent replicas if the machines turn out to differ.
+        return settings.model_copy(update={"nodes": nodes, "within_node": "auto" if is_automatic else "sync"})
     if settings.nodes is not None and settings.within_node == "sync":
-        raise ConfigurationError("--within-node sync: nodes of one rank have nobody to wait for. Leave it out")
+        raise ConfigurationError("--within-node sync: each node has only one rank. Omit the option")
     return settings.model_copy(update={"nodes": None})
 
 
-def with_a_rank_for_each_node(settings: SimulationSettings) -> SimulationSettings:
-    """The settings of a simulation in which one rank stands for each node, and takes all the samples of its ranks.
-
-    Raises ConfigurationError.
-    """
+def collapse_nodes(settings: SimulationSettings) -> SimulationSettings:
+    """Returns simulation settings in which each node is one rank with the combined batch size of the node."""
     if settings.nodes is None:
         return settings
     if "nodes=" in (settings.network or ""):
         raise ConfigurationError(
             "--nodes: one rank is simulated for each node, so --network describes the links between nodes, as in "
-            "--network 25gbit. Leave its nodes= out, or --nodes"
+            "--network 25gbit. Remove either its nodes= or --nodes"
         )
-    ranks, nodes = settings.world_size, _checked(settings, settings.nodes)
+    ranks, nodes = settings.world_size, _check_divisible(settings, settings.nodes)
     return settings.model_copy(
         update={"ranks": nodes, "nodes": None, "batch_size": settings.batch_size * (ranks // nodes)}
     )
 
 
-def refuse_nodes(settings: Settings) -> None:
-    """Raises ConfigurationError where a command that knows only single ranks is given nodes."""
+def reject_nodes(settings: Settings) -> None:
+    """Raises ConfigurationError if --nodes or --within-node sync is set, for commands that do not support them."""
     if settings.nodes is not None or settings.within_node == "sync":
         raise ConfigurationError(
-            "--nodes and --within-node sync are for lasgd train and lasgd simulate. Here let one rank stand for a "
-            "node, with its whole batch"
+            "--nodes and --within-node sync work only with lasgd train and lasgd simulate. Use one rank per node "
+            "with the batch size of the whole node"
         )
 
 
-def _checked(settings: Settings, nodes: int) -> int:
-    """`nodes`, if the ranks can be divided among them. Raises ConfigurationError."""
+def _check_divisible(settings: Settings, nodes: int) -> int:
+    """Returns `nodes`. Raises ConfigurationError if the world size is not a multiple of it."""
     if settings.world_size % nodes:
         raise ConfigurationError(
             f"--nodes {nodes}: {counted(settings.world_size, 'rank')} cannot be divided among them equally. Each rank "
-            "averages with those in its place on other nodes, so start as many on every node"
+            "averages with the same local rank on other nodes, so start the same number on every node"
         )
     return nodes
 
 
-def _have_several_gpus(settings: Settings, environment: Mapping[str, str]) -> bool:
-    """Whether torchrun has started several ranks on each of several nodes, and each rank has a GPU."""
-    local = int(environment.get("LOCAL_WORLD_SIZE") or 1)
-    if local < 2 or local >= settings.world_size or settings.device == "cpu" or settings.algorithm != "lasgd":
+def _is_multi_gpu_cluster(settings: Settings, environment: Mapping[str, str]) -> bool:
+    """Returns whether torchrun started several ranks on each of several nodes, with one GPU per rank."""
+    local_ranks = int(environment.get("LOCAL_WORLD_SIZE") or 1)
+    if (
+        local_ranks < 2
+        or local_ranks >= settings.world_size
+        or settings.device == "cpu"
+        or settings.algorithm != "lasgd"
+    ):
         return False
-    if settings.world_size % local:  # machines differ, so each rank trains by itself
+    if settings.world_size % local_ranks:  # machines differ, so each rank is a replica of its own
         return False
     import torch
 
-    return torch.cuda.device_count() >= local
+    return torch.cuda.device_count() >= local_ranks
 
 
-def _nodes_of_torchrun(ranks: int, environment: Mapping[str, str]) -> int:
-    local = int(environment.get("LOCAL_WORLD_SIZE") or ranks)
-    if ranks % local:
+def _count_torchrun_nodes(ranks: int, environment: Mapping[str, str]) -> int:
+    local_ranks = int(environment.get("LOCAL_WORLD_SIZE") or ranks)
+    if ranks % local_ranks:
         raise ConfigurationError(
-            f"--within-node sync: {counted(ranks, 'rank')}, of which {local} are on this node, so other nodes have "
-            "another number. Start as many on every node"
+            f"--within-node sync: {counted(ranks, 'rank')}, of which {local_ranks} are on this node, so other nodes "
+            "have a different number. Start the same number on every node"
         )
-    return ranks // local
+    return ranks // local_ranks

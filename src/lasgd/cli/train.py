@@ -1,24 +1,24 @@
-"""The command `lasgd train`, which starts ranks that train, or is one of them under torchrun."""
+"""The `lasgd train` command, which launches the local ranks or, under torchrun, runs as one rank."""
 
 from __future__ import annotations
 
 import contextlib
 import os
-import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated
 
-from cyclopts import Group, Parameter
+from cyclopts import Parameter
 
-from lasgd.cli import config as sources
-from lasgd.cli.checks import check, check_data_and_model, check_faults
-from lasgd.cli.nodes import with_nodes
+from lasgd.cli.checks import check_data_and_model, check_settings
+from lasgd.cli.config import read_resumed_settings, resolve_settings
+from lasgd.cli.nodes import resolve_nodes
+from lasgd.cli.option_groups import ELASTIC, FLATTEN, OUTPUT, CommonPath, ConfigFile, PresetName
 from lasgd.cli.unexpected_errors import report_unexpected_errors
 from lasgd.errors import ConfigurationError, LasgdError, counted
 from lasgd.network.sockets import parse_address
-from lasgd.processes.output import escape_controls, fail_safe_output, print_line
-from lasgd.processes.rank_process import INTERRUPTED
+from lasgd.processes.output import fail_safe_output, print_error, print_line
+from lasgd.processes.rank_process import INTERRUPTED, record_error
 from lasgd.processes.signals import raise_on_sigint
 from lasgd.recipe.settings import Settings, resume_options, run_name
 from lasgd.run_folder.lock import new_run_path, prepare_run_folder
@@ -30,97 +30,87 @@ HELP = (
     "them. To train on several machines, start it with torchrun, and give every rank the same --out."
 )
 
-_OUT = "Folder for the results, new or empty. Default: runs/DATA-MODEL-ALGORITHM-TIME."
-_TRACKERS = "Where to log the run's figures while it lasts: tensorboard, wandb, or both with a comma between them."
-_JOIN = (
-    "HOST:PORT of a `lasgd lighthouse`. The ranks of this machine then take part in the elastic run that meets there; "
-    "it may have begun long ago."
-)
-_RESUME = (
-    "Folder of an interrupted run. It continues from its newest checkpoint with the same settings, but for --ranks, "
-    "which may be more or fewer."
-)
-
 
 def train(
     *,
-    out: Annotated[Path | None, Parameter(group=sources.FILES, help=_OUT)] = None,
-    resume: Annotated[Path | None, Parameter(group=sources.FILES, help=_RESUME)] = None,
-    config: sources.ConfigFile = None,
-    preset: sources.PresetName = None,
-    trackers: Annotated[str, Parameter(group=sources.FILES, help=_TRACKERS)] = "",
-    join: Annotated[str | None, Parameter(group=sources.FILES, help=_JOIN)] = None,
-    settings: Annotated[Settings | None, Parameter(name="*", group=Group("Settings", sort_key=2))] = None,
+    settings: Annotated[Settings | None, FLATTEN] = None,
+    out: CommonPath = None,
+    resume: CommonPath = None,
+    config: ConfigFile = None,
+    preset: PresetName = None,
+    trackers: Annotated[str, Parameter(group=OUTPUT, show_default=False)] = "",
+    join: Annotated[str | None, Parameter(group=ELASTIC)] = None,
 ) -> int:
-    """Trains, as `HELP` describes, and returns the exit code. Raises LasgdError."""
-    stored = None if resume is None else sources.read_stored(resume)
-    started, rank = _world(os.environ)
-    merged = sources.merged(settings, config, stored, preset=preset, joins=join is not None)
+    """Runs `lasgd train` and returns its exit code.
+
+    Args:
+        out: Run folder for the results, new or empty. Default: runs/DATA-MODEL-ALGORITHM-TIME.
+        resume: Resume from the latest checkpoint in this run folder, with the same settings. --ranks may change.
+        trackers: Experiment trackers to log metrics to, separated by commas: tensorboard, wandb.
+        join: HOST:PORT of a `lasgd lighthouse`. The local ranks join its elastic run, even if that has started.
+    """
+    stored = None if resume is None else read_resumed_settings(resume)
+    torchrun_size, rank = _read_torchrun_environment(os.environ)
+    settings = resolve_settings(settings, config, stored, preset=preset, joins=join is not None)
     if join is not None:
         try:
             parse_address(join)
         except ValueError:
             raise ConfigurationError(f"--join: {join!r} should be HOST:PORT, as `lasgd lighthouse` prints it") from None
-        merged = merged.model_copy(update={"elastic": True})
+        settings = settings.model_copy(update={"elastic": True})
     environment = {} if rank is None else os.environ
-    merged = with_nodes(_with_ranks(merged, stored, started), environment, resumes=stored is not None)
-    check(merged)
-    named = tuple(name.strip() for name in trackers.split(",") if name.strip())
-    if named:
+    settings = resolve_nodes(_resolve_ranks(settings, stored, torchrun_size), environment, resumes=stored is not None)
+    check_settings(settings, "local" if rank is None else "torchrun")
+    tracker_names = tuple(name.strip() for name in trackers.split(",") if name.strip())
+    if tracker_names:
         from lasgd.recording.trackers import check_trackers
 
-        check_trackers(named)
-    if rank is not None and merged.elastic:
-        raise ConfigurationError("--elastic: leave torchrun out. On several hosts, see `lasgd lighthouse --help`.")
+        check_trackers(tracker_names)
     if rank is None:
-        check_faults(merged)
-        check_data_and_model(merged)  # under torchrun each rank does this itself
-    elif merged.faults:
-        raise ConfigurationError("--faults works only where lasgd train starts the ranks itself, without torchrun.")
+        check_data_and_model(settings)  # under torchrun each rank does this itself
     elif out is None and resume is None:
         raise ConfigurationError("under torchrun all ranks need the same run folder: give --out DIR.")
-    out = out or resume or new_run_path(run_name(merged))
-    on_several_hosts = started is not None and int(os.environ.get("LOCAL_WORLD_SIZE") or started) < started
+    out = out or resume or new_run_path(run_name(settings))
+    is_multi_host = (
+        torchrun_size is not None and int(os.environ.get("LOCAL_WORLD_SIZE") or torchrun_size) < torchrun_size
+    )
 
     with contextlib.ExitStack() as stack:
         if rank in (None, 0):
-            stack.enter_context(prepare_run_folder(out, resume, on_several_hosts))
+            stack.enter_context(prepare_run_folder(out, resume, is_multi_host))
+            nodes = "" if settings.nodes is None else f" on {counted(settings.nodes, 'node')}"
             print_line(
-                f"training {merged.model} on {merged.data} with {merged.algorithm}: "
-                f"{counted(merged.world_size, 'rank')}{_on_nodes(merged)}, condition {merged.condition}; "
+                f"training {settings.model} on {settings.data} with {settings.algorithm}: "
+                f"{counted(settings.world_size, 'rank')}{nodes}, condition {settings.condition}; "
                 f"results go to {out}"
             )
         stack.enter_context(report_unexpected_errors(out))
         stack.enter_context(fail_safe_output())
         if rank is None:
-            code = _run_all_ranks(merged, out, resume, named, join)
+            code = _run_all_ranks(settings, out, resume, tracker_names, join)
         else:
-            code = _run_one_rank(merged, out, resume, rank=rank, trackers=named)
+            code = _run_one_rank(settings, out, resume, rank=rank, trackers=tracker_names)
         if code == INTERRUPTED and rank in (None, 0):
-            print(escape_controls(_how_to_go_on(resume_options(merged, out), out, on_several_hosts)), file=sys.stderr)
+            print_error(_resume_hint(resume_options(settings, out), out, is_multi_host))
         return code
 
 
-def _on_nodes(settings: Settings) -> str:
-    return "" if settings.nodes is None else f" on {counted(settings.nodes, 'node')}"
+def _resolve_ranks(settings: Settings, stored: Settings | None, torchrun_size: int | None) -> Settings:
+    """Returns the settings with the final number of ranks. Under torchrun, that is its world size.
 
-
-def _with_ranks(settings: Settings, stored: Settings | None, started: int | None) -> Settings:
-    """The settings with the final number of ranks, which torchrun decides if it has `started` this process.
-
-    Raises ConfigurationError if --ranks disagrees. The `stored` settings of a resumed run may: they give way.
+    Raises ConfigurationError if --ranks differs from it. The number stored by a resumed run is overridden.
     """
-    before = None if stored is None else stored.ranks
-    ranks = started or settings.world_size
-    if settings.ranks not in (None, before, ranks):
+    stored_ranks = None if stored is None else stored.ranks
+    ranks = torchrun_size or settings.world_size
+    if settings.ranks not in (None, stored_ranks, ranks):
         raise ConfigurationError(
-            f"--ranks {settings.ranks} disagrees with torchrun, which started {ranks} (WORLD_SIZE). Leave --ranks out."
+            f"--ranks {settings.ranks} disagrees with torchrun, which started {ranks} (WORLD_SIZE). Omit --ranks."
         )
     return settings.model_copy(update={"ranks": ranks})
 
 
-def _world(environment: Mapping[str, str]) -> tuple[int | None, int | None]:
-    """(world_size, rank) from torchrun's environment variables; (None, None) without torchrun."""
+def _read_torchrun_environment(environment: Mapping[str, str]) -> tuple[int | None, int | None]:
+    """Returns (world size, rank) from torchrun's environment variables, or (None, None) without torchrun."""
     if "RANK" not in environment or "WORLD_SIZE" not in environment:
         return None, None
     try:
@@ -129,8 +119,8 @@ def _world(environment: Mapping[str, str]) -> tuple[int | None, int | None]:
         rank, world_size = -1, 0
     if not 0 <= rank < world_size:
         raise ConfigurationError(
-            f"RANK={environment['RANK']} and WORLD_SIZE={environment['WORLD_SIZE']} in the environment make no sense "
-            "together; expected 0 <= RANK < WORLD_SIZE, as torchrun sets them."
+            f"RANK={environment['RANK']} and WORLD_SIZE={environment['WORLD_SIZE']} in the environment are "
+            "inconsistent; expected 0 <= RANK < WORLD_SIZE, as torchrun sets them."
         )
     return world_size, rank
 
@@ -140,14 +130,12 @@ def _run_all_ranks(
 ) -> int:
     from lasgd.recipe.launcher.launch import launch
 
-    with raise_on_sigint():  # so that Ctrl-C removes an emulated network before and after the supervisor's time
+    with raise_on_sigint():  # so that Ctrl-C removes an emulated network while no supervisor is running
         code = launch(settings, out, resume, trackers=trackers, join=join)
     return 0 if code == INTERRUPTED and is_finished(out) else code  # Ctrl-C came after the end
 
 
 def _run_one_rank(settings: Settings, out: Path, resume: Path | None, *, rank: int, trackers: Sequence[str]) -> int:
-    from lasgd.processes.rank_process import record_error
-
     emulation: LinkEmulation = "none" if settings.condition.bandwidth_bytes_per_s is None else "user space"
     stored = settings.model_dump(mode="json")
     try:
@@ -155,7 +143,7 @@ def _run_one_rank(settings: Settings, out: Path, resume: Path | None, *, rank: i
             write_json_atomically(out / "settings.json", stored)
         from lasgd.recipe.rank import run_rank
 
-        with raise_on_sigint():  # so that Ctrl-C removes a half unpacked archive and shows the cursor again
+        with raise_on_sigint():  # so that Ctrl-C removes a partially unpacked archive and restores the cursor
             return run_rank(settings, out, resume, emulation, trackers)
     except Exception as error:
         record_error(error)  # torchrun shows it
@@ -167,9 +155,9 @@ def _run_one_rank(settings: Settings, out: Path, resume: Path | None, *, rank: i
         raise
 
 
-def _how_to_go_on(options: str, out: Path, on_several_hosts: bool) -> str:
-    if on_several_hosts and has_checkpoint(out, on_several_hosts):
-        return f"interrupted; go on with the same command on each host, but {options} instead of --out"
+def _resume_hint(options: str, out: Path, is_multi_host: bool) -> str:
+    if is_multi_host and has_checkpoint(out, is_multi_host):
+        return f"interrupted; resume with the same command on each host, but {options} instead of --out"
     if has_checkpoint(out):
-        return f"interrupted; go on with: lasgd train {options}"
+        return f"interrupted; resume with: lasgd train {options}"
     return "interrupted before the first checkpoint, so the run cannot be resumed"

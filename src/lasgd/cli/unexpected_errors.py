@@ -1,4 +1,4 @@
-"""Unexpected errors: the message that the user sees, and the file that keeps the traceback."""
+"""Reports unexpected exceptions as a short message, and saves their traceback to a file."""
 
 from __future__ import annotations
 
@@ -13,33 +13,24 @@ from lasgd.errors import LasgdError
 
 @contextlib.contextmanager
 def report_unexpected_errors(out: Path) -> Iterator[None]:
-    """Turns an unexpected error into a LasgdError that says where its traceback is."""
+    """Converts any other exception in the block into a LasgdError, and saves its traceback in `out`/logs."""
     try:
         yield
     except LasgdError:
         raise
     except Exception as error:
-        path = keep_traceback(error, out / "logs")
-        raise LasgdError(surprise(error, path)) from error
+        raise LasgdError(describe_unexpected_error(error, out / "logs")) from error
 
 
-def keep_traceback(error: BaseException, *folders: Path) -> Path | None:
-    """Writes the traceback to a new file in the first of `folders` that can be written to, or among temporary files.
-
-    Returns the file's path, or None if nothing could be written.
-    """
-    for where in (*folders, Path(tempfile.gettempdir())):
+def describe_unexpected_error(error: BaseException, *folders: Path) -> str:
+    """Saves the traceback in the first writable of `folders` or as a temporary file, and returns a message."""
+    message = f"unexpected {type(error).__name__}: {error}. This is a bug in lasgd or in the model; please report it."
+    if isinstance(error, OSError):  # such as a full disk or a resource limit
+        message = f"operating system error: {error}."
+    for folder in (*folders, None):
         with contextlib.suppress(OSError):
-            handle, name = tempfile.mkstemp(prefix="lasgd-traceback-", suffix=".log", dir=where, text=True)
-            with open(handle, "w", encoding="utf-8") as file:
+            descriptor, path = tempfile.mkstemp(prefix="lasgd-traceback-", suffix=".log", dir=folder)
+            with open(descriptor, "w", encoding="utf-8", errors="backslashreplace") as file:
                 file.writelines(traceback.format_exception(error))
-            return Path(name)
-    return None
-
-
-def surprise(error: BaseException, path: Path | None) -> str:
-    """The message for an exception that lasgd does not raise on purpose, with the `path` of its traceback."""
-    if isinstance(error, OSError):  # a full disk or a limit, which is no bug
-        return f"the system refused: {error}." + ("" if path is None else f" Details in {path}")
-    where = "" if path is None else f" Please report it with the traceback in {path}"
-    return f"unexpected {type(error).__name__}: {error}. This is a bug, in lasgd or in a model it was given.{where}"
+            return f"{message} The traceback is in {path}"
+    return message

@@ -1,1 +1,1 @@
-"""Whether this host can take part in a run, and whether hosts reach each other."""
+"""The host and network checks of `lasgd doctor`."""

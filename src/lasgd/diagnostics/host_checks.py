@@ -1,4 +1,4 @@
-"""What may be wrong on this host before a run."""
+"""Checks the local host: package versions, memory, GPUs, network interface, host name, limits, disk and clock."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import shutil
 import socket
 import sys
 import time
+from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
 from pathlib import Path
@@ -15,153 +16,170 @@ from pathlib import Path
 import psutil
 
 import lasgd
-from lasgd.diagnostics.finding import Finding, wrong
 from lasgd.errors import PeerError, counted
 from lasgd.extras import EXTRAS
 from lasgd.network.interfaces import configured_interface, interfaces, is_loopback, local_address
 from lasgd.processes.cores import usable_cores
 
-FREE_MEMORY_BYTES = 0.5e9
-"""What a rank with a small model needs."""
-FREE_DISK_BYTES = 1e9
-OPEN_FILES = 1024
+MIN_FREE_MEMORY_BYTES = 0.5e9  # for one rank with a small model
+MIN_FREE_DISK_BYTES = 1e9
+MIN_OPEN_FILES = 1024
 
 
-def findings(run_folder: Path) -> list[Finding]:
-    """All that is looked at on this host alone. `run_folder` need not exist yet."""
+@dataclass(frozen=True)
+class CheckResult:
+    """The result of one diagnostic check. A remedy without `is_error` is advice that applies only to some setups."""
+
+    topic: str
+    detail: str
+    remedy: str = ""
+    is_error: bool = False
+
+
+def failure(topic: str, detail: str, remedy: str) -> CheckResult:
+    """Returns the result of a failed check, with a one-sentence remedy."""
+    return CheckResult(topic, detail, remedy, is_error=True)
+
+
+def check_host(run_folder: Path) -> list[CheckResult]:
+    """Runs all checks of the local host and returns their results. `run_folder` need not exist yet."""
     return [
-        _versions(),
-        _extras(),
-        _processors(),
-        _gpus(),
-        _interface(),
-        _name(),
-        _open_files(),
-        _disk(run_folder),
-        _clock(),
+        _check_versions(),
+        _check_extras(),
+        _check_memory(),
+        _check_gpus(),
+        _check_interface(),
+        _check_hostname(),
+        _check_open_files(),
+        _check_disk(run_folder),
+        _check_clock(),
     ]
 
 
-def versions() -> dict[str, str]:
-    """The versions that all ranks should share."""
-    found = {"Python": platform.python_version()}
+def package_versions() -> dict[str, str]:
+    """Returns the installed versions of Python, lasgd and torch."""
+    installed = {"Python": platform.python_version()}
     for package in ("lasgd", "torch"):
         try:
-            found[package] = version(package)
+            installed[package] = version(package)
         except PackageNotFoundError:  # on the path, but not installed
-            found[package] = "unknown"
-    return found
+            installed[package] = "unknown"
+    return installed
 
 
-def address_for_others() -> str:
-    """The address at which other hosts probably reach this one; a loopback address if there is no other."""
+def external_address() -> str:
+    """Returns the address at which other hosts probably reach this one, or a loopback address if there is none."""
     address = local_address("", configured_interface())
     if not is_loopback(address):
         return address
-    others = [found for addresses in interfaces().values() for found in addresses if not is_loopback(found)]
-    return next(iter(others), address)
+    candidates = [ip for addresses in interfaces().values() for ip in addresses if not is_loopback(ip)]
+    return next(iter(candidates), address)
 
 
-def name_for_others() -> str:
-    """By which name torchrun tells other hosts to look for a rank 0 on this one."""
+def external_hostname() -> str:
+    """Returns the host name that torchrun advertises to other hosts if rank 0 runs on this one."""
     return socket.getfqdn()  # as torch.distributed.elastic does
 
 
-def _versions() -> Finding:
-    return Finding("versions", ", ".join(f"{name} {found}" for name, found in versions().items()))
+def _check_versions() -> CheckResult:
+    return CheckResult("versions", ", ".join(f"{name} {number}" for name, number in package_versions().items()))
 
 
-def _extras() -> Finding:
+def _check_extras() -> CheckResult:
     missing = [extra for extra, packages in EXTRAS.items() if any(find_spec(package) is None for package in packages)]
-    there = ", ".join(extra for extra in EXTRAS if extra not in missing) or "none"
-    more = f"; for more: pip install 'lasgd[{','.join(missing)}]'" if missing else ""
-    return Finding("extras", there + more)
+    installed = ", ".join(extra for extra in EXTRAS if extra not in missing) or "none"
+    hint = f"; for more: pip install 'lasgd[{','.join(missing)}]'" if missing else ""
+    return CheckResult("extras", installed + hint)
 
 
-def _processors() -> Finding:
+def _check_memory() -> CheckResult:
     memory = psutil.virtual_memory()
-    found = (
+    detail = (
         f"{counted(usable_cores(), 'core')}, {memory.available / 1e9:.1f} of {memory.total / 1e9:.1f} GB memory free"
     )
-    if memory.available < FREE_MEMORY_BYTES:
-        return wrong("computing", found, "End other programs, because a rank needs half a gigabyte at least.")
-    return Finding("computing", found)
+    if memory.available < MIN_FREE_MEMORY_BYTES:
+        return failure("CPUs", detail, "Close other programs: a rank needs at least 0.5 GB.")
+    return CheckResult("CPUs", detail)
 
 
-def _gpus() -> Finding:
+def _check_gpus() -> CheckResult:
     import torch
 
     if torch.cuda.is_available():
         names = [torch.cuda.get_device_name(device) for device in range(torch.cuda.device_count())]
-        return Finding("GPUs", ", ".join(f"{names.count(name)} x {name}" for name in dict.fromkeys(names)))
+        return CheckResult("GPUs", ", ".join(f"{names.count(name)} x {name}" for name in dict.fromkeys(names)))
     if not list(Path("/dev").glob("nvidia[0-9]*")):
-        return Finding("GPUs", "none")
+        return CheckResult("GPUs", "none")
     cuda = torch.version.cuda
     if cuda is None:
-        return wrong("GPUs", "there, but this PyTorch is built for CPUs", "Install a CUDA build of PyTorch.")
-    remedy = f"Install an NVIDIA driver for CUDA {cuda}, or a PyTorch build for the driver that is there."
-    return wrong("GPUs", "there, but PyTorch cannot use them", remedy)
+        return failure("GPUs", "present, but this PyTorch is built for CPUs", "Install a CUDA build of PyTorch.")
+    remedy = f"Install an NVIDIA driver for CUDA {cuda}, or a PyTorch build for the installed driver."
+    return failure("GPUs", "present, but PyTorch cannot use them", remedy)
 
 
-def _interface() -> Finding:
+def _check_interface() -> CheckResult:
     interface = configured_interface()
     try:
-        address = address_for_others()
+        address = external_address()
     except PeerError as error:
-        return wrong("network", str(error), f"Set GLOO_SOCKET_IFNAME to one of {', '.join(interfaces())}, or unset it.")
+        return failure(
+            "network", str(error), f"Set GLOO_SOCKET_IFNAME to one of {', '.join(interfaces())}, or unset it."
+        )
     if is_loopback(address):
-        return Finding("network", "this host has no address for others; enough for ranks on one host")
-    name = interface or next((name for name, found in interfaces().items() if address in found), "unknown interface")
-    return Finding("network", f"other hosts reach this one at {address} ({name})")
+        return CheckResult("network", "this host has only a loopback address, which is enough for single-host runs")
+    name = interface or next(
+        (name for name, addresses in interfaces().items() if address in addresses), "unknown interface"
+    )
+    return CheckResult("network", f"other hosts reach this one at {address} ({name})")
 
 
-def _name() -> Finding:
-    name = name_for_others()
+def _check_hostname() -> CheckResult:
+    name = external_hostname()
     try:
-        addresses = addresses_of(name)
+        addresses = resolve_hostname(name)
     except OSError:
-        found = f"this host calls itself {name!r}, which stands for no address"
-        return wrong("host name", found, f"Add the line `127.0.1.1 {name}` to /etc/hosts, for torchrun.")
+        detail = f"{name!r} does not resolve to an address"
+        return failure("host name", detail, f"Add the line `127.0.1.1 {name}` to /etc/hosts, for torchrun.")
     if name.partition(".")[0] == "localhost":
-        found = "torchrun tells other hosts that this one is called 'localhost', and they would look at themselves"
-        remedy = f"On several hosts, if you use --rdzv-backend c10d, add --local-addr {address_for_others()}."
-        return Finding("host name", found, remedy)
-    return Finding("host name", f"{name}, {', '.join(addresses)}")
+        detail = "torchrun advertises this host as 'localhost', which other hosts cannot use to reach it"
+        remedy = f"On several hosts, if you use --rdzv-backend c10d, add --local-addr {external_address()}."
+        return CheckResult("host name", detail, remedy)
+    return CheckResult("host name", f"{name}, {', '.join(addresses)}")
 
 
-def addresses_of(name: str) -> list[str]:
-    """The addresses that the name stands for on this host. Raises OSError if there are none."""
-    return sorted({str(found[4][0]) for found in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)})
+def resolve_hostname(name: str) -> list[str]:
+    """Resolves a host name to its IP addresses. Raises OSError if it has none."""
+    return sorted({str(entry[4][0]) for entry in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)})
 
 
-def _open_files() -> Finding:
+def _check_open_files() -> CheckResult:
     if sys.platform == "win32":
-        return Finding("open files", "not limited")
+        return CheckResult("open files", "not limited")
     import resource
 
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    if 0 <= limit < OPEN_FILES:
-        found = f"a process may open {limit:,}, and needs several for each other rank and each image"
-        return wrong("open files", found, f"Raise the limit with `ulimit -n {OPEN_FILES}` before you start.")
-    return Finding("open files", f"{limit:,} for each process" if limit >= 0 else "not limited")
+    if 0 <= limit < MIN_OPEN_FILES:
+        detail = f"a process may open {limit:,}, and needs several for each other rank and each image"
+        return failure("open files", detail, f"Raise the limit with `ulimit -n {MIN_OPEN_FILES}` before you start.")
+    return CheckResult("open files", f"{limit:,} per process" if limit >= 0 else "not limited")
 
 
-def _disk(run_folder: Path) -> Finding:
-    there = next(folder for folder in [run_folder.absolute(), *run_folder.absolute().parents] if folder.exists())
-    free = shutil.disk_usage(there).free
-    found = f"{free / 1e9:,.1f} GB free for {run_folder}"
-    if not os.access(there, os.W_OK):
-        return wrong("disk", f"nothing can be written in {there}", "Choose another run folder with --out.")
-    if free < FREE_DISK_BYTES:
-        return wrong("disk", found, "Free some space, or choose another run folder with --out.")
-    return Finding("disk", found)
+def _check_disk(run_folder: Path) -> CheckResult:
+    existing = next(folder for folder in [run_folder.absolute(), *run_folder.absolute().parents] if folder.exists())
+    free = shutil.disk_usage(existing).free
+    detail = f"{free / 1e9:,.1f} GB free for {run_folder}"
+    if not os.access(existing, os.W_OK):
+        return failure("disk", f"{existing} is not writable", "Choose another run folder with --out.")
+    if free < MIN_FREE_DISK_BYTES:
+        return failure("disk", detail, "Free some space, or choose another run folder with --out.")
+    return CheckResult("disk", detail)
 
 
-def _clock() -> Finding:
+def _check_clock() -> CheckResult:
     now_s = time.time()
-    found = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(now_s))
+    detail = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(now_s))
     if now_s < Path(lasgd.__file__).stat().st_mtime:
-        return wrong(
-            "clock", f"{found}, which is before lasgd was installed", "Set the clock, or start a time service."
+        return failure(
+            "clock", f"{detail}, which is before lasgd was installed", "Set the clock, or start a time service."
         )
-    return Finding("clock", found)
+    return CheckResult("clock", detail)

@@ -1,14 +1,11 @@
-"""Whether two hosts reach each other, how fast, and what differs between them.
+"""Checks connectivity, bandwidth, package versions and clock skew between two hosts.
 
-One host listens, at a port that is the same for every run, and others visit it. Both sides open a store (StoreServer),
-as ranks do, and everything goes through these stores:
+One host is the server and the others connect to it. All checks use key-value stores, as ranks do:
 
-    visitor                                              host that listens
-    reads `host`: who listens, and its second address
-    sets and gets some megabytes: bandwidth
-    asks the second address, at a port of the system's choice
-    opens a store of its own, and sets `visitor/N`  ───▶ asks that store: the way back
-    shows `seen/N`                                  ◀─── sets `seen/N`: what it has found
+1. The client reads the server's `host` key and measures bandwidth by setting and getting a few megabytes.
+2. It connects to a second store of the server, on an ephemeral port, to detect firewalls.
+3. It opens its own store and publishes the address as `client/N`.
+4. The server connects to that store and publishes its results as `results/N`.
 """
 
 from __future__ import annotations
@@ -18,11 +15,18 @@ import os
 import statistics
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack, closing
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from lasgd.diagnostics.finding import Finding, wrong
-from lasgd.diagnostics.host_checks import address_for_others, addresses_of, name_for_others, versions
+from lasgd.diagnostics.host_checks import (
+    CheckResult,
+    external_address,
+    external_hostname,
+    failure,
+    package_versions,
+    resolve_hostname,
+)
 from lasgd.errors import PeerError
 from lasgd.network.interfaces import configured_interface, local_address
 from lasgd.network.key_value_service import INT64
@@ -31,217 +35,203 @@ from lasgd.network.sockets import parse_address
 from lasgd.network.store_client import StoreClient
 from lasgd.network.store_server import StoreServer
 
-PORT = 29500
-"""The port at which torchrun's hosts meet, if README's command starts them."""
-ANSWER_S = 4.0
-"""Longest wait for the first answer of another host."""
-SIZES = (2**16, 2**18, 2**20, 2**22)
-"""Bytes that are sent both ways, one size after the other."""
-LONG_ENOUGH_S = 0.2
-"""After a size that took as long there is no larger one. A client that waits for a second sends its request again."""
-FAST_BYTES_PER_S = 1.25e8
-"""With links of 1 Gbit/s and more, the way to the store may be slower than the link."""
-CLOCKS_S = 2.0
-"""By how much clocks may differ."""
+REQUEST_TIMEOUT_S = 4.0
+PROBE_SIZES = (2**16, 2**18, 2**20, 2**22)  # bytes
+MAX_PROBE_S = 0.2  # no larger probe follows one that took this long, because the client resends after one second
+MAX_MEASURABLE_BYTES_PER_S = 1.25e8  # above 1 Gbit/s, the store may be the bottleneck instead of the link
+MAX_CLOCK_SKEW_S = 2.0
 
 
 @dataclass(frozen=True)
-class Host:
-    """What a host tells the other one about itself."""
+class HostInfo:
+    """The name, probe address and package versions that two hosts exchange during a network check."""
 
     name: str
-    address: str
-    """`host:port` of a store at a port that the system has chosen."""
+    address: str  # HOST:PORT of a store on an ephemeral port
     versions: dict[str, str]
 
     @staticmethod
-    def own(address: str) -> Host:
-        """This host, with a store at `address`."""
-        return Host(name_for_others(), address, versions())
-
-    @staticmethod
-    def read(text: bytes) -> Host:
-        """Raises PeerError if another version of lasgd has written something else."""
+    def parse(payload: bytes) -> HostInfo:
+        """Parses the JSON description of a host. Raises PeerError if it comes from an incompatible lasgd version."""
         try:
-            return Host(**json.loads(text))
+            return HostInfo(**json.loads(payload))
         except (ValueError, TypeError) as error:
-            raise PeerError(f"the other host says {text[:80]!r}; install the same version of lasgd on both") from error
-
-    def text(self) -> bytes:
-        """For `read`."""
-        return json.dumps(asdict(self)).encode()
+            raise PeerError(
+                f"the other host sent {payload[:80]!r}; install the same version of lasgd on both"
+            ) from error
 
 
-class Listener:
-    """Listens for visitors within a `with` block."""
+def _encode_host_info(address: str) -> bytes:
+    return json.dumps(asdict(HostInfo(external_hostname(), address, package_versions()))).encode()
 
-    def __init__(self, secret: Secret, port: int = PORT):
-        """Raises ConfigurationError if the port is in use."""
-        host = address_for_others()
+
+class NetworkCheckServer:
+    """The server side of `lasgd doctor --listen`, against which other hosts check their network. Close it after use."""
+
+    def __init__(self, secret: Secret, port: int):
+        """Starts listening on `port` and on an ephemeral port. Raises ConfigurationError if `port` is in use."""
+        host = external_address()
         self._secret = secret
-        self._meeting = StoreServer(host, port, secret)
+        with ExitStack() as stack:
+            self.address = stack.enter_context(StoreServer(host, port, secret)).address
+            self._probe_store = stack.enter_context(StoreServer(host, 0, secret))
+            self._client = stack.enter_context(closing(StoreClient(self.address, secret)))
+            self.close = stack.pop_all().close
+        self._num_clients = 0
+
+    def wait_client(self, timeout_s: float) -> tuple[str, list[CheckResult]] | None:
+        """Waits for the next client and connects back to it. Returns its name and the results, or None on timeout."""
+        self._client.request("set", b"host", _encode_host_info(self._probe_store.address), timeout_s=REQUEST_TIMEOUT_S)
+        key = b"client/%d" % (self._num_clients + 1)
         try:
-            self._door = StoreServer(host, 0, secret)
-        except BaseException:
-            self._meeting.close()
-            raise
-        self.address = self._meeting.address
-        """`host:port`, for visitors."""
-        self._client = StoreClient(self.address, secret)
-        self._met = 0
-
-    def __enter__(self) -> Listener:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._client.close()
-        self._door.close()
-        self._meeting.close()
-
-    def wait_visitor(self, timeout_s: float) -> tuple[str, list[Finding]] | None:
-        """The next visitor's name, and what was found on the way back to it; None if nobody has come in time."""
-        self._client.request("set", b"host", Host.own(self._door.address).text(), timeout_s=ANSWER_S)
-        key = b"visitor/%d" % (self._met + 1)
-        try:
-            [text] = self._client.request("get", b"%d" % int(1000 * timeout_s), key, timeout_s=timeout_s)
+            [payload] = self._client.request("get", b"%d" % int(1000 * timeout_s), key, timeout_s=timeout_s)
         except TimeoutError:
             return None
-        self._met += 1
-        visitor = Host.read(text)
-        found = _look(visitor, self._secret)
-        seen = {"found": [asdict(finding) for finding in found], "time_s": time.time()}
-        self._client.request("set", b"seen/%d" % self._met, json.dumps(seen).encode(), timeout_s=ANSWER_S)
-        return visitor.name, found
+        self._num_clients += 1
+        peer = HostInfo.parse(payload)
+        results = _check_peer(peer, self._secret)
+        report = {"results": [asdict(result) for result in results], "time_s": time.time()}
+        self._client.request(
+            "set", b"results/%d" % self._num_clients, json.dumps(report).encode(), timeout_s=REQUEST_TIMEOUT_S
+        )
+        return peer.name, results
 
 
-def visit(address: str, secret: Secret) -> Iterator[Finding]:
-    """Looks at the way to the host that listens at `address`, and has that one look at the way back."""
-    client = StoreClient(address, secret)
-    try:
+def check_network(address: str, secret: Secret) -> Iterator[CheckResult]:
+    """Checks the network in both directions between this host and the server at `address`, and yields the results."""
+    with closing(StoreClient(address, secret)) as client:
         try:
-            [text] = client.request("get", b"1000", b"host", timeout_s=ANSWER_S)
+            [payload] = client.request("get", b"1000", b"host", timeout_s=REQUEST_TIMEOUT_S)
         except TimeoutError as error:
-            yield _closed(address, error)
+            yield _connection_failure(address, error)
             return
-        there = Host.read(text)
-        yield _speed(client, there)
-        yield _versions(there)
-        yield from _look(there, secret)
-        yield from _way_back(client, address, there, secret)
-    finally:
-        client.close()
+        peer = HostInfo.parse(payload)
+        yield _check_bandwidth(client, peer)
+        yield _check_versions(peer)
+        yield from _check_peer(peer, secret)
+        yield from _check_reverse_connection(client, address, peer, secret)
 
 
-def _closed(address: str, error: TimeoutError) -> Finding:
+def _connection_failure(address: str, error: TimeoutError) -> CheckResult:
     port = parse_address(address)[1]
-    remedy = f"Run `lasgd doctor --listen` on that host, and let TCP connections to its port {port} in."
+    remedy = f"Run `lasgd doctor --listen` on that host, and allow incoming TCP connections to port {port}."
     if "secret" in str(error):
-        remedy = "Copy the whole command that the other host has printed; it holds the secret."
-    return wrong("way there", _reason(error), remedy)
+        remedy = "Copy the whole command that the other host has printed; it includes the secret."
+    return failure("connection", _timeout_reason(error), remedy)
 
 
-def _speed(client: StoreClient, there: Host) -> Finding:
-    def seconds(*request: bytes) -> tuple[float, list[bytes]]:
+def _check_bandwidth(client: StoreClient, peer: HostInfo) -> CheckResult:
+    def time_request(*request: bytes) -> tuple[float, list[bytes]]:
         begin_s = time.monotonic()
-        answer = client.request(request[0].decode(), *request[1:], timeout_s=2 * ANSWER_S)
-        return time.monotonic() - begin_s, answer
+        reply = client.request(request[0].decode(), *request[1:], timeout_s=2 * REQUEST_TIMEOUT_S)
+        return time.monotonic() - begin_s, reply
 
-    latency_s = statistics.median(seconds(b"check", b"host")[0] for _ in range(5))
+    latency_s = statistics.median(time_request(b"check", b"host")[0] for _ in range(5))
     rates = []
     try:
-        for size in SIZES:
-            up_s, _ = seconds(b"set", b"load", os.urandom(size))
-            down_s, _ = seconds(b"get", b"1000", b"load")
-            rates = [size / max(taken_s - latency_s, 1e-6) for taken_s in (up_s, down_s)]
-            if max(up_s, down_s) > LONG_ENOUGH_S:
+        for size in PROBE_SIZES:
+            up_s, _ = time_request(b"set", b"load", os.urandom(size))
+            down_s, _ = time_request(b"get", b"1000", b"load")
+            rates = [size / max(elapsed_s - latency_s, 1e-6) for elapsed_s in (up_s, down_s)]
+            if max(up_s, down_s) > MAX_PROBE_S:
                 break
     except TimeoutError:
         if not rates:
-            remedy = "Look for what else uses the link: averages would take minutes."
-            return wrong("speed", f"{SIZES[0]:,} bytes did not arrive within {2 * ANSWER_S:g} s", remedy)
-    up, down = (f"{'at least ' * (rate > FAST_BYTES_PER_S)}{8e-6 * rate:,.3g} Mbit/s" for rate in rates)
-    found = f"{up} to {there.name}, {down} from there; an answer takes {1000 * latency_s:.2g} ms"
-    if min(rates) > FAST_BYTES_PER_S:
-        return Finding("speed", found)
-    advise = f"lasgd simulate --advise --network {8e-6 * min(rates):.3g}mbit"
-    return Finding("speed", found, f"`{advise}`, with your own model, says what suits this link.")
+            remedy = "Check for other traffic on the link: averaging would take minutes."
+            return failure(
+                "speed", f"{PROBE_SIZES[0]:,} bytes did not arrive within {2 * REQUEST_TIMEOUT_S:g} s", remedy
+            )
+    up, down = (f"{'at least ' * (rate > MAX_MEASURABLE_BYTES_PER_S)}{8e-6 * rate:,.3g} Mbit/s" for rate in rates)
+    detail = f"{up} to {peer.name}, {down} back; round-trip time {1000 * latency_s:.2g} ms"
+    if min(rates) > MAX_MEASURABLE_BYTES_PER_S:
+        return CheckResult("speed", detail)
+    command = f"lasgd simulate --advise --network {8e-6 * min(rates):.3g}mbit"
+    return CheckResult("speed", detail, f"Run `{command}` with your model to choose an algorithm.")
 
 
-def _versions(there: Host) -> Finding:
-    own = versions()
-    differing = [name for name in own if name != "Python" and _release(own[name]) != _release(there.versions.get(name))]
+def _check_versions(peer: HostInfo) -> CheckResult:
+    local = package_versions()
+    differing = [
+        name
+        for name in local
+        if name != "Python" and _strip_build_tag(local[name]) != _strip_build_tag(peer.versions.get(name))
+    ]
     if not differing:
-        return Finding("versions", f"as on {there.name}")
-    found = ", ".join(f"{name} {own[name]} here and {there.versions.get(name)} on {there.name}" for name in differing)
-    return wrong("versions", found, f"Install the same version of {' and '.join(differing)} on all hosts.")
+        return CheckResult("versions", f"same as on {peer.name}")
+    detail = ", ".join(f"{name} {local[name]} here and {peer.versions.get(name)} on {peer.name}" for name in differing)
+    return failure("versions", detail, f"Install the same version of {' and '.join(differing)} on all hosts.")
 
 
-def _release(version: str | None) -> str:
-    """The version without the kind of build, such as `+cpu`."""
+def _strip_build_tag(version: str | None) -> str:
+    """Returns a version string without its build tag, such as `+cpu`."""
     return (version or "").partition("+")[0]
 
 
-def _way_back(client: StoreClient, address: str, there: Host, secret: Secret) -> Iterator[Finding]:
-    """Has the other host look at this one."""
-    with StoreServer(local_address(parse_address(address)[0], configured_interface()), 0, secret) as door:
-        [number] = client.request("add", b"visitors", INT64.pack(1), timeout_s=ANSWER_S)
-        client.request("set", b"visitor/" + number, Host.own(door.address).text(), timeout_s=ANSWER_S)
-        timeout_s = 3 * ANSWER_S  # others may visit, too
+def _check_reverse_connection(
+    client: StoreClient, address: str, peer: HostInfo, secret: Secret
+) -> Iterator[CheckResult]:
+    """Requests the server to connect back to this host, and yields its results and any clock skew."""
+    with StoreServer(local_address(parse_address(address)[0], configured_interface()), 0, secret) as store:
+        [number] = client.request("add", b"clients", INT64.pack(1), timeout_s=REQUEST_TIMEOUT_S)
+        client.request("set", b"client/" + number, _encode_host_info(store.address), timeout_s=REQUEST_TIMEOUT_S)
+        timeout_s = 3 * REQUEST_TIMEOUT_S  # the server may be busy with other clients
         try:
-            [text] = client.request("get", b"%d" % int(1000 * timeout_s), b"seen/" + number, timeout_s=timeout_s)
+            [payload] = client.request("get", b"%d" % int(1000 * timeout_s), b"results/" + number, timeout_s=timeout_s)
         except TimeoutError as error:
-            yield wrong("way back", _reason(error), f"Start `lasgd doctor --listen` on {there.name} again.")
+            yield failure(
+                "reverse connection", _timeout_reason(error), f"Start `lasgd doctor --listen` on {peer.name} again."
+            )
             return
-    seen = json.loads(text)
-    yield from (Finding(**finding) for finding in seen["found"])
-    apart_s = abs(time.time() - seen["time_s"])
-    if apart_s > CLOCKS_S:
-        yield wrong("clocks", f"{apart_s:,.0f} s apart", "Start a time service, such as chrony, on both hosts.")
+    report = json.loads(payload)
+    yield from (CheckResult(**result) for result in report["results"])
+    skew_s = abs(time.time() - report["time_s"])
+    if skew_s > MAX_CLOCK_SKEW_S:
+        yield failure("clocks", f"{skew_s:,.0f} s apart", "Start a time service, such as chrony, on both hosts.")
 
 
-def _look(other: Host, secret: Secret) -> list[Finding]:
-    """What this host sees of the other one: a port of the system's choice, and its name if that matters."""
-    return [_door(other, secret), *_name(other)]
+def _check_peer(peer: HostInfo, secret: Secret) -> list[CheckResult]:
+    """Checks that this host can reach an ephemeral port of the peer and resolve its host name."""
+    return [_check_ephemeral_port(peer, secret), *_check_hostname(peer)]
 
 
-def _door(other: Host, secret: Secret) -> Finding:
-    client = StoreClient(other.address, secret)
-    way = f"from {name_for_others()} to {other.name}"
+def _check_ephemeral_port(peer: HostInfo, secret: Secret) -> CheckResult:
+    client = StoreClient(peer.address, secret)
+    route = f"from {external_hostname()} to {peer.name}"
     try:
-        client.request("check", b"host", timeout_s=ANSWER_S)
+        client.request("check", b"host", timeout_s=REQUEST_TIMEOUT_S)
     except TimeoutError as error:
-        remedy = f"Let TCP connections to the ports {ports()} in, on all hosts and from all hosts."
-        return wrong("ports", f"{way}: {_reason(error)}", remedy)
+        remedy = f"Allow TCP connections to ports {ephemeral_ports()} between all hosts."
+        return failure("ports", f"{route}: {_timeout_reason(error)}", remedy)
     finally:
         client.close()
-    return Finding("ports", f"{way}: open, tried with {other.address}")
+    return CheckResult("ports", f"{route}: open, tried with {peer.address}")
 
 
-def _name(other: Host) -> Iterator[Finding]:
-    """Whether this host finds the other one by its name.
+def _check_hostname(peer: HostInfo) -> Iterator[CheckResult]:
+    """Checks that the peer's host name resolves to its address on this host.
 
-    That matters only for torchrun's c10d rendezvous, whose rank 0 is on the host with the name that sorts first.
+    This matters only for torchrun's c10d rendezvous, which puts rank 0 on the host whose name sorts first.
     """
-    if name_for_others() < other.name:
+    if external_hostname() < peer.name:
         return
     try:
-        known = addresses_of(other.name)
+        addresses = resolve_hostname(peer.name)
     except OSError:
-        known = []
-    address = parse_address(other.address)[0]
-    seen = f"on {name_for_others()}, {other.name!r} stands for {', '.join(known) or 'no address'}"
+        addresses = []
+    address = parse_address(peer.address)[0]
+    detail = f"on {external_hostname()}, {peer.name!r} resolves to {', '.join(addresses) or 'no address'}"
     remedy = f"If you use torchrun's --rdzv-backend c10d, start it on that host with --local-addr {address}."
-    yield Finding("host name", seen, "" if address in known else remedy)
+    yield CheckResult("host name", detail, "" if address in addresses else remedy)
 
 
-def ports() -> str:
-    """The ports from which the system chooses, `first-last`."""
+def ephemeral_ports() -> str:
+    """Returns the operating system's ephemeral port range, formatted as `first-last`."""
     try:
         return "-".join(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split())
     except OSError:
         return "49152-65535"
 
 
-def _reason(error: TimeoutError) -> str:
-    """Without the request's name, with which the error begins."""
+def _timeout_reason(error: TimeoutError) -> str:
+    """Returns the message of a store timeout without its leading request name."""
     return str(error).partition(": ")[2]

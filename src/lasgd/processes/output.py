@@ -83,6 +83,11 @@ def print_line(line: str) -> None:
         raise LasgdError(f"standard output cannot be written: {error.strerror or error}") from error
 
 
+def print_error(line: str) -> None:
+    """Prints a line to standard error, with control characters escaped."""
+    print(escape_controls(line), file=sys.stderr)
+
+
 def escape_controls(text: str) -> str:
     """Replaces control characters, except newlines and tabs, with backslash escapes that are safe to print.
 

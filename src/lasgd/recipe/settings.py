@@ -27,7 +27,7 @@ BUILT_IN_MODELS = ("cnn4", "resnet20", "resnet50", "resnet56")
 """The models that models.py makes. Their names are here because models.py imports torch."""
 
 _ALGORITHM = (
-    "How ranks share what they learn: ad_psgd, cocod_sgd, d_psgd, diloco, easgd, independent, lasgd, local_sgd, osgp, "
+    "Distributed training algorithm: ad_psgd, cocod_sgd, d_psgd, diloco, easgd, independent, lasgd, local_sgd, osgp, "
     "overlap_local_sgd, parameter_server, post_local_sgd, sgp or sync_sgd (docs/explanation/algorithms.md)."
 )
 
@@ -61,112 +61,112 @@ class Settings(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
 
     data: str = "digits"
-    """Images: `digits` (included), or a folder or tar archive with train/<class>/* and val/<class>/*."""
+    """Dataset: `digits` (built in), a folder or tar archive with train/<class>/* and val/<class>/*, or WebDataset."""
     image_size: Annotated[int, Field(ge=4)] | None = None
-    """Pixels per side that images are resized to. Default: 224, or their own size if all share one of up to 96."""
+    """Input resolution in pixels. Default: 224, or the native size if all images are equal squares of up to 96."""
     augmentation: Literal["auto", "shift", "crop"] = "auto"
-    """Random changes to training images: `shift` by an eighth, or `crop` to a part. `auto`: by their size."""
+    """Data augmentation: random `shift` by up to 1/8, or random resized `crop`. `auto` crops large images."""
     workers: Annotated[int, Field(ge=0)] = 1
-    """Number of processes per rank that load and augment images."""
+    """Number of DataLoader worker processes per rank. 0 loads data in the training process."""
 
     model: str = "resnet20"
-    """`resnet20`, `resnet50`, `resnet56`, `cnn4`, or your own as package.module:callable, called with num_classes=."""
+    """Model: resnet20, resnet50, resnet56, cnn4, or a custom package.module:callable that accepts num_classes."""
     norm: Literal["group", "batch"] = "group"
-    """Normalisation layers of the built-in models."""
+    """Normalization layer of the built-in models: GroupNorm or BatchNorm."""
 
     algorithm: Annotated[str, Field(description=_ALGORITHM)] = "lasgd"
     merge: str = "full"
     """How much of a correction a rank applies at its next step boundary. `full`, the only rule, applies all of it."""
     wire: Literal["auto", "fp32", "bf16", "int8"] = "auto"
-    """Number format in which lasgd sends averages. Rounding errors are not lost: the next average includes them."""
+    """Wire format (quantization) for lasgd's averaging. Error feedback carries rounding errors to the next round."""
     fragments: Literal["auto"] | Annotated[int, Field(ge=1, le=1000)] = "auto"
-    """Number of fragments of the model; lasgd averages one per round. `auto`: 1 to 20, from measured delays."""
+    """Number of fragments to split the model into; lasgd averages one per round. `auto` picks 1 to 20 by timing."""
     steps_per_round: Annotated[float, Field(gt=0, le=1e6)] = 1.0
-    """Local steps from one round to the next. lasgd counts those of the median rank, and waits 30 s at most."""
+    """Local steps between averaging rounds. lasgd counts the steps of the median rank and waits at most 30 s."""
     outer_lr: Positive | None = None
-    """Learning rate of diloco's outer step. Default: 0.7."""
+    """Learning rate of diloco's outer optimizer. Default: 0.7."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] | None = None
-    """Momentum of diloco's outer step (default: 0.9) or of lasgd's mean (default: its part of --momentum)."""
+    """Outer momentum, applied to the averaged model. Default: derived from --momentum (lasgd), 0.9 (diloco)."""
     boost: Annotated[float, Field(ge=0, le=10)] | None = None
-    """How much further lasgd's mean goes in directions in which it moves little. Default: 3 from five ranks on."""
+    """Amplification of lasgd's outer update in directions with small updates. Default: 3 with 5 or more ranks."""
     pull: Annotated[float, Field(gt=0, le=1)] | None = None
-    """Share of the way replicas move to overlap_local_sgd's anchor (default: 0.6) or easgd's centre (0.9 / ranks)."""
+    """Fraction by which replicas move to overlap_local_sgd's anchor (default: 0.6) or easgd's center (0.9 / ranks)."""
     anchor_momentum: Annotated[float, Field(ge=0, lt=1)] | None = None
     """Momentum of the anchor of overlap_local_sgd. Default: 0.7."""
     synchronous_share: Annotated[float, Field(ge=0, le=1)] | None = None
-    """Share of the budget, 0 to 1, after which post_local_sgd changes from synchronous to local SGD. Default: 0.5."""
+    """Fraction of the budget after which post_local_sgd switches from synchronous to local SGD. Default: 0.5."""
     staleness_aware: bool | None = None
     """Make parameter_server divide each update by its staleness. Default: no."""
     topology: Literal["ring", "complete", "exponential"] | None = None
-    """Which ranks write to each other. Default: ring (d_psgd), complete (ad_psgd), exponential (sgp, osgp)."""
+    """Communication graph for gossip. Default: ring (d_psgd), complete (ad_psgd), exponential (sgp, osgp)."""
     ranks: Annotated[int, Field(ge=1, le=1024)] | None = None
-    """Number of ranks to start on this machine. Default: 4. Under torchrun it is the number that torchrun started."""
+    """Number of ranks (training processes) to start on this machine. Default: 4, or torchrun's world size."""
     nodes: Annotated[int, Field(ge=2, le=1024)] | None = None
-    """Number of nodes for which the ranks stand. Those of a node wait for each other in every step (docs/how-to/multi-gpu.md)."""
+    """Group the ranks into this many nodes, each of which trains one replica with DDP (docs/how-to/multi-gpu.md)."""
     within_node: Literal["auto", "sync", "async"] = "auto"
-    """`sync`: ranks of a node wait for each other in every step; `auto`: with --nodes, or several GPUs a node."""
+    """`sync` uses DDP within each node. `auto` does so with --nodes, or with several multi-GPU nodes."""
     elastic: bool = False
-    """Go on without ranks that are lost, and take in others at any time (docs/how-to/elastic-training.md)."""
+    """Fault tolerance: continue when ranks fail, and let new ranks join (docs/how-to/elastic-training.md)."""
     max_restarts: Annotated[int, Field(ge=0)] | None = None
-    """How many lost ranks an elastic run replaces by new ones on this machine. Default: 10."""
+    """Maximum number of failed ranks that an elastic run replaces on this machine. Default: 10."""
     min_ranks: Annotated[int, Field(ge=1)] = 1
-    """Warn when an elastic run has fewer ranks than this, on all machines together. It goes on all the same."""
+    """Warn when an elastic run has fewer ranks than this across all machines."""
     wait_for_ranks: bool = False
-    """With fewer than --min-ranks, take no further local steps until there are as many again."""
+    """Pause training while there are fewer than --min-ranks ranks."""
 
     samples: Annotated[int, Field(ge=1)] | None = None
-    """Training budget: number of samples that all ranks process together."""
+    """Training budget as the total number of samples over all ranks."""
     epochs: Positive | None = None
-    """Training budget in passes over the images, instead of --samples. Default: 60 for digits, otherwise 10."""
+    """Training budget in epochs, instead of --samples. Default: 60 for digits, otherwise 10."""
     seconds: Positive | None = None
     """Training budget in seconds from the first local step, instead of --samples."""
     batch_size: Annotated[int, Field(ge=1)] = 32
-    """Number of samples in a local step of one rank."""
+    """Batch size per rank."""
 
     lr: Positive = 0.1
-    """Peak learning rate. It is reached after the warm-up and then falls to zero along a cosine."""
+    """Peak learning rate. The schedule is a warmup followed by cosine decay to zero."""
     momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9
-    """Momentum of SGD. lasgd splits it between the ranks' optimizers and their mean: 0.9 becomes 0.5 and 0.8."""
+    """SGD momentum. lasgd splits it into local and outer momentum: 0.9 becomes 0.5 and 0.8."""
     weight_decay: Annotated[float, Field(ge=0)] = 5e-4
     """Weight decay of SGD."""
     decay_biases: bool = True
-    """Whether weight decay also concerns biases and the scales of normalisation layers."""
+    """Apply weight decay to biases and normalization parameters too. Disable with --decay-biases=false."""
     label_smoothing: Annotated[float, Field(ge=0, lt=1)] = 0.0
-    """Share of each label, 0 to 1, that is spread equally over all classes."""
+    """Label smoothing of the cross-entropy loss, from 0 to 1."""
     precision: Literal["fp32", "bf16"] = "fp32"
-    """Number format in which forward and backward passes compute. The parameters stay fp32."""
+    """`bf16` enables mixed precision (autocast). The parameters stay in fp32."""
     channels_last: bool = False
-    """Keep the channels of images and filters last in memory, as convolutions on GPUs prefer it."""
+    """Use the channels_last memory format, which speeds up convolutions on GPUs."""
     compile: bool = False
-    """Compile the model with torch.compile. It takes minutes at first, also of --seconds, and pays on GPUs."""
+    """Compile the model with torch.compile. Compilation can take minutes, which count toward --seconds."""
     ema: Annotated[float, Field(gt=0, lt=1)] | None = None
-    """Also evaluate a moving average of the model. The value is the share that it keeps in a step, such as 0.9999."""
+    """Also evaluate an exponential moving average (EMA) of the weights with this decay per step, such as 0.9999."""
     warmup: Annotated[float, Field(ge=0, lt=1)] = 0.05
-    """Share of the budget, 0 to 1, during which the learning rate rises to its peak."""
+    """Learning rate warmup, as a fraction of the training budget."""
     seed: Annotated[int, Field(ge=0, lt=2**32)] = 0
-    """Random seed for initial weights, order of images, augmentation and stalls."""
+    """Random seed for weight initialization, data order, augmentation and emulated stalls."""
 
     condition: WrittenCondition = ClusterSpec()
-    """`fast`, or what is slow, joined with `+`: link=20mbit, step=100ms, straggler=last:4x, stall=1s@1%, round=1s."""
+    """Slowdowns to emulate, joined with `+`: link=20mbit, step=100ms, straggler=last:4x, stall=1s@1%, round=1s."""
 
     faults: WrittenFaults = FaultPlan()
-    """Faults to cause on purpose, joined with `+`: kill=2@round5, hang=1@20s:8s, cut=0,1|2,3@30s:10s, nan=3@9s."""
+    """Faults to inject, joined with `+`: kill=2@round5, hang=1@20s:8s, cut=0,1|2,3@30s:10s, nan=3@9s."""
 
     evaluations: Annotated[int, Field(ge=0, le=10_000)] = 10
-    """Number of times that the averaged model is saved during the run, to be evaluated after it."""
+    """Number of snapshots of the averaged model to save during the run and evaluate afterwards."""
     checkpoints: Annotated[int, Field(ge=0, le=10_000)] = 10
-    """Number of equal parts of the budget that end with a checkpoint; 0: no checkpoints. Ctrl-C saves one more."""
+    """Number of checkpoints, evenly spaced over the budget. 0 disables checkpointing. Ctrl-C saves an extra one."""
     checkpoint_every_s: Annotated[float, Field(ge=0, le=1e7)] = 300.0
-    """Seconds without a checkpoint after which one is saved in any case; at the start of a run sooner. 0: never."""
+    """Maximum time between checkpoints in seconds; shorter early in the run. 0 disables timed checkpoints."""
 
     device: Literal["auto", "cpu", "cuda"] = "auto"
-    """Processor that trains. `cuda` is one GPU per local rank; `auto` takes a GPU if there is one."""
+    """Training device. `cuda` uses one GPU per local rank; `auto` uses a GPU if one is available."""
     averages_on: Literal["device", "host"] = "device"
-    """`host`: averaging keeps its copies of the parameters in the host's memory, for GPUs that are nearly full."""
+    """Where to keep the parameter copies for averaging. `host` offloads them to CPU memory to save GPU memory."""
     timeout_s: Timeout = 60.0
-    """Seconds without a finished round after which the run ends with an error that names the silent ranks."""
+    """Timeout for an averaging round, in seconds. The error names the unresponsive ranks."""
     start_timeout_s: Timeout = 120.0
-    """Seconds to wait for all ranks to start."""
+    """Timeout for all ranks to start and rendezvous, in seconds."""
 
     def explicit_algorithm_settings(self) -> dict[str, Any]:
         """The settings that only this algorithm has, by name, as far as they are given."""
@@ -242,7 +242,7 @@ class SimulationSettings(Settings):
     compute: str | None = None
     """Step time: `50ms`, `lognormal=50ms,sigma=0.2`, `trace=FILE`, `measured`. Default: as in --condition, or 100ms."""
     all_reduce: Literal["ring", "halving_doubling", "tree", "hierarchical"] = "ring"
-    """How an all-reduce passes through the network. `hierarchical` needs a --network with nodes."""
+    """All-reduce algorithm. `hierarchical` requires a --network with nodes."""
     no_gradients: bool = False
     """Compute no gradients and simulate only speed and staleness, which takes seconds for thousands of ranks."""
     model_bytes: str | None = None

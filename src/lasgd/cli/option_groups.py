@@ -1,0 +1,51 @@
+"""Assigns command-line options to the sections of `--help`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+from cyclopts import Group, Parameter
+
+from lasgd.recipe.settings import Settings
+
+COMMON = Group.create_ordered("Common options")
+CLUSTER = Group.create_ordered("Simulated cluster")
+DATA = Group.create_ordered("Data and model")
+OPTIMIZER = Group.create_ordered("Optimizer")
+OUTPUT = Group.create_ordered("Checkpoints, evaluation and logging")
+HARDWARE = Group.create_ordered("Devices and precision")
+ELASTIC = Group.create_ordered("Elastic training and timeouts")
+AVERAGING = Group.create_ordered("Averaging")
+BASELINES = Group.create_ordered("Options of other algorithms")
+EMULATION = Group.create_ordered("Emulation and fault injection")
+
+_FIELDS_BY_GROUP = (
+    (COMMON, "data model algorithm ranks samples epochs seconds batch_size lr seed"),
+    (CLUSTER, "network compute all_reduce no_gradients model_bytes"),
+    (DATA, "image_size augmentation workers norm"),
+    (OPTIMIZER, "momentum weight_decay decay_biases label_smoothing warmup"),
+    (OUTPUT, "ema evaluations checkpoints checkpoint_every_s"),
+    (HARDWARE, "device nodes within_node precision channels_last compile averages_on"),
+    (ELASTIC, "elastic max_restarts min_ranks wait_for_ranks timeout_s start_timeout_s"),
+    (AVERAGING, "wire fragments steps_per_round outer_momentum boost"),
+    (BASELINES, "outer_lr pull anchor_momentum synchronous_share staleness_aware topology"),
+    (EMULATION, "condition faults"),
+)
+
+FLATTEN = Parameter(name="*")
+"""Turns each field of a pydantic model into an option of its own."""
+
+_CONFIG = "TOML file with settings, such as batch-size = 64. Command-line options take precedence."
+_PRESET = "Named set of defaults. `imagenet` is a standard ResNet-50 recipe (docs/how-to/imagenet.md)."
+ConfigFile = Annotated[Path | None, Parameter(group=COMMON, help=_CONFIG)]
+PresetName = Annotated[str | None, Parameter(group=DATA, help=_PRESET)]
+CommonPath = Annotated[Path | None, Parameter(group=COMMON)]
+
+
+def assign_help_groups(model: type[Settings]) -> None:
+    """Annotates the fields of a settings class with their help sections, so that ranks need not import cyclopts."""
+    for group, names in _FIELDS_BY_GROUP:
+        for name in model.model_fields.keys() & names.split():
+            field = model.model_fields[name]
+            field.metadata = [*field.metadata, Parameter(group=group)]
