@@ -162,7 +162,7 @@ def started_run(folder: Path, settings: Settings) -> Path:
     return folder
 
 
-def test_a_resumed_run_goes_on_in_its_folder_with_its_settings(launched, tmp_path):
+def test_a_resumed_run_continues_in_its_folder_with_its_settings(launched, tmp_path):
     settings = Settings(ranks=3, lr=0.3)
     started_run(tmp_path / "run", settings)
     assert main(["train", "--resume", "run"]) == 0
@@ -237,12 +237,12 @@ def test_errors_during_the_run_exit_with_one_and_mistakes_with_two(launched, cap
     assert main(["train"]) == 130
 
 
-def test_names_that_are_no_text_are_refused(launched, capsys):
+def test_names_that_are_not_utf8_are_refused(launched, capsys):
     assert r"caf\udce9: file and folder names must be valid UTF-8" in refused(capsys, "--out", "caf\udce9")
     assert launched.calls == []
 
 
-def test_an_interrupted_run_says_how_to_go_on(launched, capsys, tmp_path):
+def test_an_interrupted_run_says_how_to_resume(launched, capsys, tmp_path):
     started_run(tmp_path / "my run", Settings())
     launched.returns = 130
     assert main(["train", "--resume", "my run"]) == 130
@@ -363,7 +363,7 @@ def test_closed_standard_streams_do_no_harm():
     assert (ended.returncode, ended.stdout) == (0, f"{lasgd.__version__}\n")
 
 
-def test_ctrl_c_ends_the_command_at_once_but_raises_where_something_is_tidied_away(launched, monkeypatch, tmp_path):
+def test_ctrl_c_ends_the_command_at_once_but_raises_where_cleanup_is_needed(launched, monkeypatch, tmp_path):
     seen = {}
     check_settings, before = lasgd.cli.train.check_settings, signal.getsignal(signal.SIGINT)
 
@@ -397,7 +397,7 @@ raise SystemExit("the interrupt was swallowed")
 @pytest.mark.processes
 @pytest.mark.parametrize("module", ["cyclopts", "numpy"])
 @pytest.mark.parametrize("launcher", ["-m lasgd", "-c 'import lasgd.__main__ as m; m.main()'"])
-def test_ctrl_c_while_the_command_imports_ends_it_without_a_word(tmp_path, module, launcher):
+def test_ctrl_c_while_the_command_imports_ends_it_silently(tmp_path, module, launcher):
     (tmp_path / f"{module}.py").write_text(INTERRUPTED)
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), *filter(None, sys.path)])}
     ended = subprocess.run(

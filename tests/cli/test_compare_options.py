@@ -194,7 +194,7 @@ def test_a_failed_run_gives_exit_code_1_and_one_line(monkeypatch, capsys):
     assert "report: there/report.html" in out
 
 
-def test_an_interrupt_gives_130_a_report_and_the_way_on(monkeypatch, capsys):
+def test_an_interrupt_gives_130_a_report_and_the_resume_command(monkeypatch, capsys):
     def run_child(argv: Any, log: Path, interrupts: Any, *rest: Any, **named: Any) -> int:
         interrupts.count += 1
         return 130
@@ -210,7 +210,7 @@ def test_an_interrupt_gives_130_a_report_and_the_way_on(monkeypatch, capsys):
 # lasgd report
 
 
-def test_a_report_is_made_anew_from_the_folder(started):
+def test_a_report_is_made_again_from_the_folder(started):
     main(["compare", *OPTIONS])
     before = Path("there/report.html").read_text()
     Path("there/report.html").unlink()

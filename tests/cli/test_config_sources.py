@@ -24,7 +24,7 @@ def test_the_command_line_wins_over_the_config_file():
 
 
 @pytest.mark.parametrize("given", [{"samples": 1000}, {"epochs": 2.0}])
-def test_a_budget_on_the_command_line_takes_the_place_of_the_config_files(given):
+def test_a_budget_on_the_command_line_replaces_the_config_files(given):
     for config in ({"samples": 5}, {"epochs": 5.0}):
         settings = combine_settings(given, config)
         assert {"samples": settings.samples, "epochs": settings.epochs} == {"samples": None, "epochs": None} | given
@@ -77,7 +77,7 @@ def test_a_condition_is_parsed_with_the_settings_and_written_as_it_was_given(tmp
     assert combine_settings({"condition": parse_condition("link=20mbit+step=100ms")}, {}, stored=settings) == settings
 
 
-def test_whole_numbers_are_numbers_too_and_fragments_either(tmp_path):
+def test_integers_are_accepted_as_floats_and_as_fragments(tmp_path):
     for text, value in (("5", 5), ('"auto"', "auto")):
         settings = combine_settings({}, read_config(config_file(tmp_path, f"lr = 1\nepochs = 2\nfragments = {text}\n")))
         assert (settings.lr, settings.epochs, settings.fragments) == (1.0, 2.0, value)
@@ -85,7 +85,7 @@ def test_whole_numbers_are_numbers_too_and_fragments_either(tmp_path):
 
 @pytest.mark.parametrize("name", ["timeout_s", "start_timeout_s"])
 @pytest.mark.parametrize(("value", "said"), [(1e-9, "greater than or equal to 0.001"), (1e15, "less than or equal to")])
-def test_a_time_out_that_no_clock_can_keep_is_refused(name, value, said):
+def test_a_timeout_out_of_range_is_refused(name, value, said):
     with pytest.raises(ConfigurationError, match=f"must be {said}"):
         validate_settings({name: value})
     for possible in (0.001, 30 * 86400):
@@ -137,7 +137,7 @@ def test_another_value_for_a_resumed_run_is_refused_with_both(tmp_path):
         combine_settings({}, {"seed": 5}, stored)
 
 
-def test_what_is_a_ranks_own_business_may_change_when_resuming(tmp_path):
+def test_per_rank_settings_may_change_when_resuming(tmp_path):
     stored = read_resumed_settings(stored_run(tmp_path, Settings(lr=0.3, workers=1)))
     settings = combine_settings({"workers": 3, "timeout_s": 9.0}, {}, stored)
     assert (settings.workers, settings.timeout_s, settings.lr) == (3, 9.0, 0.3)

@@ -23,12 +23,12 @@ def test_the_exit_code_is_1_only_if_something_is_wrong(monkeypatch, capsys):
     assert capsys.readouterr().out.endswith("error disk: 0 GB free\n      -> Free some space.\n")
 
 
-def test_what_another_host_says_cannot_command_the_terminal(capsys):
+def test_text_from_another_host_is_escaped(capsys):
     assert doctor.print_results([CheckResult("host", "\x1b[2J\x9b1m", "Rename \x1b[8mit.")])
     assert capsys.readouterr().out == "note  host: \\x1b[2J\\x9b1m\n      -> Rename \\x1b[8mit.\n"
 
 
-def test_mistakes_are_told_before_anything_is_looked_at(monkeypatch, capsys):
+def test_invalid_options_are_reported_before_any_check(monkeypatch, capsys):
     monkeypatch.delenv("LASGD_SECRET", raising=False)
     monkeypatch.delenv("LASGD_SECRET_FILE", raising=False)
     for arguments, said in (

@@ -1,4 +1,4 @@
-"""Which ranks train together is decided before anything starts."""
+"""Resolving --nodes and --within-node."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -24,7 +24,7 @@ def test_every_rank_trains_by_itself_unless_nodes_are_asked_for():
     assert nodes(ranks=4, within_node="async") is None
 
 
-def test_torchrun_says_how_many_nodes_there_are():
+def test_torchrun_determines_how_many_nodes_there_are():
     assert nodes({"LOCAL_WORLD_SIZE": "4"}, ranks=8, within_node="sync") == 2
     assert nodes({"LOCAL_WORLD_SIZE": "8"}, ranks=8, nodes=2) == 2, "one machine that stands for two"
 
@@ -51,7 +51,7 @@ def test_with_a_gpu_for_every_rank_the_ranks_of_a_node_train_together_by_themsel
         ({"nodes": 2, "faults": "cut=0,1|2,3@1s:1s"}, "partitions cannot be combined"),
     ],
 )
-def test_what_does_not_go_together_is_refused(settings, said):
+def test_conflicting_options_are_refused(settings, said):
     with pytest.raises(ConfigurationError, match=said):
         nodes(ranks=4, **settings)
 
@@ -105,13 +105,13 @@ def test_a_resumed_run_keeps_its_nodes(monkeypatch):
     assert resolve_nodes(asked, environment, resumes=True) == asked
 
 
-def test_nodes_that_are_asked_for_are_told_from_those_that_ranks_choose():
+def test_explicit_nodes_are_distinguished_from_automatic_ones():
     assert resolve_nodes(Settings(ranks=4, nodes=2), {}).within_node == "sync"
     errors = agreed([2, None], "sync")
     assert all("ranks disagree" in str(error) for error in errors)
 
 
-def test_ranks_that_would_wait_for_others_in_vain_are_told_so_on_all_machines():
+def test_mismatched_node_counts_raise_on_all_machines():
     assert agreed([2, 2, 2, 2]) == [2] * 4
     for words, said in (([4, 4, 2], "4 nodes, rank 2 with 2 nodes"), ([None, 2], "none, rank 1 with 2 nodes")):
         errors = agreed(words)

@@ -1,4 +1,4 @@
-"""What is looked at on this host, and what is said if it is wrong."""
+"""The checks of the local host and their remedies."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ def test_each_thing_that_is_wrong_comes_with_one_sentence_of_what_to_do(monkeypa
     assert "'wire9'" in failure["network"].detail
 
 
-def test_a_name_that_others_would_look_for_at_themselves_matters_only_on_several_hosts(monkeypatch):
+def test_a_name_that_is_localhost_matters_only_on_several_hosts(monkeypatch):
     monkeypatch.setattr(socket, "getfqdn", lambda: "localhost")
     finding = host_checks._check_hostname()
     assert "--local-addr" in finding.remedy and not finding.is_error
 
 
-def test_a_host_without_a_way_out_is_reached_at_its_first_address_that_is_no_loopback(monkeypatch):
+def test_a_host_without_a_default_route_is_reached_at_its_first_address_that_is_no_loopback(monkeypatch):
     monkeypatch.setattr(host_checks, "local_address", lambda towards, interface: "127.0.0.1")
     monkeypatch.setattr(host_checks, "interfaces", lambda: {"lo": ["127.0.0.1"], "eth0": ["10.0.0.1"]})
     assert host_checks.external_address() == "10.0.0.1"

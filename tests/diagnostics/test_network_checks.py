@@ -1,4 +1,4 @@
-"""What a visitor and the host that listens find out about each other; here both are this machine."""
+"""The network checks, with client and server on this machine."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_a_name_that_leads_elsewhere_is_noted_where_torchrun_might_use_it(monkey
     assert not finding.remedy
 
 
-def test_nobody_there_and_another_secret_are_told_apart(monkeypatch):
+def test_a_missing_server_and_a_wrong_secret_are_distinguished(monkeypatch):
     monkeypatch.setattr(network_checks, "REQUEST_TIMEOUT_S", 1.0)
     [finding] = check_network("127.0.0.1:9", Secret.generate())
     assert finding.is_error and "lasgd doctor --listen" in finding.remedy
@@ -92,7 +92,7 @@ def test_nobody_there_and_another_secret_are_told_apart(monkeypatch):
         assert listener.wait_client(0.1) is None
 
 
-def test_a_port_in_use_and_a_host_that_talks_nonsense_are_refused():
+def test_a_port_in_use_and_a_malformed_reply_are_refused():
     secret = Secret.generate()
     with closing(NetworkCheckServer(secret, 0)) as listener:
         port = int(listener.address.rpartition(":")[2])

@@ -1,4 +1,4 @@
-"""Child processes: exit codes, logs, and who hears of Ctrl-C."""
+"""Child processes: exit codes, logs and signal forwarding."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_a_signal_is_its_number_below_zero(tmp_path):
     assert run_child(python("import os; os.kill(os.getpid(), 9)"), tmp_path / "log", InterruptCounter()) == -9
 
 
-def test_a_command_that_is_not_there_is_an_error_of_ours(tmp_path):
+def test_a_command_that_is_not_there_raises_lasgd_error(tmp_path):
     with pytest.raises(LasgdError, match="could not be started"):
         run_child([str(tmp_path / "none")], tmp_path / "log", InterruptCounter())
 
@@ -101,7 +101,7 @@ def test_under_nohup_a_termination_still_ends_the_child_cleanly(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.timeout(40)
-def test_a_child_that_does_not_listen_is_killed_at_the_third(tmp_path):
+def test_a_child_that_ignores_sigint_is_killed_at_the_third_interrupt(tmp_path):
     log, interrupts = tmp_path / "log", InterruptCounter()
     with interrupts.install():
         code = run_child(python(PATIENT), log, interrupts, interrupt_when_on(log, times=3))
@@ -117,7 +117,7 @@ def test_a_run_over_its_limit_is_ended(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.timeout(40)
-def test_an_error_of_ours_leaves_no_child_behind(tmp_path):
+def test_an_error_in_the_parent_leaves_no_child_behind(tmp_path):
     log = tmp_path / "log"
     seen: list[int] = []
 
@@ -145,7 +145,7 @@ def test_a_terminals_ctrl_c_does_not_reach_the_child_by_itself(tmp_path):
 
 
 @pytest.mark.processes
-def test_the_child_knows_nothing_of_torchrun(tmp_path, monkeypatch):
+def test_the_child_does_not_inherit_torchrun_variables(tmp_path, monkeypatch):
     monkeypatch.setenv("RANK", "3")
     run_child(python("import os; print(os.environ.get('RANK'))"), tmp_path / "log", InterruptCounter())
     assert (tmp_path / "log").read_text() == "None\n"
@@ -179,7 +179,7 @@ def test_in_another_thread_no_handler_is_touched():
     assert seen == [before]
 
 
-def test_the_last_line_is_the_last_that_says_something(tmp_path):
+def test_the_last_line_skips_blank_lines(tmp_path):
     (tmp_path / "log").write_text("x" * 10_000 + "\nfirst\n last \n\n\n")
     assert last_line(tmp_path / "log") == "last"
     assert last_line(tmp_path / "none") == ""

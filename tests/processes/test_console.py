@@ -1,4 +1,4 @@
-"""What a name holds is shown on a terminal, and never obeyed."""
+"""Control characters are escaped before they reach a terminal."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SHOWN = r"cat\x1b[2J\x9b2J\r\x07.jpg"
         (b"caf\xe9".decode("utf-8", "surrogateescape"), r"caf\udce9"),
     ],
 )
-def test_only_what_a_terminal_would_obey_or_refuse_is_written_out(text, shown):
+def test_only_control_characters_are_escaped(text, shown):
     assert escape_controls(text) == shown
     assert escape_controls(shown) == shown
 
@@ -48,7 +48,7 @@ def test_a_console_shows_names_and_still_uses_control_codes_of_its_own():
     assert "\x1b[?25h" in written
 
 
-def test_a_rank_s_error_is_written_out_because_torchrun_prints_it(tmp_path, monkeypatch):
+def test_a_rank_s_error_is_escaped_because_torchrun_prints_it(tmp_path, monkeypatch):
     monkeypatch.setenv(ERROR_FILE, str(tmp_path / "error.json"))
     record_error(ValueError(CLEARS))
     error = read_error(tmp_path / "error.json")

@@ -1,4 +1,4 @@
-"""What a run does when nobody takes its standard output any more."""
+"""A run survives errors on its standard output."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def without_reader():
     return os.fdopen(writing, "w")
 
 
-def test_a_reader_that_has_gone_fails_nobody_and_is_remembered():
+def test_a_broken_pipe_is_recorded_and_not_raised():
     output = FailSafeStream(without_reader())
     assert output.lost is None
     output.write("one\n")
@@ -31,7 +31,7 @@ def test_a_reader_that_has_gone_fails_nobody_and_is_remembered():
     output.close()
 
 
-def test_a_console_on_it_goes_on_too():
+def test_a_console_on_it_continues_too():
     with without_reader() as stream:
         output = FailSafeStream(stream)
         console = Console(file=output)
@@ -41,14 +41,14 @@ def test_a_console_on_it_goes_on_too():
 
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs /dev/full")
-def test_a_full_disk_fails_nobody_either():
+def test_a_full_disk_does_not_raise():
     with open("/dev/full", "w") as stream:
         output = FailSafeStream(stream)
         print("one", file=output, flush=True)
         assert output.lost == "No space left on device"
 
 
-def test_it_is_the_stream_in_all_else(capsys):
+def test_other_attributes_come_from_the_wrapped_stream(capsys):
     with fail_safe_output() as output:
         assert output is not None and sys.stdout is output
         print("heard")
@@ -71,7 +71,7 @@ def test_a_process_whose_reader_has_gone_ends_with_its_own_exit_code():
 
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs /dev/full")
-def test_a_command_that_cannot_say_where_its_results_go_says_so(monkeypatch):
+def test_print_line_raises_on_a_full_disk(monkeypatch):
     stream = open("/dev/full", "w")  # noqa: SIM115 closing it would fail once more
     monkeypatch.setattr(sys, "stdout", stream)
     with pytest.raises(LasgdError, match="standard output cannot be written: No space left on device"):
@@ -80,12 +80,12 @@ def test_a_command_that_cannot_say_where_its_results_go_says_so(monkeypatch):
         stream.close()
 
 
-def test_within_one_another_they_are_one(capsys):
+def test_nested_blocks_share_one_wrapper(capsys):
     with fail_safe_output() as outer, fail_safe_output() as inner:
         assert inner is outer
 
 
-def test_standard_error_outlasts_its_reader_too(monkeypatch):
+def test_standard_error_survives_a_broken_pipe_too(monkeypatch):
     with without_reader() as stream:
         monkeypatch.setattr(sys, "stderr", stream)
         with fail_safe_output() as output:
@@ -94,7 +94,7 @@ def test_standard_error_outlasts_its_reader_too(monkeypatch):
         assert sys.stderr is stream
 
 
-def test_without_standard_output_there_is_nothing_to_outlast(monkeypatch):
+def test_without_standard_output_there_is_nothing_to_wrap(monkeypatch):
     monkeypatch.setattr(sys, "stdout", None)
     with fail_safe_output() as output:
         assert output is None and sys.stdout is None

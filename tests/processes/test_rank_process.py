@@ -22,7 +22,7 @@ def fail(error: Exception) -> Exception:
         return caught
 
 
-def test_a_recorded_error_is_read_back_with_its_class_words_and_traceback(tmp_path, monkeypatch):
+def test_a_recorded_error_is_read_back_with_its_class_message_and_traceback(tmp_path, monkeypatch):
     path = tmp_path / "error.json"
     monkeypatch.setenv(ERROR_FILE, str(path))
     record_error(fail(DataError("no images in train/cat")))

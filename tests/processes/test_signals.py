@@ -1,4 +1,4 @@
-"""Ctrl-C: asked once, a clean end; asked twice, the end."""
+"""The first Ctrl-C stops gracefully, and the second exits immediately."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from lasgd.processes.signals import STOP_SIGNALS, exit_on_sigint, graceful_stop,
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_the_first_signal_asks_and_interrupts_nothing(number):
+def test_the_first_signal_requests_a_stop_and_interrupts_nothing(number):
     if signal.getsignal(number) is signal.SIG_IGN:
         pytest.skip("the signal is ignored here, as nohup has it, and stays so")
     before, asked = signal.getsignal(number), []
@@ -70,7 +70,7 @@ def sigint():
     signal.signal(signal.SIGINT, before)
 
 
-def test_a_command_ends_at_once_but_for_the_parts_that_tidy_up(sigint):
+def test_a_command_ends_at_once_except_where_it_must_clean_up(sigint):
     sigint(signal.default_int_handler)
     with exit_on_sigint():
         assert signal.getsignal(signal.SIGINT) is signal.SIG_DFL
@@ -81,7 +81,7 @@ def test_a_command_ends_at_once_but_for_the_parts_that_tidy_up(sigint):
 
 
 @pytest.mark.parametrize("handler", [signal.SIG_IGN, lambda *_: None])
-def test_a_handler_of_somebody_elses_stays(sigint, handler):
+def test_a_custom_handler_stays(sigint, handler):
     sigint(handler)
     with exit_on_sigint(), raise_on_sigint():
         assert signal.getsignal(signal.SIGINT) is handler

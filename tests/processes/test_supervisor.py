@@ -1,4 +1,4 @@
-"""What the supervisor of ranks makes of signals."""
+"""Signal handling in the rank supervisor."""
 
 from __future__ import annotations
 

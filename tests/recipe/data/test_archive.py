@@ -54,7 +54,7 @@ def test_an_archive_is_unpacked_only_once(tmp_path):
     assert len(set(folders)) == len(seen) == 1
 
 
-def test_a_changed_archive_is_unpacked_anew(tmp_path):
+def test_a_changed_archive_is_unpacked_again(tmp_path):
     first = unpack_cached(make_tar(tmp_path / "set.tar"), tmp_path / "cache")
     second = unpack_cached(make_tar(tmp_path / "set.tar", files={"other": b"x"}), tmp_path / "cache")
     assert first != second
@@ -193,5 +193,5 @@ def test_the_default_cache_follows_the_environment(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["cifar10.tar.xz", "cifar10.tgz", "cifar10.tar", "cifar10"])
-def test_a_data_set_is_named_after_its_archive(name):
+def test_a_dataset_is_named_after_its_archive(name):
     assert archive_stem(Path("somewhere") / name) == "cifar10"

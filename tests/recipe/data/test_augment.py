@@ -64,7 +64,7 @@ def test_a_shifted_image_is_a_window_of_the_zero_padded_one(kind, flips):
     assert {(top, left) for top, left, _ in seen} == {(top, left) for top in range(3) for left in range(3)}
 
 
-def test_images_of_different_shapes_become_parts_of_one_size():
+def test_images_of_different_shapes_become_crops_of_one_size():
     images = [np.full((height, width, 3), 200, np.uint8) for height, width in ((50, 70), (90, 40), (64, 64))]
     with seeded_rng(0):
         result = build_transform("crop and flip", 32)(images)
@@ -73,7 +73,7 @@ def test_images_of_different_shapes_become_parts_of_one_size():
 
 
 @pytest.mark.parametrize("mode", ["RGB", "L"])
-def test_a_part_of_a_photograph_is_what_pillow_alone_makes_of_the_file(tmp_path, monkeypatch, mode):
+def test_a_crop_of_a_photograph_is_what_pillow_alone_makes_of_the_file(tmp_path, monkeypatch, mode):
     noise = np.random.default_rng(0).integers(0, 256, (30, 40, 3), dtype=np.uint8)
     for split in ("train", "val"):
         (tmp_path / split / "one").mkdir(parents=True)
@@ -91,7 +91,7 @@ def test_a_part_of_a_photograph_is_what_pillow_alone_makes_of_the_file(tmp_path,
 
 @pytest.mark.parametrize("least", [0.08, 0.35])
 @pytest.mark.parametrize("shape", [(500, 375), (224, 224), (3000, 2), (1, 1)])
-def test_a_part_lies_within_the_image_and_has_the_area_and_sides_that_are_asked_for(shape, least):
+def test_a_crop_lies_within_the_image_and_has_the_area_and_sides_that_are_asked_for(shape, least):
     width, height = shape
     with seeded_rng(0):
         parts = np.array([augment._sample_crop_box(width, height, least) for _ in range(2000)])

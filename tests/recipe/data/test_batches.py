@@ -133,7 +133,7 @@ def test_an_archive_of_something_else_is_refused_and_not_kept(tmp_path):
         ("{tmp}/nowhere/pets", r"There is no folder '.*/nowhere' either"),
     ],
 )
-def test_an_unknown_data_set_is_named_with_what_comes_nearest(folder, tmp_path, name, message):
+def test_an_unknown_dataset_is_named_with_what_comes_nearest(folder, tmp_path, name, message):
     with pytest.raises(DataError, match=message):
         open_data(name.format(tmp=tmp_path))
 
@@ -279,13 +279,13 @@ def test_a_small_jpeg_has_the_pixels_that_pillow_gives(monkeypatch, mode, times,
 
 
 @pytest.mark.parametrize(("size", "passes", "shown"), [(128, 29, 0.35), (128, 30, 0.08), (32, 5, None)])
-def test_in_a_short_run_random_parts_are_larger(tmp_path, size, passes, shown):
+def test_in_a_short_run_random_crops_are_larger(tmp_path, size, passes, shown):
     data = open_data(str(make_folder(tmp_path, size=(size, size), train=2, val=1))).for_run(passes)
     assert augment.MIN_AREAS.get(data.augmentation) == shown
 
 
 @pytest.mark.parametrize(("train", "augmentation"), [((140, 70), "auto"), ((70, 70), "crop")])
-def test_validation_shows_the_middle_where_training_shows_parts(tmp_path, train, augmentation):
+def test_validation_shows_the_middle_where_training_shows_crops(tmp_path, train, augmentation):
     folder = make_folder(tmp_path, size=train, train=1, val=1)
     image = np.zeros((70, 140, 3), np.uint8)
     image[4:66, 39:101] = 255  # a little more than the middle 224/256 of the shorter side
@@ -325,7 +325,7 @@ def test_seed_and_rank_change_order_and_augmentation(folder):
     assert not any(same(left, right) for left, right in itertools.combinations(runs, 2))
 
 
-def test_batches_straddle_the_passes_and_know_their_position(folder):
+def test_batches_straddle_the_epochs_and_know_their_position(folder):
     drawn = batches(open_data(str(folder)), 6, batch_size=5)
     assert [batch.position for batch in drawn] == [0, 5, 10, 15, 20, 25]
     assert all(batch.pixels.shape == (5, 3, 16, 16) and batch.labels.dtype == torch.int64 for batch in drawn)
@@ -417,7 +417,7 @@ def test_an_unreadable_validation_image_is_left_out_and_named(folder):
 @pytest.mark.processes
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("workers", [0, 1])
-def test_a_data_set_of_which_nothing_can_be_read_is_an_error(folder, workers):
+def test_a_dataset_of_which_nothing_can_be_read_is_an_error(folder, workers):
     data = open_data(str(folder))
     for file in (*(folder / "train").glob("*/*"), *(folder / "val").glob("*/*")):
         damage(file, "truncated")
@@ -444,7 +444,7 @@ def test_a_folder_of_unreadable_files_is_refused_when_it_is_opened(folder, split
         open_data(str(folder))
 
 
-def test_who_has_imagenet_as_it_comes_is_told_how_to_sort_it(folder):
+def test_the_error_for_unsorted_imagenet_explains_how_to_sort_it(folder):
     shutil.rmtree(folder / "val")
     (folder / "val").mkdir()
     (folder / "val" / "ILSVRC2012_val_00000001.JPEG").touch()

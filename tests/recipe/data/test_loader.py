@@ -60,7 +60,7 @@ def test_work_is_done_by_processes_of_one_thread_each():
 
 
 @pytest.mark.parametrize("workers", [0, 2])
-def test_an_error_of_the_source_arrives_as_itself_and_in_its_place(workers):
+def test_an_error_of_the_source_arrives_unchanged_and_in_order(workers):
     results = RestartingDataLoader(Squares(), count(11), workers)
     assert [next(results), next(results)] == [121, 144]
     with pytest.raises(DataError, match=r"^no square for 13$"):

@@ -6,13 +6,13 @@ from hypothesis import strategies as st
 from lasgd.recipe.data.sample_order import AUGMENTATION, ORDER, derive_seed, permutation, sample_indices
 
 
-def test_every_pass_shows_each_image_once_and_in_a_new_order():
+def test_every_epoch_yields_each_image_once_and_in_a_new_order():
     first, second = sample_indices(50, 3, 0, 0, 50), sample_indices(50, 3, 0, 50, 50)
     assert sorted(first) == sorted(second) == list(range(50))
     assert first != second
 
 
-def test_each_rank_and_each_seed_has_its_own_permutation_of_the_whole_data_set():
+def test_each_rank_and_each_seed_has_its_own_permutation_of_the_whole_dataset():
     orders = {tuple(sample_indices(30, seed, rank, 0, 30)) for seed in range(3) for rank in range(4)}
     assert len(orders) == 12
     assert all(sorted(drawn) == list(range(30)) for drawn in orders)
@@ -23,7 +23,7 @@ def test_what_is_drawn_at_a_position_does_not_depend_on_where_one_began(n, begin
     assert sample_indices(n, 7, rank, begin, count) == sample_indices(n, 7, rank, 0, begin + count)[begin:]
 
 
-def test_a_batch_larger_than_the_data_set_goes_on_with_the_next_passes():
+def test_a_batch_larger_than_the_dataset_continues_with_the_next_epochs():
     assert sample_indices(3, 0, 0, 2, 8) == [index for at in range(2, 10) for index in sample_indices(3, 0, 0, at, 1)]
 
 
@@ -32,7 +32,7 @@ def test_the_order_is_the_same_on_every_machine_and_with_every_numpy():
     assert derive_seed(AUGMENTATION, 0, 0, 0) == 4825892087074085057
 
 
-def test_positions_beyond_32_bits_are_told_apart():
+def test_positions_beyond_32_bits_are_distinguished():
     assert sample_indices(5, 0, 0, 5 * 2**33, 5) != sample_indices(5, 0, 0, 5 * 2**34, 5)
     assert derive_seed(AUGMENTATION, 0, 0, 1) != derive_seed(AUGMENTATION, 0, 0, 1 + 2**32)
 

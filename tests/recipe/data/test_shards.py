@@ -79,7 +79,7 @@ def test_the_index_is_made_once_and_again_where_a_shard_has_changed(folder, monk
     assert read[3:] == ["set-validation-0.tar"]
 
 
-def test_an_index_that_is_damaged_is_made_anew(folder, tmp_path):
+def test_an_index_that_is_damaged_is_made_again(folder, tmp_path):
     open_image(folder)
     for kept in (tmp_path / "cache").iterdir():
         kept.write_bytes(kept.read_bytes()[:99])
@@ -87,7 +87,7 @@ def test_an_index_that_is_damaged_is_made_anew(folder, tmp_path):
     assert all(kept.stat().st_size > 99 for kept in (tmp_path / "cache").iterdir())
 
 
-def test_without_a_place_for_the_index_it_works_too(folder, tmp_path):
+def test_without_a_cache_for_the_index_it_works_too(folder, tmp_path):
     (tmp_path / "cache").write_bytes(b"a file where the folder should be")
     assert len(open_image(folder).train) == 16
 
