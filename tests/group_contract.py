@@ -16,7 +16,7 @@ import torch
 
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.errors import PeerError
-from lasgd.transport.base import SupportsAllToAll, Transport
+from lasgd.transport.base import Transport
 
 SHORT_S = 0.3
 """For waits that are to end in a time-out."""
@@ -83,7 +83,6 @@ class GroupContract:
     @pytest.mark.parametrize("world_size", [1, 2, 3])
     def test_pieces_go_where_they_are_addressed_and_come_from_everybody(self, world_size):
         def body(group: Transport):
-            assert isinstance(group, SupportsAllToAll)
             header = torch.zeros(world_size, 1, dtype=torch.float64)
             header[group.rank] = group.rank + 0.5
             pieces = torch.tensor([[group.rank, k, 7] for k in range(world_size)], dtype=torch.uint8)
@@ -101,7 +100,6 @@ class GroupContract:
 
     def test_bytes_of_pieces_are_counted_but_for_the_own(self):
         def body(group: Transport):
-            assert isinstance(group, SupportsAllToAll)
             pieces = torch.zeros(3, 100, dtype=torch.uint8)
             group.wait_all_to_all(torch.zeros(3, 1, dtype=torch.float64), pieces, pieces.clone(), LIMIT_S)
             group.wait_all_gather(pieces[0], pieces.clone(), LIMIT_S)
@@ -133,7 +131,7 @@ class GroupContract:
         def body(group: Transport):
             header, vector = torch.zeros(3, 1, dtype=torch.float64), torch.zeros(300)
             group.wait_all_reduce(header, vector, LIMIT_S)
-            return group.rank, group.world_size, group.members, group.bytes_sent
+            return group.rank, group.world_size, tuple(range(group.world_size)), group.bytes_sent
 
         assert raise_any(self.on_all(3, body)) == [(r, 3, (0, 1, 2), 2 * 2 * (1200 + 24) // 3) for r in range(3)]
 

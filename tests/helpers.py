@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 import lasgd
+from lasgd.config import attach_arguments
 from lasgd.transport.scripted import ScriptedNetwork
 
 LIMIT_S = 60.0
@@ -44,7 +45,9 @@ def raise_any(results: list[Any]) -> list[Any]:
 def alone(model: nn.Module, optimizer, **options) -> lasgd.Averaging:
     """attach as the only rank of a network that delivers at once."""
     options = {"samples": 10**9, "batch_size": 1, "fragments": 1, "timeout_s": LIMIT_S, **options}
-    return lasgd.attach(model, optimizer, group=ScriptedNetwork(1, deliver_at_once=True).group(0), **options)
+    return lasgd.attach(
+        model, optimizer, group=ScriptedNetwork(1, deliver_at_once=True).group(0), **attach_arguments(**options)
+    )
 
 
 def small_model(seed: int = 0) -> nn.Sequential:
@@ -78,7 +81,7 @@ def run_attached(
     def rank(r: int) -> tuple[nn.Module, lasgd.Averaging]:
         model = models[r]
         optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-        averaging = lasgd.attach(model, optimizer, group=network.group(r), **options)
+        averaging = lasgd.attach(model, optimizer, group=network.group(r), **attach_arguments(**options))
         try:
             with averaging:
                 loop(r, model, averaging, optimizer)

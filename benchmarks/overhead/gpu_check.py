@@ -114,8 +114,8 @@ def steps_per_s(work: Workload, world_size: int, with_averaging: bool, fragments
             optimizer,
             samples=correctness.UNLIMITED_SAMPLES,
             batch_size=work.batch_size,
-            fragments=fragments,
             group=group,
+            config=lasgd.AveragingConfig(fragments=fragments),
         )
         with averaging:
             rate = time_steps(step)
@@ -153,7 +153,12 @@ def peak_bytes(work: Workload, fragments: int | None) -> int:
                 step()
             return
         averaging = lasgd.attach(
-            model, optimizer, samples=correctness.UNLIMITED_SAMPLES, batch_size=1, fragments=fragments, group=group
+            model,
+            optimizer,
+            samples=correctness.UNLIMITED_SAMPLES,
+            batch_size=1,
+            group=group,
+            config=lasgd.AveragingConfig(fragments=fragments),
         )
         with averaging:
             deadline_s = time.monotonic() + correctness.TIMEOUT_S
@@ -199,7 +204,12 @@ def runtime_calls(device: torch.device, with_averaging: bool, steps: int) -> dic
         if not with_averaging:
             return profile_steps()
         averaging = lasgd.attach(
-            job.model, job.optimizer, samples=correctness.UNLIMITED_SAMPLES, batch_size=1, fragments=2, group=group
+            job.model,
+            job.optimizer,
+            samples=correctness.UNLIMITED_SAMPLES,
+            batch_size=1,
+            group=group,
+            config=lasgd.AveragingConfig(fragments=2),
         )
         with averaging:
             before = averaging.run_state.round

@@ -220,12 +220,14 @@ def rank_main(rank: int, cell: Cell, rounds: int, cycles: int, seed: int, folder
         *(model, optimizer),
         samples=10**12,
         batch_size=1,
-        fragments=cell.fragments,
-        wire=cell.wire,
-        algorithm_settings={"outer_momentum": cell.outer_momentum, "boost": cell.boost},
         adapt_steps=False,
         timeout_s=300.0,
         group=group,
+        config=lasgd.AveragingConfig(
+            fragments=cell.fragments,
+            wire=cell.wire,
+            algorithm_settings={"outer_momentum": cell.outer_momentum, "boost": cell.boost},
+        ),
     )
     clock.register_end_hooks()
     on_round = RoundAllocationCounter()

@@ -22,6 +22,7 @@ import torch
 from torch import nn
 
 import lasgd
+from lasgd.config import attach_arguments
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -51,7 +52,9 @@ def run(seconds: float, out: Path | None) -> CpuCost:
         model = nn.Linear(8, 1)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
         options = {} if out is None else {"run": out, "trackers": ["tensorboard"]}
-        averaging = lasgd.attach(model, optimizer, seconds=seconds, batch_size=1, group=group, **options)
+        averaging = lasgd.attach(
+            model, optimizer, seconds=seconds, batch_size=1, group=group, **attach_arguments(**options)
+        )
         x = torch.ones(1, 8)
         with averaging:
             begin_s = time.thread_time()

@@ -39,9 +39,9 @@ from lasgd.recipe.resume import StartingPoint
 from lasgd.recipe.settings import Settings
 from lasgd.recipe.setup import budget, make_model, make_optimizer, open_dataset, rank_seed
 from lasgd.recording.rank_recorder import RankReport, wait_reports
+from lasgd.rendezvous.torchrun import wait_transport
 from lasgd.run_folder.records import LinkEmulation, RankRecord, RunRecord, StalenessSteps
 from lasgd.run_folder.timeline import Timeline
-from lasgd.transport import gloo_transport as c10d
 
 FINISH_TIMEOUT_S = 3600.0
 """How long ranks wait for the slowest rank at the end of the run."""
@@ -94,7 +94,7 @@ class PeerRun:
         """Connects to the other ranks and builds the dataset and model. Raises LasgdError on failure."""
         self.process_s = time.monotonic()
         self.settings, self.out, self.link_emulation = settings, out, link_emulation
-        self.group = c10d.connect(settings.start_timeout_s)
+        self.group = wait_transport(settings.start_timeout_s)
         self.rank, self.world_size = self.group.rank, self.group.world_size
         self.data = open_dataset(settings)
         self.model: nn.Module = make_model(settings, self.data)

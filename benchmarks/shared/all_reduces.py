@@ -45,9 +45,9 @@ def rank_main(sizes: Sequence[int], repeats: int, pause_s: float) -> list[Times]
     import torch
 
     from lasgd.core.header import Column
-    from lasgd.transport.gloo_transport import connect
+    from lasgd.rendezvous.torchrun import wait_transport
 
-    group = connect(start_timeout_s=60.0)
+    group = wait_transport(start_timeout_s=60.0)
     header = torch.zeros(group.world_size, len(Column), dtype=torch.float64)
     results: list[Times] = []
     for size in sizes:

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 import lasgd
+from lasgd.config import attach_arguments
 from lasgd.core.boost import Boost
 from lasgd.core.counters import RankCounters
 from lasgd.core.header import Column
@@ -64,7 +65,7 @@ def train(job: Job, group: GlooTransport, steps: int, device: torch.device, **op
         samples=UNLIMITED_SAMPLES,
         batch_size=BATCH_SIZE,
         group=group,
-        **{"fragments": 2} | options,
+        **attach_arguments(**{"fragments": 2} | options),
     )
     with averaging:
         for number in range(steps):
@@ -169,7 +170,12 @@ def corrections_cancel(device: torch.device, stream_delay: StreamDelay, steps: i
         optimizer = torch.optim.SGD(models[rank].parameters(), lr=lr)
         models[rank].weight.grad = gradients[rank]
         averaging = lasgd.attach(
-            models[rank], optimizer, samples=UNLIMITED_SAMPLES, batch_size=1, fragments=2, group=group
+            models[rank],
+            optimizer,
+            samples=UNLIMITED_SAMPLES,
+            batch_size=1,
+            group=group,
+            config=lasgd.AveragingConfig(fragments=2),
         )
         events: list[torch.cuda.Event] = []
         with averaging:
@@ -325,7 +331,12 @@ def unhealthy_rank_recovers(device: torch.device, steps: int) -> Outcome:
     def body(rank: int, group: GlooTransport) -> Averaging:
         job = jobs[rank]
         averaging = lasgd.attach(
-            job.model, job.optimizer, samples=UNLIMITED_SAMPLES, batch_size=BATCH_SIZE, fragments=2, group=group
+            job.model,
+            job.optimizer,
+            samples=UNLIMITED_SAMPLES,
+            batch_size=BATCH_SIZE,
+            group=group,
+            config=lasgd.AveragingConfig(fragments=2),
         )
         with averaging:
             for number in range(steps):
@@ -359,7 +370,12 @@ def no_device_synchronization(device: torch.device, stream_delay: StreamDelay) -
 
     def body(rank: int, group: GlooTransport) -> dict[str, Any]:
         averaging = lasgd.attach(
-            job.model, job.optimizer, samples=UNLIMITED_SAMPLES, batch_size=BATCH_SIZE, fragments=2, group=group
+            job.model,
+            job.optimizer,
+            samples=UNLIMITED_SAMPLES,
+            batch_size=BATCH_SIZE,
+            group=group,
+            config=lasgd.AveragingConfig(fragments=2),
         )
         with averaging:
             deadline_s = time.monotonic() + TIMEOUT_S

@@ -36,9 +36,9 @@ def rank_main(
     """Sends or receives the messages. Returns the transfer times on rank 0, and None on other ranks."""
     import torch
 
-    from lasgd.transport.gloo_transport import connect
+    from lasgd.rendezvous.torchrun import wait_transport
 
-    group = connect(start_timeout_s=60.0)
+    group = wait_transport(start_timeout_s=60.0)
     p2p, vector = group.wait_p2p(60.0), torch.ones(n_bytes // 4)
     clocks = group.wait_exchange("begin", str(time.monotonic()).encode(), 60.0)
     now_s = max(map(float, clocks)) + _PAUSE_S  # one machine, one clock

@@ -16,8 +16,9 @@ import torch
 from torch import nn
 
 import lasgd
+from lasgd.config import attach_arguments
 from lasgd.lab.emulation.padded_transport import EmulatedLink, PaddedTransport
-from lasgd.transport import gloo_transport as c10d
+from lasgd.rendezvous.torchrun import wait_transport
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 START_TIMEOUT_S = 60.0
@@ -95,12 +96,12 @@ def attach_over_slow_links(run_config: RunConfig) -> Any:
     attach = lasgd.attach
 
     def attach_with_delay(model: nn.Module, *args: Any, **settings: Any) -> lasgd.Averaging:
-        group: Any = c10d.connect(START_TIMEOUT_S)
+        group: Any = wait_transport(START_TIMEOUT_S)
         if run_config.round_s is not None:
             n_bytes = sum(parameter.nbytes for parameter in model.parameters())
             link = EmulatedLink(world_size=group.world_size, vector_bytes=n_bytes, round_s=run_config.round_s)
             group = PaddedTransport(group, link)
-        return attach(model, *args, group=group, **settings, **run_config.attach)
+        return attach(model, *args, group=group, **attach_arguments(**settings, **run_config.attach))
 
     return attach_with_delay
 

@@ -2,43 +2,54 @@
 
 from __future__ import annotations
 
+import importlib
 from typing import TYPE_CHECKING, Any
 
 from lasgd.errors import ConfigurationError, DataError, DivergenceError, LasgdError, PeerError, ProtocolError
 
 if TYPE_CHECKING:
-    from lasgd.api import attach
+    from lasgd.api import attach, connect
     from lasgd.checkpoint.checkpointer import Checkpointer
+    from lasgd.config import AveragingConfig
+    from lasgd.core.mean_collector import MeanSnapshot
+    from lasgd.rendezvous.group import Group
+    from lasgd.rendezvous.policy import MembershipPolicy
     from lasgd.runtime.averaging import Averaging
 
 __version__ = "0.1.0"
 
 __all__ = [
     "Averaging",
+    "AveragingConfig",
     "Checkpointer",
     "ConfigurationError",
     "DataError",
     "DivergenceError",
+    "Group",
     "LasgdError",
+    "MeanSnapshot",
+    "MembershipPolicy",
     "PeerError",
     "ProtocolError",
     "__version__",
     "attach",
+    "connect",
 ]
+
+_LAZY_MODULES = {
+    "Averaging": "runtime.averaging",
+    "AveragingConfig": "config",
+    "Checkpointer": "checkpoint.checkpointer",
+    "Group": "rendezvous.group",
+    "MeanSnapshot": "core.mean_collector",
+    "MembershipPolicy": "rendezvous.policy",
+    "attach": "api",
+    "connect": "api",
+}
 
 
 def __getattr__(name: str) -> Any:
     # Loads torch only when it is needed, so that `lasgd --help` answers at once (PEP 562).
-    if name == "attach":
-        from lasgd.api import attach
-
-        return attach
-    if name == "Averaging":
-        from lasgd.runtime.averaging import Averaging
-
-        return Averaging
-    if name == "Checkpointer":
-        from lasgd.checkpoint.checkpointer import Checkpointer
-
-        return Checkpointer
+    if name in _LAZY_MODULES:
+        return getattr(importlib.import_module(f"lasgd.{_LAZY_MODULES[name]}"), name)
     raise AttributeError(f"module 'lasgd' has no attribute {name!r}")

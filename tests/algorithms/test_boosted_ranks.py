@@ -13,6 +13,7 @@ from torch import nn
 import lasgd
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.algorithms import registry
+from lasgd.config import attach_arguments
 from lasgd.core.boost import Boost
 from lasgd.core.health import Health
 from lasgd.core.momentum import default_outer_settings
@@ -100,7 +101,7 @@ def test_attach_boosts_five_ranks_which_keep_the_same_mean(wire, monkeypatch):
         model = nn.Linear(32, 16)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
         options = {"samples": 10**9, "batch_size": 1, "fragments": 4, "wire": wire, "timeout_s": LIMIT_S}
-        with lasgd.attach(model, optimizer, group=network.group(rank), **options) as averaging:
+        with lasgd.attach(model, optimizer, group=network.group(rank), **attach_arguments(**options)) as averaging:
             while not averaging.finished:
                 model(torch.randn(8, 32)).square().mean().backward()
                 optimizer.step()

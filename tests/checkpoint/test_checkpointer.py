@@ -15,6 +15,7 @@ import lasgd
 from helpers import LIMIT_S, batch, raise_any, small_model, train_step, values, wait_all
 from lasgd.checkpoint.checkpointer import RngState
 from lasgd.checkpoint.storage import ShardStorage
+from lasgd.config import attach_arguments
 from lasgd.recipe.resume import RecipeState
 from lasgd.recipe.settings import Settings
 from lasgd.run_folder.files import complete_checkpoints
@@ -29,7 +30,7 @@ class Rank:
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.05, momentum=0.9)
         self.scheduler = torch.optim.lr_scheduler.MultiStepLR(self.optimizer, [5])
         options = {"samples": 10**9, "batch_size": 1, "timeout_s": LIMIT_S, **options}
-        self.averaging = lasgd.attach(self.model, self.optimizer, group=group, **options)
+        self.averaging = lasgd.attach(self.model, self.optimizer, group=group, **attach_arguments(**options))
         self.recipe = RecipeState(Settings(), self.averaging)
         objects = {name: getattr(self, name) for name in ("model", "optimizer", "scheduler", "recipe")}
         self.checkpointer = lasgd.Checkpointer(folder, self.averaging, objects, warn=self.warnings.append)

@@ -66,7 +66,6 @@ def refused(capsys, *options: str) -> str:
         ("--algorithms lasgd,,sync_sgd", "names no algorithm"),
         ("--algorithms lasgd:samples=5", "samples is the same for all entries"),
         ("--algorithms lasgd:seed=1", "Give --seeds."),
-        ("--algorithms lasgd:merge=ful", "Did you mean 'full'?"),
         ("--seeds a", "'a' is not a seed"),
         ("--seeds 0,1,0", "0 is given twice"),
         ("--seed 1", "Did you mean --seeds?"),

@@ -15,8 +15,8 @@ KEYS, CONFIGURATION, START = (block.text for block in blocks("docs/security.md",
 PLACEHOLDER = "PUBLIC-KEY-OF-THE-OTHER-HOST"
 AVERAGE = """
 import torch
-from lasgd.transport.gloo_transport import connect
-group = connect(60.0)
+from lasgd.rendezvous.torchrun import wait_transport
+group = wait_transport(60.0)
 sums = torch.full((100_000,), 1.0 + group.rank)
 group.wait_all_reduce(torch.zeros(1), sums, 30.0)
 group.leave()

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
+import lasgd
 from lasgd.errors import ConfigurationError
 from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
-from lasgd.rendezvous.lighthouse import ElasticGroup
 from lasgd.rendezvous.membership_service import MembershipService
 from lasgd.run_folder.progress import read_progress
 from lasgd.run_folder.records import read_run
@@ -37,7 +37,12 @@ def train(folder: str, name: str, environment: dict[str, str]) -> None:
     model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     averaging = lasgd.attach(
-        model, optimizer, samples=10**9, batch_size=1, wire="int8", start_timeout_s=LATEST_S, run=Path(folder, "run")
+        model,
+        optimizer,
+        samples=10**9,
+        batch_size=1,
+        run=Path(folder, "run"),
+        config=lasgd.AveragingConfig(wire="int8", start_timeout_s=LATEST_S),
     )
     if averaging.has_joined:  # a checkpoint would take the others back
         with pytest.raises(ConfigurationError, match="has the others' model already"):
@@ -68,7 +73,7 @@ def train(folder: str, name: str, environment: dict[str, str]) -> None:
 def found_and_die(environment: dict[str, str]) -> None:
     """A founder that is lost while the others still compare their settings."""
     os.environ.update(environment)
-    ElasticGroup.wait_entered(environment["LASGD_LIGHTHOUSE"], LATEST_S)
+    lasgd.connect(lasgd.AveragingConfig(lighthouse=environment["LASGD_LIGHTHOUSE"], start_timeout_s=LATEST_S))
     os.kill(os.getpid(), signal.SIGKILL)
 
 

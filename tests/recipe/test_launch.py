@@ -320,8 +320,8 @@ def test_without_namespaces_the_reason_is_said_once_and_the_ranks_throttle_thems
 
 RENDEZVOUS = """
 import os, torch, torch.distributed as dist
-from lasgd.transport.gloo_transport import connect
-group = connect(50.0)
+from lasgd.rendezvous.torchrun import wait_transport
+group = wait_transport(50.0)
 x = torch.ones(1) * (1 + group.rank)
 group.wait_all_reduce(torch.zeros(1), x, 50.0)
 assert x.item() == 3, x

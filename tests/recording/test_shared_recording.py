@@ -31,7 +31,12 @@ def test_a_rank_that_fails_ends_the_record_only_if_it_is_the_last_one(tmp_path, 
         model = small_model()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         with lasgd.attach(
-            model, optimizer, samples=10**9, batch_size=1, lighthouse=lighthouse, run=tmp_path
+            model,
+            optimizer,
+            samples=10**9,
+            batch_size=1,
+            run=tmp_path,
+            config=lasgd.AveragingConfig(lighthouse=lighthouse),
         ) as averaging:
             if averaging.rank == 0:
                 averaging.log(top1=0.1)

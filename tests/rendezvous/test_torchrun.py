@@ -20,7 +20,7 @@ from lasgd.errors import ConfigurationError, PeerError
 from lasgd.network.secret import Secret
 from lasgd.rendezvous import torchrun
 from lasgd.rendezvous.torchrun import _connect_bootstrap_store, _StoreDiscovery, wait_rendezvous
-from lasgd.transport import gloo_transport as c10d
+from lasgd.transport import gloo_transport
 from lasgd.transport.gloo_transport import GlooTransport
 from training_runs import wait_until
 from warm_python import server
@@ -60,7 +60,7 @@ def test_the_store_outlives_the_averaging_that_made_it_for_whoever_has_come_for_
 
 def test_a_listener_that_never_answers_is_no_store(port, monkeypatch):
     monkeypatch.setenv("RANK", "1")
-    monkeypatch.setattr(torchrun, "ANSWER_S", 0.5)
+    monkeypatch.setattr(torchrun, "STORE_TIMEOUT_S", 0.5)
     with socket.socket() as mute:
         mute.bind(("127.0.0.1", port))
         mute.listen()
@@ -219,7 +219,7 @@ def test_a_rank_that_times_out_waiting_for_rank_0_names_it(discover_on_both):
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 def test_a_rank_that_waits_for_others_learns_soon_that_the_store_is_gone(port, monkeypatch, number):
     """However long it may wait, as for a rank that is in its last local step."""
-    monkeypatch.setattr(c10d, "SILENCE_S", 1.0)
+    monkeypatch.setattr(gloo_transport, "MAX_STORE_OUTAGE_S", 1.0)
     host = server.Process(target=host_store, args=(port,))
     host.start()
     try:

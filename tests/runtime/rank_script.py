@@ -23,9 +23,8 @@ averaging = lasgd.attach(
     optimizer,
     samples=6_000 if behaviour == "train" else 10**9,
     batch_size=4,
-    fragments=3,
     timeout_s=3.0 if behaviour.startswith("stop") else 60.0,
-    start_timeout_s=float(os.environ.get("START_TIMEOUT_S", "60")),
+    config=lasgd.AveragingConfig(fragments=3, start_timeout_s=float(os.environ.get("START_TIMEOUT_S", "60"))),
 )
 
 

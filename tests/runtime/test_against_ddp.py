@@ -40,7 +40,9 @@ def made(norm: str = "group") -> tuple[nn.Module, torch.optim.Optimizer]:
 def ours(rank: int, ddp: bool, norm: str = "group") -> tuple[torch.Tensor, lasgd.Averaging]:
     model, optimizer = made(norm)
     samples = 16 * (STEPS - 1)  # the step that finds the budget reached is taken too
-    with lasgd.attach(model, optimizer, samples=samples, batch_size=8, algorithm="sync_sgd", ddp=ddp) as averaging:
+    with lasgd.attach(
+        model, optimizer, samples=samples, batch_size=8, algorithm="sync_sgd", config=lasgd.AveragingConfig(ddp=ddp)
+    ) as averaging:
         assert (averaging.model is model) is not ddp
         values = trained(model, optimizer, averaging.model, rank, lambda _: averaging.finished)
         averaging.wait_end()

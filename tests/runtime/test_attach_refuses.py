@@ -8,6 +8,7 @@ from torch import nn
 
 import lasgd
 from helpers import alone, raise_any, small_model, train_step, wait_all
+from lasgd.config import attach_arguments
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.transport.scripted import ScriptedNetwork
 from scripted_driver import vector
@@ -21,7 +22,7 @@ def attach_all(models, **options):
         chosen = {name: value(r) if callable(value) else value for name, value in options.items()}
         chosen = {"samples": 100, "batch_size": 4, "start_timeout_s": 1.0, **chosen}
         optimizer = torch.optim.SGD(models[r].parameters(), lr=0.1)
-        return lasgd.attach(models[r], optimizer, group=network.group(r), **chosen)
+        return lasgd.attach(models[r], optimizer, group=network.group(r), **attach_arguments(**chosen))
 
     return wait_all([lambda r=r: rank(r) for r in range(len(models))])
 
@@ -47,8 +48,6 @@ def attach_all(models, **options):
         ("checkpoints", 0.5, "checkpoints .* got 0.5"),
         ("algorithm", "lasdg", "Did you mean 'lasgd'"),
         ("algorithm", None, "algorithm None is not known"),
-        ("merge", "ful", "Did you mean 'full'"),
-        ("merge", ["full"], "merge rule .* is not known"),
         ("wire", "int7", "Did you mean 'int8'"),
         ("wire", None, "wire format None is not known"),
         ("averages_on", "gpu", "averages_on should be 'device' or 'host', got 'gpu'"),
@@ -189,8 +188,8 @@ def test_a_rank_that_never_comes_is_a_peer_error():
             torch.optim.SGD(model.parameters(), lr=0.1),
             samples=2,
             batch_size=1,
-            start_timeout_s=0.2,
             group=network.group(0),
+            config=lasgd.AveragingConfig(start_timeout_s=0.2),
         )
     assert "PeerError" in network.reasons[0]  # and whoever comes late is told
 

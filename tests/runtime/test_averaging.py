@@ -13,6 +13,7 @@ import torch
 
 import lasgd
 from helpers import LIMIT_S, alone, raise_any, small_model, train_step, wait_all
+from lasgd.config import attach_arguments
 from lasgd.core.header import Column
 from lasgd.core.momentum import MIN_FRAGMENTS
 from lasgd.core.replica import Replica
@@ -29,7 +30,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:the run has ended after")  # man
 def attach(model, group, lr=0.1, **options) -> tuple[lasgd.Averaging, torch.optim.Optimizer]:
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)
     options = {"samples": 10**6, "batch_size": 1, "fragments": 1, "wire": "fp32", "timeout_s": LIMIT_S, **options}
-    return lasgd.attach(model, optimizer, group=group, **options), optimizer
+    return lasgd.attach(model, optimizer, group=group, **attach_arguments(**options)), optimizer
 
 
 def attach_points(values, network=None, **options):
@@ -483,7 +484,12 @@ def test_the_mean_of_a_model_with_too_few_rows_for_several_fragments_has_no_mome
     options = {"samples": 10**6, "batch_size": 1}
     made = raise_any(
         wait_all(
-            [lambda r=r: lasgd.attach(models[r], optimizers[r], group=network.group(r), **options) for r in (0, 1)]
+            [
+                lambda r=r: lasgd.attach(
+                    models[r], optimizers[r], group=network.group(r), **attach_arguments(**options)
+                )
+                for r in (0, 1)
+            ]
         )
     )
     assert [averaging._algorithm.settings.outer_momentum for averaging in made] == [of_mean] * 2

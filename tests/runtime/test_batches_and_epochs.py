@@ -8,6 +8,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Te
 
 import lasgd
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, wait_all
+from lasgd.config import attach_arguments
 from lasgd.core.counters import RankCounters
 from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import ConfigurationError
@@ -209,7 +210,10 @@ def attached(n: int, **options):
     optimizers = [torch.optim.SGD(model.parameters(), lr=0.05) for model in models]
     options = {"samples": 40 * n, "batch_size": 1, "timeout_s": LIMIT_S, **options}
     made = wait_all(
-        [lambda r=r: lasgd.attach(models[r], optimizers[r], group=network.group(r), **options) for r in range(n)]
+        [
+            lambda r=r: lasgd.attach(models[r], optimizers[r], group=network.group(r), **attach_arguments(**options))
+            for r in range(n)
+        ]
     )
     return models, optimizers, raise_any(made)
 

@@ -12,6 +12,7 @@ from torch import nn
 
 import lasgd
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, wait_all
+from lasgd.config import attach_arguments
 from lasgd.transport.scripted import ScriptedNetwork
 
 
@@ -24,7 +25,7 @@ def said_when_beginning_with(seeds: list[int], by_hand: bool, named: bool = Fals
     options = {"samples": 10**9, "batch_size": 1, "timeout_s": LIMIT_S}
 
     def rank(r: int) -> None:
-        averaging = lasgd.attach(models[r], optimizers[r], group=network.group(r), **options)
+        averaging = lasgd.attach(models[r], optimizers[r], group=network.group(r), **attach_arguments(**options))
         data = [batch(100 * seeds[r] + k) for k in range(3)]
         while not averaging.finished:
             for x, y in data if by_hand else averaging.batches(data):

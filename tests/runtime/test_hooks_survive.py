@@ -10,6 +10,7 @@ from torch import nn
 
 import lasgd
 from helpers import alone, batch, raise_any, small_model, train_step, wait_all
+from lasgd.config import attach_arguments
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError
 from lasgd.transport.scripted import ScriptedNetwork
@@ -143,7 +144,13 @@ def test_two_optimizers_share_a_boundary_so_that_a_graph_may_live_between_their_
         model = nn.ModuleDict({"g": nn.Linear(3, 3), "d": nn.Linear(3, 1)})
         optimizers = [torch.optim.SGD(model[k].parameters(), lr=0.01) for k in ("d", "g")]
         with lasgd.attach(
-            model, optimizers, samples=60, batch_size=1, fragments=1, group=network.group(r), timeout_s=10
+            model,
+            optimizers,
+            samples=60,
+            batch_size=1,
+            group=network.group(r),
+            timeout_s=10,
+            config=lasgd.AveragingConfig(fragments=1),
         ) as averaging:
             step = 0
             while not averaging.finished:
@@ -217,7 +224,7 @@ def test_a_compiled_model_sees_merges_and_is_not_compiled_anew():
 
     def make(r):
         options = {"samples": 10**6, "batch_size": 1, "fragments": 1, "timeout_s": 60.0, "steps_per_round": 1e-9}
-        return lasgd.attach(models[r], optimizers[r], group=network.group(r), **options)
+        return lasgd.attach(models[r], optimizers[r], group=network.group(r), **attach_arguments(**options))
 
     attached = raise_any(wait_all([lambda: make(0), lambda: make(1)]))
     with torch.no_grad():
@@ -355,7 +362,13 @@ def test_a_rank_that_has_recovered_from_nan_starts_its_optimizer_afresh_and_goes
         options = {"lr": 1e-3, **({"momentum": 0.9} if name == "SGD" else {})}
         optimizer = getattr(torch.optim, name)(model.parameters(), **options)
         with lasgd.attach(
-            model, optimizer, samples=10**6, batch_size=1, fragments=1, group=network.group(r), timeout_s=10
+            model,
+            optimizer,
+            samples=10**6,
+            batch_size=1,
+            group=network.group(r),
+            timeout_s=10,
+            config=lasgd.AveragingConfig(fragments=1),
         ) as averaging:
             step, recoveries = 0, []
             averaging.on_recovery(nn.Parameter(torch.ones(1)).zero_)  # as of a moving average: needs autograd off

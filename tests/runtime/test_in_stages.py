@@ -7,6 +7,7 @@ import torch
 
 import lasgd
 from helpers import LIMIT_S, raise_any, small_model, train_step, wait_all
+from lasgd.config import attach_arguments
 from lasgd.errors import ConfigurationError
 from lasgd.transport.scripted import ScriptedNetwork
 
@@ -25,7 +26,9 @@ def test_the_second_run_steps_as_the_first_with_the_same_optimizer(algorithm):
         averagings = []
         for network, steps in zip(networks, own, strict=True):
             group = network.group(number)
-            averagings.append(lasgd.attach(model, optimizer, group=group, algorithm=algorithm, **OPTIONS))
+            averagings.append(
+                lasgd.attach(model, optimizer, group=group, algorithm=algorithm, **attach_arguments(**OPTIONS))
+            )
             look = optimizer.register_step_pre_hook(lambda *_, to=steps: to.append(optimizer.param_groups[0]["lr"]))
             for seed in averagings[-1].batches(range(100 * number, 100 * number + 40)):
                 train_step(model, optimizer, seed)
@@ -47,7 +50,7 @@ def test_an_optimizer_whose_run_goes_on_is_refused_until_that_is_closed():
 
     def attached() -> lasgd.Averaging:
         group = ScriptedNetwork(1, deliver_at_once=True).group(0)
-        return lasgd.attach(model, optimizer, group=group, **OPTIONS)
+        return lasgd.attach(model, optimizer, group=group, **attach_arguments(**OPTIONS))
 
     never_begun = attached()
     running = attached()

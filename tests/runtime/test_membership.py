@@ -18,7 +18,8 @@ from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Mean
 from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import PeerError
-from lasgd.runtime.membership.reconfiguration import Reconfigurer
+from lasgd.rendezvous.policy import MembershipPolicy
+from lasgd.runtime.membership.manager import MembershipManager
 
 WAIT_S = 20.0
 
@@ -27,7 +28,7 @@ class Hub:
     """Where the members, each on a thread, meet: a collective ends when everybody who is in has joined."""
 
     def __init__(self, members: tuple[int, ...]):
-        self.members, self.epoch, self.is_broken = members, 0, False
+        self.members, self.generation, self.is_broken = members, 0, False
         self.changed = threading.Condition()
         self.joined: dict[Any, dict[int, Any]] = {}
         self.entering: dict[int, bool] = {}
@@ -36,9 +37,9 @@ class Hub:
 
     def all(self, rank: int, collective: Any, value: Any) -> list[Any]:
         """What every member has brought, in their order. Raises PeerError if one of them is lost before it joins."""
-        epoch = self.epoch
+        generation = self.generation
         with self.changed:
-            there = self.joined.setdefault((epoch, collective), {})
+            there = self.joined.setdefault((generation, collective), {})
             there[rank] = value
             self.changed.notify_all()
             assert self.changed.wait_for(lambda: len(there) == len(self.members) or self.is_broken, WAIT_S)
@@ -55,28 +56,30 @@ class Hub:
     def enter_next(self, rank: int) -> None:
         with self.changed:
             self.entering[rank] = True
-            epoch = self.epoch
+            generation = self.generation
             if set(self.entering) == self.alive:
-                self.members, self.epoch, self.is_broken = tuple(sorted(self.alive)), epoch + 1, False
+                self.members, self.generation, self.is_broken = tuple(sorted(self.alive)), generation + 1, False
                 self.entering = {}
                 self.changed.notify_all()
-            assert self.changed.wait_for(lambda: self.epoch > epoch, WAIT_S)
+            assert self.changed.wait_for(lambda: self.generation > generation, WAIT_S)
 
 
-class Transport:
+class FakeGroup:
     """One member's side, as far as Membership uses it."""
 
     def __init__(self, hub: Hub, rank: int, is_joining: bool):
         self.hub, self.rank, self.is_joining = hub, rank, is_joining
-        self.epoch = "" if is_joining else "the first"
-        self.needs_epoch = self.is_change_due = self.is_done = False
-        self.rounds = 0  # of this epoch: like Gloo, the hub matches them by their order
+        self.generation = "" if is_joining else "the first"
+        self.has_failed = self.is_change_requested = self.is_complete = False
+        self.rendezvous, self.policy = self, MembershipPolicy.CONTINUE
+        self.rounds = 0  # of this generation: like Gloo, the hub matches them by their order
 
+    is_connected = property(lambda self: not self.has_failed)
     members = property(lambda self: self.hub.members)
 
-    def wait_next_epoch(self) -> None:
+    def wait_next_generation(self) -> None:
         self.hub.enter_next(self.rank)
-        self.needs_epoch, self.rounds, self.epoch = False, 0, f"epoch {self.hub.epoch}"
+        self.has_failed, self.rounds, self.generation = False, 0, f"generation {self.hub.generation}"
 
     def wait_exchange(self, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
         return self.hub.all(self.rank, topic, value)
@@ -89,7 +92,7 @@ class Transport:
         else:
             tensor.copy_(received)
 
-    def end(self) -> None: ...
+    def announce_end(self) -> None: ...
 
 
 class Member:
@@ -114,26 +117,26 @@ class Member:
             RunState(len(hub.members), samples=10),
         )
         self.run_state.end = EndReason.SAMPLES
-        self.group = Transport(hub, rank, is_joining)
-        self.membership = Reconfigurer(self.group, self.replica, self.run_state, not_averaged, [], 120.0)  # pyright: ignore
+        self.group = FakeGroup(hub, rank, is_joining)
+        self.membership = MembershipManager(self.group, self.replica, self.run_state, not_averaged, 120.0)  # pyright: ignore
         self.rounds = 0
 
-    def carry_out(self, request: AllReduceMean) -> Mean:
+    def run_round(self, request: AllReduceMean) -> Mean:
         """One round; the members' faults come before it or after it."""
         self.rounds += 1
         self.fault(self.rounds)
         self.group.rounds += 1
         sent = request.sent
         try:
-            told = self.hub.all(self.rank, self.group.rounds, (sent.begin, sent.weight, sent.values.clone()))
+            gathered = self.hub.all(self.rank, self.group.rounds, (sent.begin, sent.weight, sent.values.clone()))
             self.fault_after(self.rounds)
         except PeerError:
-            self.group.needs_epoch = True
+            self.group.has_failed = True
             raise
-        assert len({begin for begin, _, _ in told}) == 1, "all average the same fragment"
-        weight = sum(weight for _, weight, _ in told)
-        header = torch.zeros(len(told), len(Column), dtype=torch.float64)
-        return Mean(sum(weight * values for _, weight, values in told) / weight, header)
+        assert len({begin for begin, _, _ in gathered}) == 1, "all average the same fragment"
+        weight = sum(weight for _, weight, _ in gathered)
+        header = torch.zeros(len(gathered), len(Column), dtype=torch.float64)
+        return Mean(sum(weight * values for _, weight, values in gathered) / weight, header)
 
     def fault(self, round_: int) -> None: ...
 
@@ -141,12 +144,12 @@ class Member:
 
     def run(self) -> list[float]:
         """Takes the last average; returns the replica's values after it."""
-        text, answer = final_average(self.replica, self.run_state), None
+        coroutine, answer = final_average(self.replica, self.run_state), None
         try:
             while True:
-                answer = self.membership.wait_mean(text.send(answer), self.carry_out)
+                answer = self.membership.wait_mean(coroutine.send(answer), self.run_round)
         except StopIteration:
-            self.membership.wait_all_done(self.carry_out)
+            self.membership.wait_final_confirmed(self.run_round)
         self.replica.apply_final_average()
         return self.replica.parameters().tolist()
 
@@ -224,11 +227,11 @@ def test_nobody_takes_the_model_of_one_that_is_only_joining():
     members = [Member(hub, rank, fragments=1) for rank in hub.members]
     for member in members:
         member.replica.rejoin((1, 0), Health.JOINING)
-        member.group.needs_epoch = True
+        member.group.has_failed = True
 
     def change(member: Member) -> None:
-        with pytest.raises(PeerError, match="nobody is left who has the run's model"):
-            member.membership.wait_changed()
+        with pytest.raises(PeerError, match="all ranks that had the run's model are lost"):
+            member.membership.wait_reconfigured()
 
     with ThreadPoolExecutor(2) as threads:
         list(threads.map(change, members))
@@ -240,7 +243,7 @@ def test_a_newcomer_is_sent_only_frozen_weights_that_it_does_not_have_and_as_slo
     trained = [Member(hub, rank, fragments=1, not_averaged=(alike, others.clone())) for rank in (0, 1)]
     newcomer = Member(hub, 2, fragments=1, not_averaged=(alike.clone(), own), is_joining=True)
     with ThreadPoolExecutor(3) as threads:
-        list(threads.map(lambda member: member.membership.wait_changed(), [*trained, newcomer]))
+        list(threads.map(lambda member: member.membership.wait_reconfigured(), [*trained, newcomer]))
     assert own.tolist() == [1, 2, 3]
     assert hub.broadcasts == [(own.nbytes, 120.0)]
 
@@ -252,6 +255,6 @@ def test_a_join_between_forward_and_backward_does_not_touch_the_frozen_weights_o
     members = [Member(hub, rank, 1, not_averaged=(frozen[rank],), is_newcomer=rank == 2) for rank in hub.members]
     loss = (torch.ones(1, requires_grad=True) * frozen[0] * frozen[1]).sum()
     with ThreadPoolExecutor(3) as threads:
-        list(threads.map(lambda member: member.membership.wait_changed(), members))
+        list(threads.map(lambda member: member.membership.wait_reconfigured(), members))
     loss.backward()  # raises if a saved tensor was modified in place
     assert torch.equal(frozen[2], frozen[0])

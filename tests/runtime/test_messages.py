@@ -12,10 +12,11 @@ import torch
 import lasgd
 from helpers import LIMIT_S, raise_any, run_attached, small_model, train_step, until_finished, values, wait_all
 from lasgd.algorithms import osgp, registry
+from lasgd.config import attach_arguments
 from lasgd.core.requests import Channel, Receive, Stop
 from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import ConfigurationError, PeerError, ProtocolError
-from lasgd.runtime.engine.p2p_endpoint import P2PEndpoint
+from lasgd.runtime.engine.p2p_worker import P2PEndpoint
 from lasgd.transport.scripted import ScriptedNetwork
 
 WRITING = [name for name in registry.names() if registry.find(name).uses_p2p]
@@ -174,13 +175,21 @@ def test_settings_of_another_algorithm_are_refused():
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     options = {"samples": 10, "batch_size": 1, "group": ScriptedNetwork(1, deliver_at_once=True).group(0)}
     with pytest.raises(ConfigurationError, match="outer_lr is no setting of ad_psgd, but of diloco"):
-        lasgd.attach(model, optimizer, algorithm="ad_psgd", algorithm_settings={"outer_lr": 1.0}, **options)
+        lasgd.attach(
+            model, optimizer, algorithm="ad_psgd", **attach_arguments(algorithm_settings={"outer_lr": 1.0}, **options)
+        )
     with pytest.raises(ConfigurationError, match="Did you mean 'outer_lr'"):
-        lasgd.attach(model, optimizer, algorithm="diloco", algorithm_settings={"outer_rl": 1.0}, **options)
+        lasgd.attach(
+            model, optimizer, algorithm="diloco", **attach_arguments(algorithm_settings={"outer_rl": 1.0}, **options)
+        )
     with pytest.raises(ConfigurationError, match=r"topology 'rong' is not known.*Did you mean 'ring'"):
-        lasgd.attach(model, optimizer, algorithm="sgp", algorithm_settings={"topology": "rong"}, **options)
+        lasgd.attach(
+            model, optimizer, algorithm="sgp", **attach_arguments(algorithm_settings={"topology": "rong"}, **options)
+        )
     with pytest.raises(ConfigurationError, match="outer_lr should be above 0"):
-        lasgd.attach(model, optimizer, algorithm="diloco", algorithm_settings={"outer_lr": 0}, **options)
+        lasgd.attach(
+            model, optimizer, algorithm="diloco", **attach_arguments(algorithm_settings={"outer_lr": 0}, **options)
+        )
 
 
 def test_ranks_that_disagree_on_an_algorithms_setting_are_told():
@@ -190,10 +199,7 @@ def test_ranks_that_disagree_on_an_algorithms_setting_are_told():
         model = small_model()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         settings = {"topology": ("ring", "complete")[r]}
-        return lasgd.attach(
-            model, optimizer, samples=10, batch_size=1, algorithm="sgp", algorithm_settings=settings,
-            group=network.group(r), timeout_s=LIMIT_S,
-        )  # fmt: skip
+        return lasgd.attach(model, optimizer, samples=10, batch_size=1, algorithm="sgp", group=network.group(r), timeout_s=LIMIT_S, config=lasgd.AveragingConfig(algorithm_settings=settings))  # fmt: skip
 
     for error in wait_all([lambda r=r: rank(r) for r in range(2)]):
         assert isinstance(error, ConfigurationError)

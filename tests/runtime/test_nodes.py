@@ -56,7 +56,9 @@ def train(rank: int, port: int, folder: str, kind: str) -> None:
 
         fully_shard(model, mesh=mesh)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
-    averaging = lasgd.attach(model, optimizer, samples=4 * 8 * STEPS, batch_size=8, fragments=FRAGMENTS)
+    averaging = lasgd.attach(
+        model, optimizer, samples=4 * 8 * STEPS, batch_size=8, config=lasgd.AveragingConfig(fragments=FRAGMENTS)
+    )
     data = torch.Generator().manual_seed(rank)
     after: list[str] = []
     while not averaging.finished:

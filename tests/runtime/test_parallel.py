@@ -15,11 +15,12 @@ from torch import nn
 
 import lasgd
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, train_step, wait_all
+from lasgd.config import attach_arguments
 from lasgd.core.counters import RankCounters
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, DivergenceError, PeerError, ProtocolError
 from lasgd.lab.emulation.padded_transport import EmulatedLink, PaddedTransport
-from lasgd.runtime.engine.ddp import MeanGradients
+from lasgd.runtime.engine.ddp import DDPReplica
 from lasgd.transport.gloo_transport import GlooTransport
 
 
@@ -51,7 +52,7 @@ def run_ranks(loop=until_finished, make=small_model, n=2, slow=None, **options):
             vector_bytes = 4 * sum(p.numel() for p in models[r].parameters())
             group = PaddedTransport(group, EmulatedLink(world_size=n, vector_bytes=vector_bytes, **slow))
         optimizer = torch.optim.SGD(models[r].parameters(), lr=0.05, momentum=0.9)
-        with lasgd.attach(models[r], optimizer, group=group, **options) as averaging:
+        with lasgd.attach(models[r], optimizer, group=group, **attach_arguments(**options)) as averaging:
             loop(r, averaging, models[r], optimizer)
         return models[r], averaging
 
@@ -140,11 +141,11 @@ def test_micro_batches_accumulate_outside_of_the_network_and_are_averaged_once()
     assert one.counters.local_steps == one.run_state.round == 5
 
 
-def with_gradients(*gradients: torch.Tensor) -> MeanGradients:
+def with_gradients(*gradients: torch.Tensor) -> DDPReplica:
     model = nn.ParameterList([torch.zeros_like(gradient) for gradient in gradients])
     for parameter, gradient in zip(model, gradients, strict=True):
         parameter.grad = gradient
-    return MeanGradients(model, RankCounters(1))
+    return DDPReplica(model, RankCounters(1))
 
 
 @pytest.mark.parametrize("sick", [math.nan, math.inf, -math.inf])
@@ -336,7 +337,7 @@ def test_only_algorithms_that_average_gradients_take_it():
     model = small_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     with pytest.raises(ConfigurationError, match="ddp=True is for algorithms that average gradients, and lasgd"):
-        lasgd.attach(model, optimizer, samples=10, batch_size=1, ddp=True)
+        lasgd.attach(model, optimizer, samples=10, batch_size=1, config=lasgd.AveragingConfig(ddp=True))
 
 
 def test_a_group_without_a_lane_is_refused():

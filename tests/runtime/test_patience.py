@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lasgd.runtime.engine.timeouts import KNOWN_ROUNDS, MIN_S, AdaptiveTimeout
+from lasgd.core.timeouts import KNOWN_ROUNDS, MIN_S, AdaptiveTimeout
 
 
 def patience(*rounds_s: float) -> AdaptiveTimeout:

@@ -11,6 +11,7 @@ from torch import nn
 
 import lasgd
 from helpers import LIMIT_S, batch, raise_any, small_model, train_step, values, wait_all
+from lasgd.config import attach_arguments
 from lasgd.errors import ConfigurationError
 from lasgd.transport.scripted import ScriptedNetwork
 
@@ -25,7 +26,7 @@ def attach_ranks(ranks: int, build=small_model, **options) -> list[Components]:
 
     def rank(r: int) -> Components:
         optimizer = torch.optim.SGD(models[r].parameters(), lr=0.05, momentum=0.9)
-        averaging = lasgd.attach(models[r], optimizer, group=network.group(r), **options)
+        averaging = lasgd.attach(models[r], optimizer, group=network.group(r), **attach_arguments(**options))
         return {"model": models[r], "optimizer": optimizer, "averaging": averaging}
 
     return raise_any(wait_all([lambda r=r: rank(r) for r in range(ranks)]))

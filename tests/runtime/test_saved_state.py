@@ -9,6 +9,7 @@ import torch
 
 import lasgd
 from helpers import LIMIT_S, batch, raise_any, small_model, train_step, wait_all
+from lasgd.config import attach_arguments
 from lasgd.errors import ConfigurationError
 from lasgd.transport.scripted import ScriptedNetwork
 
@@ -19,7 +20,9 @@ def attached(n: int = 2, **options) -> list[lasgd.Averaging]:
 
     def rank(r: int) -> lasgd.Averaging:
         model = small_model()
-        return lasgd.attach(model, torch.optim.SGD(model.parameters(), lr=0.1), group=network.group(r), **options)
+        return lasgd.attach(
+            model, torch.optim.SGD(model.parameters(), lr=0.1), group=network.group(r), **attach_arguments(**options)
+        )
 
     return raise_any(wait_all([lambda r=r: rank(r) for r in range(n)]))
 

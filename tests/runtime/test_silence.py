@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import torch
 
+from lasgd.core import timeouts as silence
+from lasgd.core.mean_collector import MeanCollector
 from lasgd.core.run_state import RunState
-from lasgd.runtime.engine import timeouts as silence
-from lasgd.runtime.engine.mean_collector import MeanCollector
 
 
 def test_a_mean_may_take_longer_than_the_time_out_if_parts_of_it_come_in_time(monkeypatch):

@@ -9,6 +9,7 @@ import torch
 
 import lasgd
 from helpers import LIMIT_S, batch, raise_any, run_attached, small_model, train_step, until_finished, values
+from lasgd.config import attach_arguments
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.transport.scripted import ScriptedNetwork
@@ -19,7 +20,7 @@ WAITING = ["local_sgd", "sync_sgd"]
 def attach(model, group, algorithm, **options):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     options = {"samples": 24, "batch_size": 1, "timeout_s": LIMIT_S, "algorithm": algorithm, **options}
-    return lasgd.attach(model, optimizer, group=group, **options), optimizer
+    return lasgd.attach(model, optimizer, group=group, **attach_arguments(**options)), optimizer
 
 
 @pytest.mark.parametrize("algorithm", WAITING)

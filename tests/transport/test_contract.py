@@ -13,8 +13,8 @@ import torch.distributed as dist
 from group_contract import GroupContract
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.errors import ConfigurationError, PeerError
+from lasgd.rendezvous.torchrun import wait_transport
 from lasgd.transport import gloo_process_group as gloo
-from lasgd.transport import gloo_transport as c10d
 from lasgd.transport.gloo_process_group import GlooProcessGroup
 from lasgd.transport.gloo_transport import GlooTransport
 from lasgd.transport.scripted import ScriptedNetwork
@@ -53,7 +53,7 @@ def test_a_rank_that_is_lost_while_gloo_connects_is_named_and_ends_in_time_itsel
             stuck.wait(20.0)
 
     monkeypatch.setattr(dist, "ProcessGroupGloo", Gloo)
-    monkeypatch.setattr(gloo, "ANSWER_S", 2.5)
+    monkeypatch.setattr(gloo, "STORE_TIMEOUT_S", 2.5)
     store = dist.HashStore()
     joins = [lambda rank=rank: GlooTransport(dist.PrefixStore("run", store), rank, 2, 1.0) for rank in range(2)]
     errors = wait_all(joins)
@@ -78,7 +78,7 @@ def test_a_place_that_is_taken_is_refused_and_those_who_are_there_never_hear_of_
     headers = [torch.zeros(1, dtype=torch.float64) for _ in groups]
     raise_any(wait_all([lambda r=r: groups[r].wait_all_reduce(headers[r], sums[r], 20.0) for r in range(2)]))
     assert [s.item() for s in sums] == [2.0, 2.0]
-    assert not any(group.failure_reports.is_there_trouble() for group in groups)
+    assert not any(group.failure_reports.has_failure() for group in groups)
     wait_all([group.leave for group in groups])
 
 
@@ -120,13 +120,13 @@ def test_an_environment_that_cannot_work_is_a_configuration_error(monkeypatch, e
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
     with pytest.raises(ConfigurationError, match=words):
-        c10d.connect(1.0)
+        wait_transport(1.0)
 
 
 def test_without_an_environment_a_rank_is_alone(monkeypatch):
     for name in ("RANK", "WORLD_SIZE"):
         monkeypatch.delenv(name, raising=False)
-    group = c10d.connect(5.0)
+    group = wait_transport(5.0)
     assert (group.rank, group.world_size) == (0, 1)
     group.leave()
 

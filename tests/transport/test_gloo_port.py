@@ -14,8 +14,7 @@ import torch.distributed as dist
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.errors import PeerError
 from lasgd.network import sockets as port
-from lasgd.transport import gloo_port
-from lasgd.transport import gloo_transport as c10d
+from lasgd.transport import gloo_port, gloo_transport
 from lasgd.transport.gloo_process_group import GlooProcessGroup
 from lasgd.transport.gloo_transport import GlooTransport
 
@@ -79,27 +78,27 @@ def test_who_does_not_know_the_ranks_keys_is_found_out():
     keys = members[0]._keys
     stranger = [keys[0], bytes(16)]
     found = [
-        lambda m=m, k=k: m._connections.is_among_ranks(k, m.rank, LIMIT_S)
+        lambda m=m, k=k: m._process_group.authenticate_peers(k, m.rank, LIMIT_S)
         for m, k in zip(members, (keys, stranger), strict=True)
     ]
     assert wait_all(found) == [True, False]
-    found = [lambda m=m: m._connections.is_among_ranks(keys, m.rank, LIMIT_S) for m in members]
+    found = [lambda m=m: m._process_group.authenticate_peers(keys, m.rank, LIMIT_S) for m in members]
     assert wait_all(found) == [True, True]
     wait_all([member.leave for member in members])
 
 
 @pytest.mark.parametrize("times", [1, 9])
 def test_ranks_connect_again_if_a_stranger_took_the_place_of_one_and_say_so_in_the_end(monkeypatch, times):
-    is_among_ranks, finds = GlooProcessGroup.is_among_ranks, []
+    authenticate_peers, finds = GlooProcessGroup.authenticate_peers, []
 
     def found(self, keys, rank, timeout_s):
-        is_sound = is_among_ranks(self, keys, rank, timeout_s)
+        is_sound = authenticate_peers(self, keys, rank, timeout_s)
         if rank == 1:
             finds.append(is_sound)
         return is_sound and (rank == 0 or len(finds) > times)
 
-    monkeypatch.setattr(GlooProcessGroup, "is_among_ranks", found)
-    monkeypatch.setattr(c10d, "ATTEMPTS", 2)
+    monkeypatch.setattr(GlooProcessGroup, "authenticate_peers", found)
+    monkeypatch.setattr(gloo_transport, "MAX_CONNECT_ATTEMPTS", 2)
     members = groups()
     assert finds == [True, True]
     if times == 1:

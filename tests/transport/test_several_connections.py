@@ -8,6 +8,7 @@ import torch.distributed as dist
 
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.transport import gloo_process_group as gloo
+from lasgd.transport.base import TransportOptions
 from lasgd.transport.gloo_process_group import connections_per_peer
 from lasgd.transport.gloo_transport import GlooTransport
 
@@ -27,18 +28,18 @@ def test_there_are_as_many_connections_as_the_rank_with_the_fewest_cores_makes_u
 
 
 def test_the_parts_of_a_vector_add_up_to_the_same_bits_on_all_ranks(monkeypatch):
-    monkeypatch.setattr(gloo, "PART_BYTES", 1000)
+    monkeypatch.setattr(gloo, "MIN_CHUNK_BYTES", 1000)
     store, ranks = dist.HashStore(), 3
     joins = [
-        lambda r=r: GlooTransport(dist.PrefixStore("run", store), r, ranks, LIMIT_S, num_connections=3)
+        lambda r=r: GlooTransport(dist.PrefixStore("run", store), r, ranks, LIMIT_S, TransportOptions(cores=3 * ranks))
         for r in range(ranks)
     ]
     groups = raise_any(wait_all(joins))
     vectors = [torch.randn(1001, generator=torch.Generator().manual_seed(rank)) for rank in range(ranks)]
     expected = sum(vector.double() for vector in vectors)
     headers = [torch.eye(ranks, dtype=torch.float64) * torch.eye(ranks)[rank] for rank in range(ranks)]
-    assert len(groups[0]._connections.parts(vectors[0])) == 3
-    assert len(groups[0]._connections.parts(vectors[0][:400])) == 1
+    assert len(groups[0]._process_group.split(vectors[0])) == 3
+    assert len(groups[0]._process_group.split(vectors[0][:400])) == 1
     for _ in range(2):  # the second time each part takes another connection
         sums = [vector.clone() for vector in vectors]
         calls = zip(groups, headers, sums, strict=True)

@@ -15,10 +15,10 @@ import torch
 
 from lasgd.checkpoint.storage import ShardStorage
 from lasgd.errors import ConfigurationError, counted
+from lasgd.rendezvous.group import Group
 from lasgd.run_folder.background_writer import BackgroundWriter
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.resharding import is_healthy
-from lasgd.transport.base import Transport
 
 FINAL_QUEUE_TIMEOUT_S = 60.0
 """How long the last checkpoint of a run waits for a free slot in the write queue."""
@@ -61,7 +61,7 @@ class Checkpointer:
         averaging: Averaging,
         objects: Mapping[str, Any],
         *,
-        group: Transport | None = None,
+        group: Group | None = None,
         is_leader: Callable[[], bool] | None = None,
         warn: Callable[[str], None] | None = None,
     ):
@@ -103,7 +103,7 @@ class Checkpointer:
             return
         self._last_trigger, number = trigger, trigger[0]
         overrides = {"checkpoint": number}
-        if not hasattr(self._group, "is_joining"):
+        if not self._group.policy.survives_lost_rank:
             storage = self._storage(self._folder)
         elif self._is_leader():
             storage = ShardStorage(self._folder, index=0, num_shards=1)

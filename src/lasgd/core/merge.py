@@ -11,17 +11,6 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from lasgd.errors import unknown
-
-NAMES = ("full",)
-"""The names that `--merge` takes."""
-
-
-def check(name: str) -> None:
-    """Raises ConfigurationError with the nearest known name if there is no such rule."""
-    if name not in NAMES:
-        raise unknown("merge rule", name, NAMES)
-
 
 def show(parameters: list[Tensor], residuals: list[Tensor]) -> None:
     """x <- x + r, for parameters of the residual's precision. The caller counts r as zero from then on."""

@@ -24,10 +24,10 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from lasgd.errors import ConfigurationError
 from lasgd.integrations.shared_run import ScriptedSchedule, SharedRun
 from lasgd.integrations.versions import does_not_fit
+from lasgd.rendezvous.group import Group
 from lasgd.rendezvous.torchrun import keep_store_alive
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.membership.broadcast import wait_broadcast
-from lasgd.transport.base import Transport
 
 try:
     import accelerate
@@ -130,7 +130,7 @@ class Accelerator(accelerate.Accelerator):
             share = (samples - self._resumed.samples) * self.gradient_accumulation_steps
             self._batches_left = share // (batch_size * self.num_processes)
             if (order := getattr(loader, "synchronized_generator", None)) and not self._run.averaging.has_joined:
-                _wait_same_order(order, self._run.averaging.group, options.get("start_timeout_s", 120.0))
+                _wait_same_order(order, self._run.averaging.group, self._run.averaging.config.start_timeout_s)
             steps = samples / batch_size / (self.num_processes if self.split_batches else 1)
             for prepared in self._schedulers if self.step_scheduler_with_optimizer else ():
                 if not isinstance(prepared.scheduler, ReduceLROnPlateau):
@@ -183,7 +183,7 @@ def wait_all_connected(store: torch.distributed.Store, ranks: int, timeout_s: fl
         time.sleep(0.01)
 
 
-def _wait_same_order(order: torch.Generator, group: Transport, timeout_s: float) -> None:
+def _wait_same_order(order: torch.Generator, group: Group, timeout_s: float) -> None:
     """Gives every rank rank 0's order of the data, of which each takes every n-th batch."""
     state = order.get_state()
     wait_broadcast(group, [state], timeout_s)

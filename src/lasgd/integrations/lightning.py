@@ -22,6 +22,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from lasgd.config import attach_arguments
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.integrations.shared_run import ScriptedSchedule, SharedRun, SharedSchedule
 from lasgd.integrations.versions import check_has, does_not_fit
@@ -74,9 +75,9 @@ class LasgdStrategy(DDPStrategy):
         assert places is not None
         os.environ["RANK"], os.environ["WORLD_SIZE"] = str(places.global_rank()), str(places.world_size())
         os.environ["MASTER_ADDR"], os.environ["MASTER_PORT"] = places.main_address, str(places.main_port)
-        is_elastic = self._options.get("lighthouse") or os.environ.get("LASGD_LIGHTHOUSE")  # ranks come and go
-        if self.world_size > 1 and self._store is None and not is_elastic:
-            self._store = wait_rendezvous(self._options.get("start_timeout_s", 120.0)).store
+        config = attach_arguments(**self._options)["config"]
+        if self.world_size > 1 and self._store is None and not config.policy.survives_lost_rank:
+            self._store = wait_rendezvous(config.start_timeout_s).store
 
     def barrier(self, *arguments: Any, **named: Any) -> None:
         """Waits for all ranks, but not during the training."""

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from lasgd.algorithms import registry
 from lasgd.api import attach
+from lasgd.config import attach_arguments
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.mean_model import load
 
@@ -39,7 +40,7 @@ class SharedRun:
             )
         self._model, self._samples, self._samples_before = model, samples, samples_before
         options = {"keep_mean": True, "samples": samples - samples_before} | options
-        self.averaging = attach(model, optimizers, **options)
+        self.averaging = attach(model, optimizers, **attach_arguments(**options))
         self._last_average: dict[str, Tensor] | None = None
         self._shown: dict[str, Tensor] | None = None  # since this rank's latest batch
         self._epochs_left = epochs - epochs_before

@@ -12,11 +12,10 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from lasgd import Group
 from lasgd.errors import ConfigurationError, counted
 from lasgd.recipe.data.dataset import ImageData
 from lasgd.recipe.data.images import ArrayImages, ImageFiles, Images
-from lasgd.rendezvous.lighthouse import ElasticGroup
-from lasgd.transport.base import Transport
 
 SIZES, CONTENTS = 1000, 50
 """Of so many files, evenly spread over the list, sizes and contents are compared: on a file server each of them takes a
@@ -24,7 +23,7 @@ request. All names are compared."""
 CONTENT_BYTES = 2**16  # the most that is read of a file
 
 
-def wait_same_data(group: Transport, name: str, data: ImageData, timeout_s: float) -> None:
+def wait_same_data(group: Group, name: str, data: ImageData, timeout_s: float) -> None:
     """Compares the images of all ranks; `name` is where this rank has them. All ranks call it.
 
     Raises the same ConfigurationError on all ranks if images differ.
@@ -38,9 +37,9 @@ def wait_same_data(group: Transport, name: str, data: ImageData, timeout_s: floa
             _wait_explained(group, names, lines, other, timeout_s)
 
 
-def _wait_explained(group: Transport, names: Sequence[str], lines: Sequence[str], other: int, timeout_s: float) -> None:
+def _wait_explained(group: Group, names: Sequence[str], lines: Sequence[str], other: int, timeout_s: float) -> None:
     """Raises the error for the members 0 and `other`, whose `lines` differ: finds the first that does."""
-    if isinstance(group, ElasticGroup) and group.is_joining:  # the others go on already
+    if group.is_joining:  # the others go on already
         raise ConfigurationError(
             f"the images of --data {names[1]} differ from those that the run has: {lines[0]} and what follows. Copy "
             "the same images to every host, with the same names"
@@ -56,7 +55,7 @@ def _wait_explained(group: Transport, names: Sequence[str], lines: Sequence[str]
     )
 
 
-def _wait_told(group: Transport, topic: str, word: object, timeout_s: float) -> list:
+def _wait_told(group: Group, topic: str, word: object, timeout_s: float) -> list:
     return [json.loads(text) for text in group.wait_exchange(topic, json.dumps(word).encode(), timeout_s)]
 
 

@@ -6,13 +6,13 @@ import functools
 from collections.abc import Callable
 from pathlib import Path
 
+from lasgd import Group
+from lasgd.core.mean_collector import MeanSnapshot
 from lasgd.recipe.evaluation import EvalSnapshot, EvalSnapshotStore
 from lasgd.recipe.loop import Notes
 from lasgd.recipe.replicas import SavedReplicas
 from lasgd.run_folder.background_writer import BackgroundWriter
 from lasgd.runtime.averaging import Averaging
-from lasgd.runtime.engine.mean_collector import MeanSnapshot
-from lasgd.transport.base import Transport
 
 
 class KeptModels:
@@ -21,7 +21,7 @@ class KeptModels:
     def __init__(
         self,
         out: Path,
-        group: Transport,
+        group: Group,
         averaging: Averaging,
         writer: BackgroundWriter,
         notes: Notes,

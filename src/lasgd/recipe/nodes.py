@@ -17,18 +17,17 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
+from lasgd import Group
 from lasgd.core.layout import Layout
+from lasgd.core.mean_collector import MeanSnapshot
 from lasgd.errors import ConfigurationError, counted
 from lasgd.network.interfaces import interface_of
 from lasgd.recipe.settings import Settings
 from lasgd.rendezvous.torchrun import wait_rendezvous
 from lasgd.runtime.averaging import Averaging
-from lasgd.runtime.engine.mean_collector import MeanSnapshot
-from lasgd.transport.base import Transport
-from lasgd.transport.gloo_transport import GlooTransport
 
 
-def wait_agreed_nodes(everyone: Transport, settings: Settings) -> int | None:
+def wait_agreed_nodes(everyone: Group, settings: Settings) -> int | None:
     """Into how many nodes the ranks divide themselves; None if each of them trains by itself. All ranks call it.
 
     If nobody has asked for nodes and machines differ, there are none. Raises the same ConfigurationError on all ranks
@@ -56,7 +55,7 @@ def wait_agreed_nodes(everyone: Transport, settings: Settings) -> int | None:
     return settings.nodes
 
 
-def wait_joined(model: nn.Module, nodes: int, everyone: GlooTransport, timeout_s: float) -> DistributedDataParallel:
+def wait_joined(model: nn.Module, nodes: int, everyone: Group, timeout_s: float) -> DistributedDataParallel:
     """Wraps `model` so that it has the same gradients on all ranks of its node. All ranks of all `nodes` call it.
 
     Raises the same ConfigurationError on all if two of them share a GPU, or only some have one.
@@ -64,7 +63,7 @@ def wait_joined(model: nn.Module, nodes: int, everyone: GlooTransport, timeout_s
     device = next(model.parameters()).device
     gpu = str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else ""
     _wait_own_gpus(everyone, gpu, timeout_s)
-    if device.type != "cuda" and (interface := interface_of(everyone.address)):
+    if device.type != "cuda" and (interface := interface_of(everyone.transport.address)):
         os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)  # torch follows the host's name, which may mislead it
     rank, world_size, store, _ = wait_rendezvous(timeout_s)
     dist.init_process_group(
@@ -78,7 +77,7 @@ def wait_joined(model: nn.Module, nodes: int, everyone: GlooTransport, timeout_s
     return DistributedDataParallel(model, device_mesh=mesh["rank"])
 
 
-def _wait_own_gpus(everyone: Transport, own: str, timeout_s: float) -> None:
+def _wait_own_gpus(everyone: Group, own: str, timeout_s: float) -> None:
     """Compares the GPUs' numbers, which no two in the world have in common; empty for a rank without one."""
     gpus = everyone.wait_exchange("gpu", own.encode(), timeout_s)
     if not any(gpus):

@@ -51,6 +51,7 @@ from lasgd.recipe.setup import (
     open_dataset,
     pick_device,
     rank_seed,
+    transport_factory,
     wait_attached,
     wait_connected,
 )
@@ -125,12 +126,12 @@ class _Run:
         self.budget = budget(settings, self.data)
         if display:
             display.status("waiting for the other ranks")
-        self.everyone, self.settings = wait_connected(settings, self.data, resumes=resume is not None)
+        self.everyone, self.settings = wait_connected(
+            settings, self.data, transport_factory(settings, link_emulation, self.model), resumes=resume is not None
+        )
         machines_differ, settings = self.settings.nodes != settings.nodes, self.settings
         try:
-            self.averaging = wait_attached(
-                settings, link_emulation, self.budget, self.everyone, self.model, self.optimizer
-            )
+            self.averaging = wait_attached(settings, self.budget, self.everyone, self.model, self.optimizer)
         except BaseException as error:
             self.everyone.leave(f"{type(error).__name__}: {error}")
             raise

@@ -13,6 +13,7 @@ from lasgd.core.momentum import default_outer_settings, local_hyperparameters
 from lasgd.lab.cluster import faults
 from lasgd.lab.cluster.faults import FaultPlan
 from lasgd.lab.cluster.spec import ClusterSpec, parse_condition
+from lasgd.rendezvous.policy import MembershipPolicy
 
 Positive = Annotated[float, Field(gt=0)]
 Timeout = Annotated[float, Field(ge=0.001, le=30 * 86400)]
@@ -75,8 +76,6 @@ class Settings(BaseModel):
     """Normalization layer of the built-in models: GroupNorm or BatchNorm."""
 
     algorithm: Annotated[str, Field(description=_ALGORITHM)] = "lasgd"
-    merge: str = "full"
-    """How much of a correction a rank applies at its next step boundary. `full`, the only rule, applies all of it."""
     wire: Literal["auto", "fp32", "bf16", "int8"] = "auto"
     """Wire format (quantization) for lasgd's averaging. Error feedback carries rounding errors to the next round."""
     fragments: Literal["auto"] | Annotated[int, Field(ge=1, le=1000)] = "auto"
@@ -211,6 +210,11 @@ class Settings(BaseModel):
         return self.nodes or self.world_size
 
     @property
+    def policy(self) -> MembershipPolicy:
+        """What the run does when it loses a rank."""
+        return MembershipPolicy.select(self.elastic)
+
+    @property
     def restarts(self) -> int:
         """How many lost ranks are replaced."""
         return (DEFAULT_RESTARTS if self.elastic else 0) if self.max_restarts is None else self.max_restarts
@@ -218,7 +222,7 @@ class Settings(BaseModel):
     @property
     def _most_ranks(self) -> int:
         """A single rank may get company if the run is elastic."""
-        return max(self.replicas, 2 if self.elastic else 1)
+        return self.policy.planned_world_size(self.replicas)
 
     @model_validator(mode="after")
     def _one_budget(self) -> Settings:

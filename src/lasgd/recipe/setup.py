@@ -8,6 +8,7 @@ import os
 import torch
 from torch import nn
 
+from lasgd import AveragingConfig, Group, connect
 from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
 from lasgd.api import attach
@@ -19,12 +20,10 @@ from lasgd.recipe.dataset_check import wait_same_data
 from lasgd.recipe.models import build_model, check_model, check_single_images
 from lasgd.recipe.nodes import wait_agreed_nodes, wait_joined
 from lasgd.recipe.settings import MAY_DIFFER, Settings
-from lasgd.rendezvous.lighthouse import ElasticGroup, wait_agreed
 from lasgd.run_folder.records import LinkEmulation
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.validation import check_budget
-from lasgd.transport import gloo_transport as c10d
-from lasgd.transport.base import Transport
+from lasgd.transport.base import TransportFactory
 from lasgd.transport.gloo_transport import GlooTransport
 
 DIGITS_EPOCHS, EPOCHS = 60.0, 10.0  # the default budget
@@ -110,32 +109,44 @@ def budget(settings: Settings, data: ImageData | None) -> int | None:
     return samples
 
 
-def wait_connected(settings: Settings, data: ImageData, resumes: bool) -> tuple[Transport, Settings]:
+def transport_factory(settings: Settings, link_emulation: LinkEmulation, model: nn.Module) -> TransportFactory:
+    """Returns the factory for Gloo transports, with added delays if the condition is emulated in user space."""
+    condition, in_user_space = settings.condition, link_emulation == "user space"
+    if condition.round_s is None and not in_user_space:
+        return GlooTransport
+    layout = Layout(model)
+    link = EmulatedLink(
+        world_size=settings.world_size,
+        vector_bytes=layout.size * layout.dtype.itemsize,
+        round_s=condition.round_s,
+        bandwidth_bytes_per_s=condition.bandwidth_bytes_per_s if in_user_space else None,
+        latency_s=condition.latency_s if in_user_space else 0.0,
+    )
+    return lambda *arguments: PaddedTransport(GlooTransport(*arguments), link)
+
+
+def wait_connected(
+    settings: Settings, data: ImageData, transport: TransportFactory, resumes: bool
+) -> tuple[Group, Settings]:
     """Connects to the other ranks and compares data. Returns the settings with the nodes on which all ranks agree.
 
     Raises ConfigurationError, and PeerError if ranks disagree or are still missing after start_timeout_s.
     """
     timeout_s = settings.start_timeout_s
-    group: Transport
-    if settings.elastic:
-        group = ElasticGroup.wait_entered(os.environ["LASGD_LIGHTHOUSE"], timeout_s, resumes)
-    else:
-        group = c10d.connect(timeout_s)
+    group = connect(AveragingConfig(start_timeout_s=timeout_s, transport=transport), resumes=resumes)
     try:
-        if not settings.elastic:
-            settings = settings.model_copy(update={"nodes": wait_agreed_nodes(group, settings)})
-        wait_agreed(group, lambda: wait_same_data(group, settings.data, data, timeout_s), timeout_s)
+        nodes = group.wait_retrying(lambda: wait_agreed_nodes(group, settings), timeout_s)
+        group.wait_retrying(lambda: wait_same_data(group, settings.data, data, timeout_s), timeout_s)
     except BaseException as error:
         group.leave(f"{type(error).__name__}: {error}")
         raise
-    return group, settings
+    return group, settings.model_copy(update={"nodes": nodes})
 
 
 def wait_attached(
     settings: Settings,
-    link_emulation: LinkEmulation,
     samples: int | None,
-    group: Transport,
+    group: Group,
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
 ) -> Averaging:
@@ -145,32 +156,10 @@ def wait_attached(
     ConfigurationError, and PeerError if ranks disagree or are silent for start_timeout_s.
     """
     timeout_s = settings.start_timeout_s
-    condition = settings.condition
-    own_group: Transport | None = group
     if settings.nodes is not None:
-        assert isinstance(group, GlooTransport)
-        model, own_group = wait_joined(model, settings.nodes, group, timeout_s), None
-    in_user_space = link_emulation == "user space"
-    if own_group is not None and (condition.round_s is not None or in_user_space):
-        layout = Layout(model)
-        link = EmulatedLink(
-            world_size=group.world_size,
-            vector_bytes=layout.size * layout.dtype.itemsize,
-            round_s=condition.round_s,
-            bandwidth_bytes_per_s=condition.bandwidth_bytes_per_s if in_user_space else None,
-            latency_s=condition.latency_s if in_user_space else 0.0,
-        )
-        own_group = PaddedTransport(group, link)
-    return attach(
-        model,
-        optimizer,
-        samples=samples,
-        seconds=settings.seconds,
-        batch_size=settings.batch_size,
-        algorithm=settings.algorithm,
+        model = wait_joined(model, settings.nodes, group, timeout_s)
+    config = AveragingConfig(
         algorithm_settings=settings.explicit_algorithm_settings(),
-        adapt_steps=settings.supports_outer_momentum,
-        merge=settings.merge,
         wire=settings.wire,
         fragments=settings.fragments,
         steps_per_round=settings.steps_per_round,
@@ -178,12 +167,22 @@ def wait_attached(
         evaluations=settings.evaluations,
         checkpoints=settings.checkpoints,
         checkpoint_every_s=settings.checkpoint_every_s if settings.checkpoints else 0.0,
-        timeout_s=settings.timeout_s,
         start_timeout_s=timeout_s,
         keep_mean=settings.nodes is not None,
         must_match={k: v for k, v in settings.model_dump(mode="json").items() if k not in MAY_DIFFER},
         ddp=make_algorithm(settings).averages_gradients,
-        group=own_group,
         min_ranks=settings.min_ranks,
         wait_for_ranks=settings.wait_for_ranks,
+    )
+    return attach(
+        model,
+        optimizer,
+        samples=samples,
+        seconds=settings.seconds,
+        batch_size=settings.batch_size,
+        algorithm=settings.algorithm,
+        adapt_steps=settings.supports_outer_momentum,
+        timeout_s=settings.timeout_s,
+        config=config,
+        group=group if settings.nodes is None else None,
     )

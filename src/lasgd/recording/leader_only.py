@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from lasgd.rendezvous.lighthouse import ElasticGroup
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.monitoring.metrics_logger import LogEntry, MetricsSink
 
@@ -12,7 +11,7 @@ from lasgd.runtime.monitoring.metrics_logger import LogEntry, MetricsSink
 def who_is_in(averaging: Averaging) -> Collection[int]:
     """The members. While this rank is still joining them, it lets whoever came before it write."""
     group = averaging.group
-    if isinstance(group, ElasticGroup) and group.is_joining and not averaging.counters.local_steps:
+    if group.is_joining and not averaging.counters.local_steps:
         return range(group.rank)
     return averaging.run_state.members
 

@@ -13,14 +13,13 @@ from lasgd.core.counters import RankCounters
 from lasgd.core.layout import Layout
 from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import PeerError
-from lasgd.rendezvous.lighthouse import ElasticGroup
+from lasgd.rendezvous.group import Group
 from lasgd.run_folder.progress import ProgressWriter
 from lasgd.run_folder.records import HealthEvent, MemberEvent, RankRecord, StalenessSteps
 from lasgd.run_folder.timeline import Timeline
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.monitoring.metrics_logger import LogEntry
 from lasgd.runtime.monitoring.stats import RankStats, Stats
-from lasgd.transport.base import Transport
 
 INTERVALS_IN_TIMELINE = 200_000
 """Of all ranks together, about a megabyte, which everybody fetches from the store's host."""
@@ -88,7 +87,7 @@ def member_events(run_state: RunState) -> list[MemberEvent]:
     return events
 
 
-def wait_reports(group: Transport, own: RankReport, timeout_s: float) -> list[RankReport]:
+def wait_reports(group: Group, own: RankReport, timeout_s: float) -> list[RankReport]:
     """Returns every rank's report, on all ranks. Waits for ranks that are still in a local step. Raises PeerError."""
     texts = group.wait_exchange("report", own.model_dump_json().encode(), timeout_s)
     return [RankReport.model_validate_json(text) for text in texts]
@@ -97,7 +96,7 @@ def wait_reports(group: Transport, own: RankReport, timeout_s: float) -> list[Ra
 class RankRecorder:
     """One rank's diary. It begins when it is made."""
 
-    def __init__(self, averaging: Averaging, group: Transport | None = None, layout: Layout | None = None):
+    def __init__(self, averaging: Averaging, group: Group | None = None, layout: Layout | None = None):
         """Where the ranks of a node train together, `group` is that of all ranks, and `layout` that of their model."""
         self._averaging, self._group = averaging, group or averaging.group
         self.timeline = Timeline(averaging.rank, INTERVALS_IN_TIMELINE // self._group.world_size)
@@ -117,13 +116,7 @@ class RankRecorder:
         In an elastic run, ranks that are lost meanwhile are left out.
         """
         group, self.timeline.start_s = self._group, self._averaging.first_step_s
-        while True:
-            try:
-                return self._wait_told(own, timeout_s)
-            except PeerError:
-                if not isinstance(group, ElasticGroup):
-                    raise
-                group.wait_next_epoch()
+        return group.wait_retrying(lambda: self._wait_told(own, timeout_s), timeout_s)
 
     def _wait_told(self, own: RankReport, timeout_s: float) -> GatheredReports:
         group = self._group

@@ -19,7 +19,6 @@ from lasgd.errors import ConfigurationError
 from lasgd.recording.rank_recorder import GatheredReports, RankReport
 from lasgd.recording.recorder import Recording
 from lasgd.recording.shared_folder import LEFT, SharedFolder
-from lasgd.rendezvous.lighthouse import ElasticGroup
 from lasgd.run_folder.lock import SharedClaim
 from lasgd.run_folder.records import read_run
 from lasgd.runtime.averaging import Averaging
@@ -53,7 +52,7 @@ class SharedRecording(Recording):
     def _keep_metrics(self, out: Path, samples: int) -> None:
         if self._folder.begins():
             group = self._averaging.group
-            has_joined = isinstance(group, ElasticGroup) and group.is_joining
+            has_joined = group.is_joining
             super()._keep_metrics(out, self._averaging.run_state.samples if has_joined else samples)
 
     def _write_results(self, out: Path, told: GatheredReports | None) -> None:

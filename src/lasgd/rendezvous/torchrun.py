@@ -29,8 +29,10 @@ from lasgd.network.secret import Secret
 from lasgd.network.sockets import parse_address
 from lasgd.network.store_client import SharedStore, StoreClient
 from lasgd.network.store_server import StoreServer
-from lasgd.transport.failure_reports import ANSWER_S, STORE_ERRORS, call_with_timeout
+from lasgd.transport.base import Transport, TransportFactory, TransportOptions
+from lasgd.transport.failure_reports import STORE_ERRORS, STORE_TIMEOUT_S, call_with_timeout
 from lasgd.transport.gloo_process_group import first_line
+from lasgd.transport.gloo_transport import GlooTransport
 
 _call_numbers = itertools.count(1)  # equal on all ranks, which rendezvous in the same order
 
@@ -49,6 +51,12 @@ class RendezvousInfo(NamedTuple):
     store: dist.Store
     hosts_store: bool
     """Whether the store's server runs in this process and exits with it."""
+
+
+def wait_transport(timeout_s: float, factory: TransportFactory = GlooTransport) -> Transport:
+    """Returns a transport over all ranks that the environment defines. Raises ConfigurationError or PeerError."""
+    rank, world_size, store, hosts_store = wait_rendezvous(timeout_s)
+    return factory(store, rank, world_size, timeout_s, TransportOptions(hosts_store))
 
 
 def wait_rendezvous(timeout_s: float) -> RendezvousInfo:
@@ -129,15 +137,15 @@ class _StoreDiscovery:
 
     def _publish(self, key: str, value: str) -> None:
         with contextlib.suppress(*STORE_ERRORS):  # the rank that waits for the key reports the failure
-            call_with_timeout(lambda: self.bootstrap.set(key, value), ANSWER_S)
+            call_with_timeout(lambda: self.bootstrap.set(key, value), STORE_TIMEOUT_S)
 
     def _wait_value(self, key: str, writer: int, is_valid: Callable[[str], bool] = bool) -> str:
         """Returns the value that rank `writer` sets for `key`. Polls, because `Store.wait` logs a timeout warning."""
         begin_s, context = time.monotonic(), f"rank {self.rank} of {self.world_size}: joining"
         try:
             while (elapsed_s := time.monotonic() - begin_s) < self.timeout_s:
-                if call_with_timeout(lambda: self.bootstrap.check([key]), ANSWER_S):
-                    value = call_with_timeout(lambda: self.bootstrap.get(key), ANSWER_S).decode()
+                if call_with_timeout(lambda: self.bootstrap.check([key]), STORE_TIMEOUT_S):
+                    value = call_with_timeout(lambda: self.bootstrap.get(key), STORE_TIMEOUT_S).decode()
                     if is_valid(value):
                         return value
                 time.sleep(min(0.1, 0.002 + elapsed_s / 10))
@@ -165,7 +173,7 @@ def is_single_host(world_size: int) -> bool:
 def _is_listening(entry: str) -> bool:
     """Returns False if the published store address refuses connections, as it does after a restart by torchrun."""
     try:
-        socket.create_connection(parse_address(entry.partition(" ")[0]), ANSWER_S).close()
+        socket.create_connection(parse_address(entry.partition(" ")[0]), STORE_TIMEOUT_S).close()
     except (OSError, ValueError) as error:
         return not isinstance(error, ConnectionRefusedError)  # the store client reports other errors
     return True
@@ -193,7 +201,7 @@ def _connect_bootstrap_store(rank: int, world_size: int, timeout_s: float) -> di
 
     try:
         # TCPStore's timeout has no effect if another program accepts the connection and never responds.
-        store = call_with_timeout(connect, timeout_s + ANSWER_S)
+        store = call_with_timeout(connect, timeout_s + STORE_TIMEOUT_S)
     except (*STORE_ERRORS, ValueError) as error:
         if "EADDRINUSE" in str(error) or "address already in use" in str(error).lower():
             raise ConfigurationError(

@@ -20,14 +20,13 @@ from torch.optim import Optimizer
 from lasgd.algorithms.registry import Algorithm
 from lasgd.core.counters import IntervalCallback
 from lasgd.core.health import Health
+from lasgd.core.mean_collector import MeanSnapshot
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
+from lasgd.core.timeouts import IdleTimer
 from lasgd.errors import ConfigurationError, PeerError
-from lasgd.rendezvous.lighthouse import ElasticGroup
-from lasgd.runtime.assembly import Components, Connections
+from lasgd.rendezvous.policy import MembershipPolicy
 from lasgd.runtime.data_iterator import Batch, Loop
-from lasgd.runtime.engine.mean_collector import MeanSnapshot
-from lasgd.runtime.engine.timeouts import IdleTimer
 from lasgd.runtime.finalizer import Finalizer
 from lasgd.runtime.lifecycle.optimizer_hooks import OptimizerHooks
 from lasgd.runtime.lifecycle.phase import Phase
@@ -36,6 +35,7 @@ from lasgd.runtime.membership.intra_node_sync import NodeRunState
 from lasgd.runtime.membership.min_ranks import MinRanksGuard
 from lasgd.runtime.monitoring.duplicate_batches import DuplicateBatchDetector
 from lasgd.runtime.monitoring.stats import Stats
+from lasgd.runtime.rank_runtime import Components, Connections
 from lasgd.runtime.resharding import reshard
 from lasgd.runtime.seeding import restore_common_seed
 from lasgd.runtime.state_dict import AveragingState
@@ -138,11 +138,6 @@ class Averaging:
         The last exact average is taken when the `with` block ends.
         """
         return self._parts.agreed.end is not None or self.counters.is_leaving
-
-    @property
-    def _joins(self) -> bool:
-        """The run goes on already. Whoever is in it, this rank hears when it has entered."""
-        return isinstance(self.group, ElasticGroup) and self.group.is_joining
 
     @property
     def is_running(self) -> bool:
@@ -291,7 +286,7 @@ class Averaging:
         self.counters.start_clock(self.first_step_s)
         for part in self._parts.all:
             part.start()
-        if self.min_ranks_guard is not None and not self._joins:
+        if self.min_ranks_guard is not None and not self.group.is_joining:
             self.min_ranks_guard.set_members(self.group.members)
 
     def wait_joined(self, timeout_s: float) -> None:
@@ -335,8 +330,8 @@ class Averaging:
         the others have what this rank has learnt, which takes one quick cycle of fragments. A signal handler may call
         this. Raises ConfigurationError in a run whose ranks cannot change.
         """
-        if not isinstance(self.group, ElasticGroup):
-            raise ConfigurationError("only a rank of an elastic run can leave alone; stop() ends the run for all ranks")
+        message = "only a rank of an elastic run can leave alone; stop() ends the run for all ranks"
+        self.group.policy.require(MembershipPolicy.CONTINUE, message)
         self.counters.is_leaving = True
         self._parts.communicator.begin()
 

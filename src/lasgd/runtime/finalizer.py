@@ -9,8 +9,8 @@ from lasgd.algorithms.registry import Algorithm
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import ConfigurationError, ProtocolError
-from lasgd.runtime.assembly import Components, Connections
 from lasgd.runtime.lifecycle.phase import Phase
+from lasgd.runtime.rank_runtime import Components, Connections
 
 POLL_INTERVAL_S = 0.05
 """While a rank that takes no more steps waits for the end, how often it looks whether something has gone wrong."""

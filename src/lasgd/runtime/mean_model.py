@@ -14,9 +14,9 @@ from lasgd.core.layout import memory_key
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import ConfigurationError, PeerError
-from lasgd.runtime.assembly import Components
 from lasgd.runtime.finalizer import Finalizer
 from lasgd.runtime.lifecycle.phase import Phase
+from lasgd.runtime.rank_runtime import Components
 
 
 class MeanModelProvider:

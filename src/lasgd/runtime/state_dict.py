@@ -8,10 +8,10 @@ from typing import Any
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.assembly import Connections
 from lasgd.runtime.data_iterator import Loop
 from lasgd.runtime.engine.averager import Averager
 from lasgd.runtime.membership.broadcast import wait_broadcast
+from lasgd.runtime.rank_runtime import Connections
 from lasgd.runtime.resharding import check_saved_together, is_outlier
 
 VERSION = 1

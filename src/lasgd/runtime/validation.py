@@ -9,8 +9,37 @@ from torch import nn
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 from torch.optim import Optimizer
 
+from lasgd.algorithms.registry import Algorithm
+from lasgd.config import MAX_TIMEOUT_S, AveragingConfig, check_integers, check_range
 from lasgd.errors import ConfigurationError, counted
+from lasgd.rendezvous.group import Group
+from lasgd.rendezvous.policy import MembershipPolicy
 from lasgd.runtime.lifecycle.optimizer_hooks import check_optimizers
+
+
+def check_arguments(samples: int | None, seconds: float | None, batch_size: int, timeout_s: float, config: Any) -> None:
+    """Raises ConfigurationError for an argument of `attach` with a wrong type or range."""
+    if (samples is None) == (seconds is None):
+        raise ConfigurationError("give the budget as samples or as seconds: one of the two")
+    check_integers(1, samples=1 if samples is None else samples, batch_size=batch_size)
+    check_range(1e-3, MAX_TIMEOUT_S, seconds=1 if seconds is None else seconds, timeout_s=timeout_s)
+    if not isinstance(config, AveragingConfig):
+        raise ConfigurationError(f"config should be a lasgd.AveragingConfig, got {type(config).__name__}")
+
+
+def check_algorithm(algorithm: Algorithm, config: AveragingConfig, group: object, has_nodes: bool) -> None:
+    """Raises ConfigurationError for an unsupported combination of algorithm, DDP, elasticity and multi-GPU nodes."""
+    name, policy = algorithm.name, group.policy if isinstance(group, Group) else config.policy
+    if config.ddp and not algorithm.averages_gradients:
+        raise ConfigurationError(f"ddp=True is for algorithms that average gradients, and {name} averages replicas")
+    if not algorithm.supports_elastic:
+        policy.require(MembershipPolicy.ABORT, f"{name} does not support elastic runs; remove the lighthouse")
+    if has_nodes:
+        if not algorithm.supports_fragments:
+            raise ConfigurationError(f"{name} averages whole replicas; only lasgd averages nodes of several ranks")
+        if group is not None:
+            raise ConfigurationError("nodes of several ranks create their own groups; remove the argument `group`")
+        policy.require(MembershipPolicy.ABORT, "nodes of several ranks cannot be elastic; remove the lighthouse")
 
 
 def unwrap_optimizers(given: Any) -> list[Optimizer]:

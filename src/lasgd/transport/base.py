@@ -1,11 +1,13 @@
-"""The contract of a group: which ranks average together, and how bytes travel between them.
+"""The interfaces that a transport implements.
 
-A group belongs to one thread. Every method that waits is named `wait_...` and is collective: all members call it, in
-the same order. It ends within `timeout_s`; if other ranks did not take part in time, a PeerError names them.
+A transport connects a fixed set of ranks, numbered from 0. `lasgd.Group` creates one for each generation of members.
+One thread uses it at a time. Its `wait_...` methods are collectives: all ranks call them in the same order, and they
+raise a PeerError that names the unresponsive ranks after `timeout_s`. Returned times come from `time.monotonic()`.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Protocol, runtime_checkable
 
@@ -15,118 +17,122 @@ from torch import Tensor
 from lasgd.errors import PeerError
 
 
+@dataclass(frozen=True)
+class TransportOptions:
+    """The settings that a rendezvous passes to a transport factory."""
+
+    hosts_store: bool = False
+    """Whether the store's server runs in this process. Leaving then waits briefly for the other ranks."""
+    fail_fast: bool = False
+    """Whether to test connectivity before connecting, and to raise errors without waiting for peers' diagnoses."""
+    route_to: str | None = None
+    """A host whose route selects the local address. The default is MASTER_ADDR."""
+    cores: int | None = None
+    """The CPU cores that the ranks of this transport share on this host. The default is all usable cores."""
+
+
 @runtime_checkable
 class Transport(Protocol):
-    """The ranks that average together, seen from one of them."""
+    """Collective operations on CPU tensors between a fixed set of ranks, similar to a process group."""
 
-    @property
-    def rank(self) -> int:
-        """This member's rank, which stays the same for the whole run."""
-        ...
-
-    @property
-    def members(self) -> tuple[int, ...]:
-        """The ranks that take part, ascending."""
-        ...
-
-    @property
-    def world_size(self) -> int:
-        """The number of ranks in the run."""
-        ...
+    rank: int
+    world_size: int
+    address: str
+    """The IP address at which the other ranks reach this one."""
 
     @property
     def bytes_sent(self) -> int:
-        """Payload bytes that this rank has sent to average vectors, by the formulas in cost.py."""
+        """The payload bytes that this rank has sent for averaging."""
         ...
 
     def wait_all_reduce(self, header: Tensor, vector: Tensor, timeout_s: float) -> tuple[float, float]:
-        """Replaces both CPU tensors by their sums over the members, in place; the sums are bit-identical everywhere.
+        """Sums both tensors over all ranks, in place, with bit-identical results. An empty vector is not sent.
 
-        The header may be a table (world_size, columns) in which each member fills its own row and leaves the others
-        at zero, so that the sum holds every member's row. An empty vector is not sent.
-
-        Returns when the header and when the vector was complete here, in seconds of time.monotonic(). The header is
-        never complete before all members have joined; on a loaded link it may be much later, because it travels
-        together with the vector. Raises PeerError.
+        In a header of shape (world_size, columns), each rank may fill only its own row. Returns the times at which
+        the header and the vector were complete. The header is never complete before all ranks have made this call.
         """
+        ...
+
+    def wait_all_to_all(
+        self, header: Tensor, chunks: Tensor, received: Tensor, timeout_s: float, /
+    ) -> tuple[float, float]:
+        """Sends row k of `chunks` (world_size, bytes) to rank k and fills row j of `received` from rank j.
+
+        Both are uint8. The header is summed concurrently. Returns when the header and `received` were complete.
+        """
+        ...
+
+    def wait_all_gather(self, chunk: Tensor, received: Tensor, timeout_s: float, /) -> float:
+        """Fills row j of `received` (world_size, bytes) with the `chunk` of rank j. Returns the completion time."""
         ...
 
     def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:
-        """Replaces the CPU tensor by that of rank `source`, in place. Raises PeerError."""
+        """Overwrites the tensor with that of rank `source`."""
         ...
 
     def wait_exchange(self, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
-        """Returns every member's `value`, in the order of `members`. For kilobytes, not for models.
+        """All-gathers a short byte string and returns the values in rank order. Each `topic` can be used once."""
+        ...
 
-        Each `topic` can be used once in a run. Raises PeerError.
-        """
+    def publish(self, topic: str, value: bytes, timeout_s: float) -> None:
+        """Contributes `value` to the other ranks' `wait_exchange` on `topic`, without waiting for their values."""
+        ...
+
+    def wait_gradient_group(self, timeout_s: float) -> GradientGroup:
+        """Opens a process group for DDP, which `leave` closes. Raises ConfigurationError if that is not supported."""
+        ...
+
+    def wait_p2p(self, timeout_s: float) -> P2PTransport:
+        """Opens the channels for point-to-point messages. The caller closes them."""
+        ...
+
+    def abort(self) -> None:
+        """Makes a blocked collective raise PeerError, because a peer is known to be lost. Thread-safe."""
         ...
 
     def leave(self, reason: str | None = None) -> None:
-        """Leaves the group at once; a second call does nothing. The other ranks' errors quote the `reason`."""
+        """Closes the connections. The errors on other ranks quote `reason`. Idempotent."""
         ...
 
 
-@runtime_checkable
-class SupportsAllToAll(Transport, Protocol):
-    """A group that can move pieces of a vector without adding them up, as averages in a wire format need it."""
-
-    def wait_all_to_all(
-        self, header: Tensor, pieces: Tensor, received: Tensor, timeout_s: float
-    ) -> tuple[float, float]:
-        """Sends row k of `pieces` (n, bytes) to the k-th member, and fills row j of `received` with what the j-th sent.
-
-        Both are CPU tensors of uint8. The header travels at the same time and becomes its sum over the members.
-        Returns the same two times as `wait_all_reduce`. Raises PeerError.
-        """
-        ...
-
-    def wait_all_gather(self, piece: Tensor, received: Tensor, timeout_s: float) -> float:
-        """Fills row j of `received` (n, bytes) with the j-th member's `piece` (bytes,), this member's own included.
-
-        Returns when `received` was complete here, in seconds of time.monotonic(). Raises PeerError.
-        """
-        ...
+TransportFactory = Callable[[dist.Store, int, int, float, TransportOptions], Transport]
+"""Creates a connected transport from (store, rank, world_size, timeout_s, options), or raises PeerError."""
 
 
 class GradientGroup(Protocol):
-    """A second connection between the same members, for all-reduces that run beside the communicator's.
+    """A second process group over the same ranks, for the gradient all-reduces of DistributedDataParallel.
 
-    The training thread starts the all-reduces, in the same order on all members; another thread waits for them, in
-    that order.
+    The training thread starts the all-reduces in the same order on all ranks, and another thread waits for them.
     """
 
     @property
     def process_group(self) -> dist.ProcessGroup:
-        """The process group for torch's DistributedDataParallel; `set_timeout` limits its own collectives."""
+        """The process group to pass to DistributedDataParallel."""
         ...
 
     @property
     def backend(self) -> dist.ProcessGroupGloo:
-        """The Gloo group that carries `process_group`, and that must be released after it: see `gloo.release_process_group`."""
+        """The Gloo backend of `process_group`, which must be released after the group itself."""
         ...
 
     def set_timeout(self, timeout_s: float) -> None:
-        """Limits later collectives of `process_group`; before the first call the limit is that of `wait_gradient_group`."""
+        """Sets the timeout of later collectives on `process_group`."""
         ...
 
     def start_all_reduce(self, tensor: Tensor, timeout_s: float, is_payload: bool = True) -> Any:
-        """Begins to replace the tensor by its sum over the members, in place; returns a handle to wait for.
-
-        Only payload counts as bytes sent. Raises PeerError if the all-reduce cannot begin.
-        """
+        """Starts an in-place sum and returns its handle. Only payload counts as bytes sent. Raises PeerError."""
         ...
 
-    def wait_all_reduce(self, started: Any) -> None:
-        """Waits until the sum is complete; it is bit-identical on all members. Raises PeerError."""
+    def wait_all_reduce(self, handle: Any, /) -> None:
+        """Waits for an all-reduce that `start_all_reduce` has started. Raises PeerError."""
         ...
 
     def wait_emulated_broadcast(self, n_bytes: int) -> None:
-        """After a broadcast over `process_group`: waits until it would have ended on the emulated link, if any."""
+        """Sleeps for as long as DDP's buffer broadcast would take on the emulated link, if there is one."""
         ...
 
-    def failure(self, error: Exception, what: str, after_s: float) -> PeerError:
-        """Closes the lane after an `error` of `process_group`, and returns the PeerError that explains it."""
+    def failure(self, error: Exception, operation: str, elapsed_s: float, /) -> PeerError:
+        """Closes the group after `process_group` has raised `error`, and returns a PeerError that explains it."""
         ...
 
     def check_peers(self) -> None:
@@ -134,59 +140,40 @@ class GradientGroup(Protocol):
         ...
 
     def leave(self) -> None:
-        """Ends all-reduces that are on their way, with errors. Any thread may call this, more than once."""
-        ...
-
-
-@runtime_checkable
-class SupportsGradientGroup(Transport, Protocol):
-    """A group over which gradients can be averaged during the backward pass."""
-
-    def wait_gradient_group(self, timeout_s: float) -> GradientGroup:
-        """Opens the lane. All members call this once, before the first local step. Leaving the group closes it."""
+        """Closes the group, so that pending all-reduces fail. Thread-safe and idempotent."""
         ...
 
 
 @dataclass(frozen=True)
 class P2PMessage:
-    """A message from one rank to another."""
+    """A point-to-point message from one rank to another."""
 
     source: int
     values: Tensor | None  # (d,) on the CPU, owned by the receiver
     weight: float
     note: int
     due_s: float = 0.0
-    """When the letter leaves the sender's emulated link, in seconds of time.time(); 0 if no link is emulated."""
+    """The `time.time()` at which the message leaves the sender's emulated link, or 0 without emulation."""
 
 
 class P2PTransport(Protocol):
-    """Letters between ranks. Each rank has numbered boxes; one thread reads a box, and any thread may send."""
+    """Point-to-point messaging. Each rank has numbered channels. One thread reads a channel; any thread may send."""
 
     @property
     def bytes_sent(self) -> int:
-        """Bytes of the letters that this rank has sent to others, without what the network adds."""
+        """The message bytes that this rank has sent to other ranks, without protocol overhead."""
         ...
 
-    def send(self, peer: int, box: int, values: Tensor | None, weight: float, note: int, due_s: float = 0.0) -> None:
-        """Copies the values and returns at once. Letters from one sender to one box arrive in the order of sending."""
+    def send(
+        self, peer: int, channel: int, values: Tensor | None, weight: float, note: int, due_s: float = 0.0
+    ) -> None:
+        """Queues a copy of `values` without blocking. Messages from one sender to one channel arrive in order."""
         ...
 
-    def wait_receive(self, box: int, peer: int | None, timeout_s: float) -> P2PMessage | None:
-        """The next letter in this rank's `box`, from `peer` or, with None, from anybody; None after the time-out."""
+    def wait_receive(self, channel: int, peer: int | None, timeout_s: float) -> P2PMessage | None:
+        """Returns the next message on `channel` from `peer` (None: from any rank), or None after the timeout."""
         ...
 
     def leave(self) -> None:
-        """Closes all boxes and drops letters that are on their way; a second call does nothing.
-
-        No other thread may be reading a box at that time.
-        """
-        ...
-
-
-@runtime_checkable
-class SupportsP2P(Transport, Protocol):
-    """A group whose ranks can write to each other."""
-
-    def wait_p2p(self, timeout_s: float) -> P2PTransport:
-        """Opens the boxes. All members call this once, before the first local step; the caller closes them."""
+        """Closes all channels and drops queued messages. No thread may be receiving. Idempotent."""
         ...

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from lasgd.errors import PeerError
 from lasgd.transport import gloo_port
-from lasgd.transport.failure_reports import ANSWER_S, FailureReports, call_with_timeout
+from lasgd.transport.failure_reports import STORE_TIMEOUT_S, FailureReports, call_with_timeout
 
 T = TypeVar("T")
 
@@ -34,7 +34,7 @@ POLL_INTERVAL_S = 0.5
 MAX_CONNECTIONS = 4
 """A guess for many cores. On two, two connections carry as much as four (docs/results/wide_links.md)."""
 
-PART_BYTES = 8 << 20
+MIN_CHUNK_BYTES = 8 << 20
 """A vector is not cut into parts smaller than this to travel over several connections."""
 
 
@@ -82,10 +82,10 @@ class GlooProcessGroup:
             close_ports()
             return connected
 
-        self.gloo: dist.ProcessGroupGloo | None = call_with_timeout(connect, timeout_s + ANSWER_S)
+        self.gloo: dist.ProcessGroupGloo | None = call_with_timeout(connect, timeout_s + STORE_TIMEOUT_S)
         """The process group; None after the connections were closed."""
 
-    def is_among_ranks(self, keys: list[bytes], rank: int, timeout_s: float) -> bool:
+    def authenticate_peers(self, keys: list[bytes], rank: int, timeout_s: float) -> bool:
         """Whether the other ranks are at the other ends of the connections, and nobody who came before them.
 
         `keys` has a random one of every rank, which only ranks know. All ranks call this at the same time.
@@ -105,9 +105,9 @@ class GlooProcessGroup:
                 return False
         return True
 
-    def parts(self, vector: Tensor) -> Sequence[Tensor]:
+    def split(self, vector: Tensor) -> Sequence[Tensor]:
         """Views of the vector, one for each connection to a rank, or fewer if they would be small."""
-        return vector.chunk(max(1, min(self._devices, vector.nbytes // PART_BYTES)))
+        return vector.chunk(max(1, min(self._devices, vector.nbytes // MIN_CHUNK_BYTES)))
 
     def start(self, collective: Callable[[Any], T], what: str, timeout_s: float) -> T:
         """Returns what `collective(gloo)` returns, which must keep no reference to `gloo`: see `_abort`.
@@ -122,7 +122,7 @@ class GlooProcessGroup:
         except RuntimeError as error:
             raise self.failure(error, what, time.monotonic() - begin_s, timeout_s) from error
 
-    def wait_all_done(self, works: list[dist.Work], what: str, begin_s: float, timeout_s: float) -> list[float]:
+    def wait_all(self, works: list[dist.Work], what: str, begin_s: float, timeout_s: float) -> list[float]:
         """Returns when each of the collectives was complete, in seconds of time.monotonic(). Raises PeerError."""
         done_s = []
         try:
@@ -142,7 +142,7 @@ class GlooProcessGroup:
             return PeerError(f"{what}: this rank has left the group")
         self._abort()
         return PeerError(
-            f"{what} not finished after {after_s:.1f} s ({first_line(error)}). {self.failure_reports.account()} "
+            f"{what} not finished after {after_s:.1f} s ({first_line(error)}). {self.failure_reports.diagnose()} "
             f"Raise timeout_s (now {timeout_s:g}) if the link is slow; see docs/how-to/troubleshooting.md#silent-rank"
         )
 
@@ -156,7 +156,7 @@ class GlooProcessGroup:
                 if work.is_completed():
                     work.wait()  # raises its own error; it may also have succeeded between the two questions
                     return
-                if self._has_left or self.failure_reports.is_there_trouble():
+                if self._has_left or self.failure_reports.has_failure():
                     raise RuntimeError("another rank has failed") from None
 
     def leave(self) -> None:
@@ -204,6 +204,12 @@ def release_process_group(held: list[Any], abort: bool = False) -> None:
     thread.join(ABORT_S)
     if thread.is_alive():
         atexit.register(thread.join, EXIT_S)
+
+
+def with_timeout(options: Any, timeout_s: float) -> Any:
+    """Sets the timeout in the options of a collective and returns them."""
+    options.timeout = timedelta(seconds=timeout_s)
+    return options
 
 
 def megabytes(tensor: Tensor) -> str:

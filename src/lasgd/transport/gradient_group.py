@@ -74,7 +74,7 @@ class GlooGradientGroup:
     def wait_all_reduce(self, started: Started) -> None:
         """Waits until the sum is complete."""
         what = f"all-reduce of {megabytes(started.tensor)} of gradients"
-        self._connections.wait_all_done([started.work], what, started.begin_s, started.timeout_s)
+        self._connections.wait_all([started.work], what, started.begin_s, started.timeout_s)
         if started.is_payload:
             self.bytes_sent += ring_bytes_sent(started.tensor.nbytes, self._world_size)
 
@@ -87,9 +87,9 @@ class GlooGradientGroup:
 
     def check_peers(self) -> None:
         """Leaves the lane and raises PeerError if another rank has reported a failure."""
-        if self._connections.failure_reports.is_there_trouble():
+        if self._connections.failure_reports.has_failure():
             self.leave()
-            raise PeerError(f"another rank has failed. {self._connections.failure_reports.account()}")
+            raise PeerError(f"another rank has failed. {self._connections.failure_reports.diagnose()}")
 
     def leave(self) -> None:
         """Closes the lane. DDP holds the process group too, and the connections close with the last reference."""

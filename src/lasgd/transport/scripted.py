@@ -14,12 +14,12 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
 
-from lasgd.errors import PeerError
+from lasgd.errors import ConfigurationError, PeerError
 from lasgd.transport.base import P2PMessage
 from lasgd.transport.cost import pieces_bytes_sent, ring_bytes_sent
 
@@ -144,7 +144,7 @@ class ScriptedTransport:
     def __init__(self, network: ScriptedNetwork, rank: int):
         self.rank = rank
         self.world_size = network.world_size
-        self.members = tuple(range(network.world_size))
+        self.address = "127.0.0.1"
         self.bytes_sent = 0
         self._network = network
 
@@ -197,6 +197,18 @@ class ScriptedTransport:
     def wait_p2p(self, timeout_s: float) -> ScriptedP2PTransport:
         """Opens this rank's boxes."""
         return ScriptedP2PTransport(self._network, self.rank)
+
+    def publish(self, topic: str, value: bytes, timeout_s: float) -> NoReturn:
+        """Raises ConfigurationError, because only an elastic rendezvous publishes values."""
+        raise ConfigurationError("the scripted transport does not support elastic runs")
+
+    def wait_gradient_group(self, timeout_s: float) -> NoReturn:
+        """Raises ConfigurationError, because DDP needs a real process group."""
+        raise ConfigurationError("ddp=True needs a transport with a process group, not the scripted one")
+
+    def abort(self) -> None:
+        """Makes the pending collective fail."""
+        self.leave()
 
     def leave(self, reason: str | None = None) -> None:
         """Leaves the group, so that collectives without this rank fail."""

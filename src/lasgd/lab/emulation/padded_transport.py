@@ -18,9 +18,6 @@ from lasgd.transport.base import (
     GradientGroup,
     P2PMessage,
     P2PTransport,
-    SupportsAllToAll,
-    SupportsGradientGroup,
-    SupportsP2P,
     Transport,
 )
 from lasgd.transport.gloo_process_group import megabytes
@@ -38,22 +35,9 @@ class PaddedTransport:
     ) -> None:
         """Takes over `group`."""
         self.link, self.clock, self._sleep = link, clock, sleep
-        self._group = group
-
-    @property
-    def rank(self) -> int:
-        """This member's rank."""
-        return self._group.rank
-
-    @property
-    def members(self) -> tuple[int, ...]:
-        """The ranks that take part."""
-        return self._group.members
-
-    @property
-    def world_size(self) -> int:
-        """The number of ranks in the run."""
-        return self._group.world_size
+        self._group, self.rank, self.world_size, self.address = group, group.rank, group.world_size, group.address
+        self.wait_exchange, self.publish = group.wait_exchange, group.publish
+        self.abort, self.leave = group.abort, group.leave
 
     @property
     def bytes_sent(self) -> int:
@@ -75,7 +59,7 @@ class PaddedTransport:
     ) -> tuple[float, float]:
         """Exchanges pieces between the members; they arrive as late as on the emulated link."""
         begin_s = self.clock()
-        joined_s, arrived_s = self._with_pieces().wait_all_to_all(header, pieces, received, timeout_s)
+        joined_s, arrived_s = self._group.wait_all_to_all(header, pieces, received, timeout_s)
         end_s = joined_s + self.link.pieces_s(pieces.nbytes, header.nbytes)
         what = f"all-to-all of {megabytes(pieces)}"
         return joined_s, self.wait_end(what, arrived_s, end_s, begin_s, timeout_s)
@@ -86,7 +70,7 @@ class PaddedTransport:
         An all-gather follows an all-to-all, which ends when all members are there. So all begin when this one begins.
         """
         begin_s = self.clock()
-        arrived_s = self._with_pieces().wait_all_gather(piece, received, timeout_s)
+        arrived_s = self._group.wait_all_gather(piece, received, timeout_s)
         end_s = begin_s + self.link.pieces_s(received.nbytes, 0)
         return self.wait_end(f"all-gather of {megabytes(received)}", arrived_s, end_s, begin_s, timeout_s)
 
@@ -111,7 +95,7 @@ class PaddedTransport:
         deadline_s = begin_s + timeout_s
         self.wait_until(min(end_s, deadline_s))
         if end_s > deadline_s:
-            others = ", ".join(str(member) for member in self.members if member != self.rank)
+            others = ", ".join(str(member) for member in range(self.world_size) if member != self.rank)
             raise PeerError(
                 f"{what} not finished after {timeout_s:.1f} s on the emulated link; it would have taken "
                 f"{end_s - deadline_s:.1f} s more. Waited for ranks {others or 'none'}. Raise timeout_s, or choose a "
@@ -126,28 +110,11 @@ class PaddedTransport:
 
     def wait_gradient_group(self, timeout_s: float) -> PaddedGradientGroup:
         """Opens the wrapped group's lane, on the same emulated link."""
-        if not isinstance(self._group, SupportsGradientGroup):
-            raise TypeError(f"{type(self._group).__name__} has no lane")
         return PaddedGradientGroup(self._group.wait_gradient_group(timeout_s), self)
 
     def wait_p2p(self, timeout_s: float) -> PaddedP2PTransport:
         """Opens the wrapped group's boxes, on the same emulated link."""
-        if not isinstance(self._group, SupportsP2P):
-            raise TypeError(f"{type(self._group).__name__} has no mail")
         return PaddedP2PTransport(self._group.wait_p2p(timeout_s), self.rank, self.link)
-
-    def wait_exchange(self, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
-        """Tells every member's value to all members, without a delay: these are kilobytes at the start of a run."""
-        return self._group.wait_exchange(topic, value, timeout_s)
-
-    def leave(self, reason: str | None = None) -> None:
-        """Leaves the wrapped group."""
-        self._group.leave(reason)
-
-    def _with_pieces(self) -> SupportsAllToAll:
-        if not isinstance(self._group, SupportsAllToAll):
-            raise TypeError(f"{type(self._group).__name__} moves no pieces")
-        return self._group
 
 
 @dataclass(frozen=True)

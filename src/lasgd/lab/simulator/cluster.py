@@ -64,7 +64,7 @@ AllReduceSeconds = Callable[[int, float], float]
 
 
 class Means(Protocol):
-    """Who keeps means of the replicas, for evaluation: lasgd.runtime.engine.mean_collector.MeanCollector."""
+    """Who keeps means of the replicas, for evaluation: lasgd.core.mean_collector.MeanCollector."""
 
     def is_wanted(self, run_state: RunState) -> bool:
         """Somebody would use a mean of this moment."""

@@ -1,6 +1,6 @@
 """A virtual cluster whose ranks die, stand still, are cut off and join, as faults say (see lab/cluster/faults.py).
 
-It does what real ranks do with a lighthouse (rendezvous/membership_service.py, runtime/membership/reconfiguration.py), by the same rules of core:
+It does what real ranks do with a lighthouse (rendezvous/membership_service.py, runtime/membership/manager.py), by the same rules of core:
 
     a rank falls silent    the round under way never ends. After HEARTBEAT_TIMEOUT_S the others go on without it
     it is back             it enters with the next epoch, sits out a cycle, and keeps what it has learnt alone
@@ -20,6 +20,7 @@ from typing import Any
 import torch
 
 from lasgd.core.health import Health
+from lasgd.core.membership import MAX_STEPS_ALONE
 from lasgd.core.requests import AllReduceMean, Failure, NextRound
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError, LasgdError, PeerError
@@ -29,7 +30,6 @@ from lasgd.lab.simulator.point_to_point import WAITING, Waiting
 from lasgd.lab.simulator.rank_state import Arrival, Process, ScheduledCall, SimulatedRank
 from lasgd.rendezvous.membership_service import HEARTBEAT_TIMEOUT_S
 from lasgd.run_folder.records import FaultRecord
-from lasgd.runtime.membership.reconfiguration import MAX_STEPS_ALONE
 
 
 class ElasticCluster(SimulatedCluster):

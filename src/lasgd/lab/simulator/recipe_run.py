@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.core.counters import RankCounters
+from lasgd.core.mean_collector import MeanCollector, MeanSnapshot
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import EndReason
 from lasgd.errors import DivergenceError, LasgdError
@@ -50,7 +51,6 @@ from lasgd.recipe.setup import make_optimizer, pick_device, rank_seed
 from lasgd.recording.rank_recorder import RankReport, rank_record
 from lasgd.run_folder.records import write_json_atomically, write_unfinished
 from lasgd.run_folder.timeline import Timeline
-from lasgd.runtime.engine.mean_collector import MeanCollector, MeanSnapshot
 from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
 
 SHOW_EVERY_S = 0.25

@@ -14,10 +14,9 @@ from lasgd.core.header import Column
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Mean
 from lasgd.core.run_state import RunState
-from lasgd.errors import ConfigurationError
+from lasgd.rendezvous.group import Group
 from lasgd.runtime.engine.pinned_staging import PinnedStagingBuffers
 from lasgd.runtime.monitoring.checksum import checksum_if_cheap
-from lasgd.transport.base import SupportsAllToAll, Transport
 
 
 class Averager:
@@ -26,7 +25,7 @@ class Averager:
     Used by the communicator.
     """
 
-    def __init__(self, group: Transport, replica: Replica):
+    def __init__(self, group: Group, replica: Replica):
         self._group, self._replica = group, replica
         self._buffer = torch.empty(0, dtype=replica.layout.dtype)
 
@@ -69,14 +68,8 @@ class Averager:
 class QuantizedAverager(Averager):
     """The same, but means travel in a wire format while the ranks' pace says so, unless they are asked for exactly."""
 
-    def __init__(self, wire: Codec, group: Transport, replica: Replica, run_state: RunState):
-        """Raises ConfigurationError for a group that cannot move pieces."""
-        if not isinstance(group, SupportsAllToAll):
-            raise ConfigurationError(
-                f"wire={wire.name!r} needs a group that moves pieces (lasgd.transport.base), not {type(group).__name__}"
-            )
+    def __init__(self, wire: Codec, group: Group, replica: Replica, run_state: RunState):
         super().__init__(group, replica)
-        self._pieces: SupportsAllToAll = group
         self._run_state, self._twins = run_state, PinnedStagingBuffers(replica.fences)
         replica.fences.after_training()  # the others' values may just have been copied into the model
         with replica.fences.side_stream():
@@ -101,13 +94,13 @@ class QuantizedAverager(Averager):
         self._coded.room(self._largest)  # buffers that grow from fragment to fragment leave holes in the heap
         codes, received = self._coded.outgoing(values, sent.weight, sent.begin)
         arriving = self._twins.room_for(received)
-        _, arrived_s = self._pieces.wait_all_to_all(header, self._twins.leaving(codes), arriving, timeout_s)
+        _, arrived_s = self._group.wait_all_to_all(header, self._twins.leaving(codes), arriving, timeout_s)
         weight = _weight(header)
         if not weight:
             return Mean(None, header), arrived_s
         self._twins.arrived(arriving, received)
         piece = self._twins.leaving(self._coded.reduce(values, received, weight))
-        arrived_s = self._pieces.wait_all_gather(piece, arriving, max(0.001, end_s - time.monotonic()))
+        arrived_s = self._group.wait_all_gather(piece, arriving, max(0.001, end_s - time.monotonic()))
         self._replica.counters.checksum = checksum_if_cheap(arriving, header)
         self._twins.arrived(arriving, received)
         return Mean(self._coded.finish(values, sent.weight, sent.begin, received), header), arrived_s

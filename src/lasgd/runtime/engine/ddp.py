@@ -34,16 +34,17 @@ from lasgd.core.layout import Section
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Contribution, Failure, Mean
 from lasgd.errors import ConfigurationError, PeerError
+from lasgd.rendezvous.group import Group
 from lasgd.runtime.engine.communicator import Communicator
 from lasgd.runtime.lifecycle.component import Component, RequestHandlers
 from lasgd.runtime.lifecycle.optimizer_hooks import ModelHook
 from lasgd.runtime.lifecycle.phase import Lifecycle
 from lasgd.runtime.membership.broadcast import wait_broadcast
-from lasgd.transport.base import GradientGroup, Transport
+from lasgd.transport.base import GradientGroup
 from lasgd.transport.gloo_process_group import release_process_group
 
 
-class MeanGradients(Replica):
+class DDPReplica(Replica):
     """A replica whose gradients are the mean of all ranks' gradients as soon as its backward pass has ended."""
 
     @torch.no_grad()
@@ -153,7 +154,7 @@ class ModelWrapper(Component):
         self.waited_s = 0.0
         """Seconds in which the training thread has stood still for the network, within forward and backward passes."""
 
-    def wait_equal_buffers(self, group: Transport, timeout_s: float) -> None:
+    def wait_equal_buffers(self, group: Group, timeout_s: float) -> None:
         """Makes those buffers equal that averaging leaves unequal. Called at the end, on all ranks."""
 
 
@@ -236,7 +237,7 @@ class DDPModelWrapper(ModelWrapper):
         self._stopwatch.record_wait(*last, before="compute")
         self._waits, self._is_reduced = [], False
 
-    def wait_equal_buffers(self, group: Transport, timeout_s: float) -> None:
+    def wait_equal_buffers(self, group: Group, timeout_s: float) -> None:
         """Gives all ranks rank 0's buffers: each forward pass has changed them since DDP's latest broadcast."""
         wait_broadcast(group, self._model.buffers(), timeout_s)
 

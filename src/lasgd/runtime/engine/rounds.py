@@ -7,18 +7,18 @@ from functools import partial
 
 from lasgd.core.counters import IntervalCallback
 from lasgd.core.health import Health
+from lasgd.core.mean_collector import MeanCollector
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Failure, Mean
 from lasgd.core.run_state import EndReason, RunState
+from lasgd.core.timeouts import AdaptiveTimeout
 from lasgd.errors import ConfigurationError, PeerError
+from lasgd.rendezvous.group import Group
 from lasgd.runtime.engine.averager import Averager
-from lasgd.runtime.engine.mean_collector import MeanCollector
-from lasgd.runtime.engine.timeouts import AdaptiveTimeout
 from lasgd.runtime.lifecycle.phase import Lifecycle
-from lasgd.runtime.membership.reconfiguration import Reconfigurer
+from lasgd.runtime.membership.manager import MembershipManager
 from lasgd.runtime.monitoring.model_changes import AddedParameterCheck
 from lasgd.runtime.monitoring.stats import PeerStats
-from lasgd.transport.base import Transport
 
 
 class Rounds:
@@ -26,7 +26,7 @@ class Rounds:
 
     def __init__(
         self,
-        group: Transport,
+        group: Group,
         averager: Averager,
         replica: Replica,
         run_state: RunState,
@@ -36,7 +36,7 @@ class Rounds:
         record: IntervalCallback,
         late_parameters: AddedParameterCheck,
         timeout_s: tuple[float, float],
-        members: Reconfigurer | None = None,
+        members: MembershipManager,
     ):
         """`timeout_s` holds for the first round, which waits for all ranks to start, and for all others.
 
@@ -69,22 +69,19 @@ class Rounds:
         self._late_parameters.check()
         try:
             with self._replica.fences.side_stream():
-                if self._members is not None:
-                    return self._members.wait_mean(request, partial(self._carry_out, keeps_mean=keeps_mean))
-                return self._carry_out(request, keeps_mean)
+                return self._members.wait_mean(request, partial(self._carry_out, keeps_mean=keeps_mean))
         except PeerError as error:
             self._lifecycle.fail_by_peer(error)
             return Failure(error)
 
     def wait_members(self) -> None:
         """Lets members come and go, if any do. Raises PeerError where the run cannot go on."""
-        if self._members is not None:
-            self._members.wait_between_rounds()
+        self._members.wait_between_rounds()
 
     def wait_all_done(self) -> None:
         """After the last exact average, where members may have been lost in the middle of it."""
-        if self._members is not None and self._run_state.end in (EndReason.SAMPLES, EndReason.LEFT):
-            self._members.wait_all_done(partial(self._carry_out, keeps_mean=False))
+        if self._run_state.end in (EndReason.SAMPLES, EndReason.LEFT):
+            self._members.wait_final_confirmed(partial(self._carry_out, keeps_mean=False))
 
     def _carry_out(self, request: AllReduceMean, keeps_mean: bool) -> Mean:
         replica, sent = self._replica, request.sent
@@ -99,8 +96,7 @@ class Rounds:
         begin_s = time.monotonic()
         timeout_s = self._first_timeout_s if self.arrived_s is None else self._timeout_s
         kind = (len(replica.fragments), self._run_state.wire, request.exact)
-        if self._members is not None:  # a wrong guess costs a new epoch, not the run
-            timeout_s = min(timeout_s, self._patience.limit_s(kind))
+        timeout_s = self._group.policy.round_timeout_s(timeout_s, self._patience.limit_s(kind))
         self._peer_stats.round_limit_s = timeout_s
         try:
             mean, arrived_s = self._averager.wait_mean(request, header, timeout_s)

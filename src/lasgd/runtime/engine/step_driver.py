@@ -12,11 +12,11 @@ from collections.abc import Generator, Sequence
 from typing import Any
 
 from lasgd.core.counters import StepTimer
+from lasgd.core.mean_collector import MeanCollector
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Answer, Gradient, Request, Update
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError, ProtocolError
-from lasgd.runtime.engine.mean_collector import MeanCollector
 from lasgd.runtime.lifecycle.component import Component
 from lasgd.runtime.lifecycle.phase import Lifecycle
 

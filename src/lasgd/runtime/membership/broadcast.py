@@ -7,13 +7,13 @@ from collections.abc import Iterable, Iterator
 import torch
 from torch import Tensor
 
-from lasgd.transport.base import Transport
+from lasgd.rendezvous.group import Group
 
 BUCKET_BYTES = 2**20
 
 
 def wait_broadcast(
-    group: Transport, tensors: Iterable[Tensor], timeout_s: float, source: int | None = None, receives: bool = True
+    group: Group, tensors: Iterable[Tensor], timeout_s: float, source: int | None = None, receives: bool = True
 ) -> None:
     """Overwrites `tensors` with the values of rank `source`, by default the lowest rank, bit for bit. Collective.
 

@@ -12,25 +12,29 @@ from torch import Tensor, nn
 
 from lasgd.core.layout import Layout, check_not_expanded, described, local_tensor, memory_key
 from lasgd.errors import ConfigurationError
+from lasgd.rendezvous.group import Group
 from lasgd.runtime.membership.broadcast import wait_broadcast
-from lasgd.transport.base import Transport
 
 Description = list[tuple[str, list[int], str]]
 """Name, shape and dtype of each tensor of a model."""
 
 
 def wait_initial_sync(
-    group: Transport, settings: Mapping[str, Any], model: nn.Module, layout: Layout, timeout_s: float
+    group: Group, settings: Mapping[str, Any], model: nn.Module, layout: Layout, timeout_s: float
 ) -> None:
     """Compares settings and models, and gives every rank rank 0's parameters and buffers.
 
     Raises the same ConfigurationError on all ranks if they disagree, and PeerError if one is missing.
     """
-    _wait_equal_settings(group, settings, timeout_s)
     state = _state_once(model)
     others = [described(name, tensor) for name, tensor in _others(model, layout).items()]
-    _wait_equal_models(group, layout.describe(), others, timeout_s)
-    wait_broadcast(group, state.values(), timeout_s)
+
+    def synchronize() -> None:
+        _wait_equal_settings(group, settings, timeout_s)
+        _wait_equal_models(group, layout.describe(), others, timeout_s)
+        wait_broadcast(group, state.values(), timeout_s)
+
+    group.wait_retrying(synchronize, timeout_s)
 
 
 def not_averaged(model: nn.Module, layout: Layout) -> list[Tensor]:
@@ -58,7 +62,7 @@ def _state_once(model: nn.Module) -> dict[str, Tensor]:
     return dict(state.values())
 
 
-def _wait_equal_settings(group: Transport, settings: Mapping[str, Any], timeout_s: float) -> None:
+def _wait_equal_settings(group: Group, settings: Mapping[str, Any], timeout_s: float) -> None:
     all_settings = [json.loads(text) for text in group.wait_exchange("settings", _encode(settings), timeout_s)]
     for rank, theirs in zip(group.members, all_settings, strict=True):
         # The algorithm's last: they may follow from another setting, which is the one to name.
@@ -71,7 +75,7 @@ def _wait_equal_settings(group: Transport, settings: Mapping[str, Any], timeout_
                 )
 
 
-def _wait_equal_models(group: Transport, averaged: Description, others: Description, timeout_s: float) -> None:
+def _wait_equal_models(group: Group, averaged: Description, others: Description, timeout_s: float) -> None:
     models = [json.loads(text) for text in group.wait_exchange("model", _encode([averaged, others]), timeout_s)]
     first, (first_averaged, first_others) = group.members[0], models[0]
     for rank, (averaged, others) in zip(group.members, models, strict=True):

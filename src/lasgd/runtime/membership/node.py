@@ -24,13 +24,14 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from lasgd.config import AveragingConfig
 from lasgd.core.layout import local_tensor, memory_key
 from lasgd.errors import ConfigurationError, format_ranks
 from lasgd.processes.cores import ranks_sharing_cores, usable_cores
-from lasgd.rendezvous.torchrun import is_single_host, wait_rendezvous
-from lasgd.transport.base import Transport
-from lasgd.transport.gloo_transport import GlooTransport, connect
-from lasgd.transport.subgroup import Peers
+from lasgd.rendezvous.group import Group
+from lasgd.rendezvous.torchrun import is_single_host, wait_rendezvous, wait_transport
+from lasgd.transport.base import Transport, TransportOptions
+from lasgd.transport.gloo_transport import GlooTransport
 
 NOTHING = "nothing"
 """The name of the zero that a rank averages for which nothing trainable is left."""
@@ -103,23 +104,20 @@ class Node:
         """What this rank averages with the other nodes."""
         return self.shares[self.place if len(self.shares) > 1 else 0]
 
-    def wait_groups(self, timeout_s: float) -> tuple[Transport, Transport]:
-        """Connects to the others of this node, and to those who have this rank's place in other nodes."""
+    def wait_groups(self, config: AveragingConfig) -> tuple[Transport, Group]:
+        """Returns a transport within this node, and the group of ranks with the same local rank on all nodes."""
+        timeout_s, node_rank, local_rank = config.start_timeout_s, self.nodes.index(self.ranks), self.place
         _, _, store, hosts_store = wait_rendezvous(timeout_s)
-        node, place = self.nodes.index(self.ranks), self.place
-        within = GlooTransport(dist.PrefixStore(f"node/{node}", store), place, len(self.ranks), timeout_s, hosts_store)
+        intra_store, options = dist.PrefixStore(f"node/{node_rank}", store), TransportOptions(hosts_store)
+        intra_node = GlooTransport(intra_store, local_rank, len(self.ranks), timeout_s, options)
         try:
-            between = GlooTransport(
-                dist.PrefixStore(f"place/{place}", store),
-                node,
-                len(self.nodes),
-                timeout_s,
-                cores=max(1, usable_cores() // ranks_sharing_cores()),
-            )
+            inter_store = dist.PrefixStore(f"local_rank/{local_rank}", store)
+            options = TransportOptions(cores=max(1, usable_cores() // ranks_sharing_cores()))
+            inter_node = config.transport(inter_store, node_rank, len(self.nodes), timeout_s, options)
         except BaseException as error:
-            within.leave(str(error))
+            intra_node.leave(str(error))
             raise
-        return within, Peers(between, tuple(ranks[place] for ranks in self.nodes))
+        return intra_node, Group.from_transport(inter_node, [ranks[local_rank] for ranks in self.nodes])
 
 
 class ModelShard(nn.Module):
@@ -140,7 +138,7 @@ def _wait_nodes(local_ranks: list[int], timeout_s: float) -> tuple[tuple[int, ..
     The ranks are exchanged as integers through the authenticated store. The default process group is not
     authenticated, and using it could start NCCL between hosts.
     """
-    world = connect(timeout_s)
+    world = wait_transport(timeout_s)
     try:
         payloads = world.wait_exchange("node ranks", " ".join(map(str, local_ranks)).encode(), timeout_s)
     finally:

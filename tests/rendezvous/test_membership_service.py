@@ -16,7 +16,7 @@ from lasgd.rendezvous.membership_service import (
     MembershipService,
 )
 
-SAME = "the epoch that it is in"
+SAME = "the generation that it is in"
 
 
 class Server:
@@ -45,59 +45,64 @@ class Server:
         rank.is_alive = False
         self.pass_s(HEARTBEAT_TIMEOUT_S + 0.2)
 
-    def leave_epoch(self, *members: Rank, **more: object) -> None:
-        """These have found that their epoch has failed, and ask for the next one."""
+    def leave_generation(self, *members: Rank, **more: object) -> None:
+        """These have found that their generation has failed, and ask for the next one."""
         for member in members:
-            member.ask("enter", failed=SAME, **more)
+            member.ask("next_generation", failed=SAME, **more)
 
 
 class Rank:
     def __init__(self, server: Server, name: str, rank: int):
         self.server, self.name, self.rank = server, name, rank
-        self.epoch, self.members, self.is_alive, self.told = "", (), True, {}
+        self.generation, self.members, self.is_alive, self.told = "", (), True, {}
 
     def ask(self, verb: str, **more: object) -> None:
-        word = {"name": self.name, "rank": self.rank, "epoch": self.epoch, "is_at_work": bool(self.epoch)} | more
+        word = {
+            "name": self.name,
+            "rank": self.rank,
+            "generation": self.generation,
+            "has_model": bool(self.generation),
+        } | more
         if more.get("failed") == SAME:
-            word["failed"] = self.epoch
+            word["failed"] = self.generation
         self.server.roster.asked(verb, [json.dumps(word).encode()], self._hear)
 
     def beat(self) -> dict[str, bool]:
         heard = []
-        word = {"name": self.name, "rank": self.rank, "epoch": self.epoch, "is_at_work": bool(self.epoch)}
-        self.server.roster.asked("beat", [json.dumps(word).encode()], heard.extend)
+        word = {"name": self.name, "rank": self.rank, "generation": self.generation, "has_model": bool(self.generation)}
+        self.server.roster.asked("heartbeat", [json.dumps(word).encode()], heard.extend)
         return json.loads(heard[0])
 
     def _hear(self, answer: list[bytes]) -> None:
         self.told = json.loads(answer[0])
         self.rank = self.told.get("rank", self.rank)
-        self.epoch = self.told.get("epoch", self.epoch)
+        self.generation = self.told.get("generation", self.generation)
         self.members = tuple(self.told.get("members", ()))
 
 
 def running(founders: int = 3) -> Server:
     server = Server(founders)
     for _ in range(founders):
-        server.rank().ask("enter", founds=True)
+        server.rank().ask("next_generation", is_starting=True)
     for rank in server.ranks:
         rank.beat()
     return server
 
 
-def test_the_first_epoch_waits_for_its_founders():
+def test_the_first_generation_waits_for_its_founders():
     server = Server(founders=2)
     first, second = server.rank(), server.rank()
-    first.ask("enter", founds=True)
-    assert not first.epoch
-    second.ask("enter", founds=True)
-    assert first.epoch == second.epoch != ""
+    first.ask("next_generation", is_starting=True)
+    assert not first.generation
+    second.ask("next_generation", is_starting=True)
+    assert first.generation == second.generation != ""
     assert first.members == second.members == (0, 1)
 
 
 def test_founders_that_never_come_are_not_waited_for_for_ever():
     server = Server(founders=3)
     only = server.rank()
-    only.ask("enter", founds=True)
+    only.ask("next_generation", is_starting=True)
     server.pass_s(INITIAL_MEMBERS_TIMEOUT_S)
     assert only.members == (0,)
 
@@ -106,10 +111,10 @@ def test_founders_that_start_long_after_the_server_are_waited_for_as_well():
     server = Server(founders=2)
     server.pass_s(2 * INITIAL_MEMBERS_TIMEOUT_S)
     first, second = server.rank(), server.rank()
-    first.ask("enter", founds=True)
+    first.ask("next_generation", is_starting=True)
     server.pass_s(INITIAL_MEMBERS_TIMEOUT_S / 2)
-    assert not first.epoch
-    second.ask("enter", founds=True)
+    assert not first.generation
+    second.ask("next_generation", is_starting=True)
     assert first.members == second.members == (0, 1)
 
 
@@ -117,12 +122,12 @@ def test_founders_that_are_lost_before_the_run_begins_are_not_waited_for():
     server = Server(founders=4)
     first, second, third, fourth = (server.rank() for _ in range(4))
     for founder in (first, second, third):
-        founder.ask("enter", founds=True)
+        founder.ask("next_generation", is_starting=True)
     third.is_alive = False
     fourth.ask("leave")  # before it has asked for anything: it may still come, and is waited for
     server.pass_s(HEARTBEAT_TIMEOUT_S + 0.2)
-    assert not first.epoch
-    fourth.ask("enter", founds=True)
+    assert not first.generation
+    fourth.ask("next_generation", is_starting=True)
     assert first.members == second.members == fourth.members == (0, 1, 3)
 
 
@@ -131,8 +136,8 @@ def test_a_silent_member_is_left_out_as_soon_as_the_others_ask():
     first, second, third = server.ranks
     server.lose(third)
     assert first.beat()["has_failed"]
-    first.ask("enter", failed=SAME)
-    second.ask("enter", failed=SAME)
+    first.ask("next_generation", failed=SAME)
+    second.ask("next_generation", failed=SAME)
     assert first.members == second.members == (0, 1)
     assert not first.beat()["has_failed"]
 
@@ -140,9 +145,9 @@ def test_a_silent_member_is_left_out_as_soon_as_the_others_ask():
 def test_a_member_that_is_lost_while_it_connects_is_missed():
     server = Server(founders=2)
     first, second = server.rank(), server.rank()
-    first.ask("enter", founds=True)
-    second.ask("enter", founds=True)
-    second.epoch = ""  # it has been told, but its beat does not say so before it has connected
+    first.ask("next_generation", is_starting=True)
+    second.ask("next_generation", is_starting=True)
+    second.generation = ""  # it has been told, but its beat does not say so before it has connected
     second.beat()
     server.lose(second)
     assert first.beat()["has_failed"]
@@ -151,20 +156,20 @@ def test_a_member_that_is_lost_while_it_connects_is_missed():
 def test_a_newcomer_waits_until_the_members_have_finished_their_round():
     server = running()
     newcomer = server.rank()
-    newcomer.ask("enter", founds=True)
+    newcomer.ask("next_generation", is_starting=True)
     assert newcomer.told == {"is_running": True, "rank": 3, "members": [0, 1, 2]}
-    newcomer.ask("enter")
-    assert not newcomer.epoch
-    assert server.ranks[0].beat() == {"is_change_due": True, "has_failed": False}
+    newcomer.ask("next_generation")
+    assert not newcomer.generation
+    assert server.ranks[0].beat() == {"is_change_requested": True, "has_failed": False}
     for member in server.ranks[:3]:
-        member.ask("enter")
-    assert {rank.epoch for rank in server.ranks} == {newcomer.epoch}
+        member.ask("next_generation")
+    assert {rank.generation for rank in server.ranks} == {newcomer.generation}
     assert newcomer.members == (0, 1, 2, 3)
 
 
 def test_one_that_is_there_and_does_not_ask_delays_the_others_only_for_a_while():
     server = running()
-    server.leave_epoch(*server.ranks[:2])
+    server.leave_generation(*server.ranks[:2])
     server.pass_s(PATIENCE_S - 0.2)
     assert server.ranks[0].told["members"] == [0, 1, 2]
     server.pass_s(0.4)
@@ -176,7 +181,7 @@ def test_one_that_hangs_is_left_out_though_the_others_ask_again_and_again():
     for _ in range(round(PATIENCE_S / 2) + 1):
         for member in server.ranks[:2]:
             if len(member.members) == 3:
-                member.ask("enter", failed=SAME)
+                member.ask("next_generation", failed=SAME)
         server.pass_s(2.0)
     assert server.ranks[0].members == server.ranks[1].members == (0, 1)
 
@@ -185,40 +190,43 @@ def test_one_that_has_been_away_waits_until_the_others_have_finished_their_round
     server = running()
     first, second, third = server.ranks
     server.lose(third)
-    server.leave_epoch(first, second)
+    server.leave_generation(first, second)
     third.is_alive = True
-    third.ask("enter", failed=SAME)
+    third.ask("next_generation", failed=SAME)
     server.pass_s(2 * PATIENCE_S)
     assert len(third.members) == 3, "it has not been answered"
-    assert first.beat() == {"is_change_due": True, "has_failed": False}
+    assert first.beat() == {"is_change_requested": True, "has_failed": False}
     for member in (first, second):
-        member.ask("enter")
+        member.ask("next_generation")
     assert third.members == (0, 1, 2)
 
 
 def test_an_answer_that_nobody_heard_is_given_again():
     server = running(founders=2)
     first, second = server.ranks
-    before = second.epoch
-    first.ask("enter", latest=before)
-    second.ask("enter", latest=before)
-    epoch, second.epoch = second.epoch, before  # it had given up its question just before the answer came
-    second.ask("enter", latest=before)
-    assert second.epoch == first.epoch == epoch
+    before = second.generation
+    first.ask("next_generation", assigned=before)
+    second.ask("next_generation", assigned=before)
+    generation, second.generation = (
+        second.generation,
+        before,
+    )  # it had given up its question just before the answer came
+    second.ask("next_generation", assigned=before)
+    assert second.generation == first.generation == generation
     second.told = {}
-    second.ask("enter", latest=epoch)
+    second.ask("next_generation", assigned=generation)
     assert not second.told, "it has heard of this one, and waits for the next"
 
 
 def test_one_that_hung_and_is_lost_costs_the_others_nothing():
     server = running()
     first, second, third = server.ranks
-    server.leave_epoch(first, second)
+    server.leave_generation(first, second)
     server.pass_s(PATIENCE_S + 0.2)
     assert first.members == (0, 1)
-    third.epoch = "the one before"
+    third.generation = "the one before"
     server.lose(third)
-    assert first.beat() == {"is_change_due": False, "has_failed": False}
+    assert first.beat() == {"is_change_requested": False, "has_failed": False}
 
 
 def test_ranks_are_never_given_twice():
@@ -226,7 +234,7 @@ def test_ranks_are_never_given_twice():
     server.ranks[2].is_alive = False
     server.pass_s(2 * HEARTBEAT_TIMEOUT_S)
     newcomer = server.rank()
-    newcomer.ask("enter", founds=True)
+    newcomer.ask("next_generation", is_starting=True)
     assert newcomer.rank == 3
 
 
@@ -234,7 +242,7 @@ def test_a_server_that_is_started_again_learns_who_is_in_before_it_decides():
     server = running()
     server.roster = MembershipService(3, now_s=lambda: server.now_s)
     newcomer = server.rank()
-    newcomer.ask("enter", founds=True)
+    newcomer.ask("next_generation", is_starting=True)
     assert newcomer.told == {}
     server.pass_s(HEARTBEAT_TIMEOUT_S + 0.1)
     assert newcomer.told == {"is_running": True, "rank": 3, "members": [0, 1, 2]}
@@ -243,7 +251,7 @@ def test_a_server_that_is_started_again_learns_who_is_in_before_it_decides():
 def test_a_server_that_is_started_again_gives_no_number_before_it_knows_the_members():
     server, given = running(), []
     server.roster = MembershipService(3, now_s=lambda: server.now_s)
-    server.roster.asked("number", [], given.extend)
+    server.roster.asked("allocate_rank", [], given.extend)
     assert not given
     server.pass_s(HEARTBEAT_TIMEOUT_S + 0.1)
     assert json.loads(given[0]) == {"has_ended": False, "rank": 3}
@@ -254,10 +262,10 @@ def test_nobody_joins_a_run_that_has_ended_and_members_may_still_change():
     first, second, third = server.ranks
     first.ask("end")
     newcomer = server.rank()
-    newcomer.ask("enter")
+    newcomer.ask("next_generation")
     assert newcomer.told == {"has_ended": True}
     newcomer.is_alive = server.lose(third)
-    server.leave_epoch(first, second)
+    server.leave_generation(first, second)
     assert first.members == (0, 1)
 
 
@@ -266,11 +274,11 @@ def test_members_that_could_not_connect_after_the_end_ask_again():
     first, second, third = server.ranks
     first.ask("end")
     server.lose(third)
-    before = first.epoch
-    server.leave_epoch(first, second, is_ending=True)
-    told, first.epoch = first.epoch, before  # the second is lost before they have connected
+    before = first.generation
+    server.leave_generation(first, second, is_ending=True)
+    told, first.generation = first.generation, before  # the second is lost before they have connected
     server.lose(second)
-    first.ask("enter", failed=told, is_ending=True)
+    first.ask("next_generation", failed=told, is_ending=True)
     assert first.members == (0,)
 
 
@@ -280,12 +288,12 @@ def test_a_member_that_was_away_at_the_end_is_let_in_only_while_somebody_knows_h
         first, second, third = server.ranks
         server.lose(third)
         for member in (first, second):
-            member.ask("enter", failed=SAME)
+            member.ask("next_generation", failed=SAME)
             member.ask("end")
         if not is_in_time:
             first.ask("leave")
             second.ask("leave")
-        third.ask("enter", failed=SAME)
+        third.ask("next_generation", failed=SAME)
         assert (third.told == {"has_ended": True}) == (not is_in_time)
 
 
@@ -295,52 +303,52 @@ def test_who_was_away_until_all_others_were_done_ends_without_a_model_of_its_own
     for member in server.ranks:
         member.ask("end")
     server.lose(third)
-    server.leave_epoch(first, second, is_ending=True)
+    server.leave_generation(first, second, is_ending=True)
     for member in (first, second):
-        member.ask("leave", is_ending=True, is_done=True)
-    third.ask("enter", failed=SAME, is_ending=True)
+        member.ask("leave", is_ending=True, is_complete=True)
+    third.ask("next_generation", failed=SAME, is_ending=True)
     assert third.told == {"has_ended": True}
 
 
 def test_one_that_has_not_heard_that_all_are_done_is_told_so():
     server = running(founders=2)
     first, second = server.ranks
-    first.ask("leave", is_ending=True, is_done=True)
-    second.ask("enter", failed=SAME, is_ending=True)
-    assert second.told == {"is_done": True}
-    second.ask("enter", is_ending=True, is_done=True)
+    first.ask("leave", is_ending=True, is_complete=True)
+    second.ask("next_generation", failed=SAME, is_ending=True)
+    assert second.told == {"is_complete": True}
+    second.ask("next_generation", is_ending=True, is_complete=True)
     assert second.members == (1,)
 
 
 def test_the_largest_group_that_can_connect_goes_on_and_the_others_are_tried_again_later():
     server = running(founders=4)
     for rank, unreached in ((0, [3]), (1, [3]), (3, [0, 1])):
-        server.ranks[rank].ask("apart", ranks=unreached)
+        server.ranks[rank].ask("unreachable", ranks=unreached)
     first, second, third, last = server.ranks
     for rank in server.ranks:
-        rank.ask("enter", failed=SAME)
+        rank.ask("next_generation", failed=SAME)
     assert first.members == second.members == third.members == (0, 1, 2)
-    assert last.told == {"is_apart": True}
+    assert last.told == {"is_partitioned": True}
     server.pass_s(APART_S[0] / 2)
-    last.ask("enter", failed=SAME)
-    assert last.told == {"is_apart": True}
-    assert first.beat() == {"is_change_due": False, "has_failed": False}, "the others' epoch goes on"
+    last.ask("next_generation", failed=SAME)
+    assert last.told == {"is_partitioned": True}
+    assert first.beat() == {"is_change_requested": False, "has_failed": False}, "the others' generation goes on"
     server.pass_s(APART_S[0] / 2 + 0.2)
-    last.ask("enter")
-    assert first.beat()["is_change_due"]
+    last.ask("next_generation")
+    assert first.beat()["is_change_requested"]
     for rank in (first, second, third):
-        rank.ask("enter")
+        rank.ask("next_generation")
     assert last.members == first.members == (0, 1, 2, 3)
 
 
 def test_a_newcomer_that_cannot_connect_to_a_member_does_not_push_it_out():
     server = running()
     newcomer = server.rank(3)
-    newcomer.ask("apart", ranks=[0])
-    newcomer.ask("enter")
-    assert newcomer.told == {"is_apart": True}
+    newcomer.ask("unreachable", ranks=[0])
+    newcomer.ask("next_generation")
+    assert newcomer.told == {"is_partitioned": True}
     server.lose(newcomer)
-    assert server.ranks[0].beat() == {"is_change_due": False, "has_failed": False}
+    assert server.ranks[0].beat() == {"is_change_requested": False, "has_failed": False}
 
 
 def test_ranks_that_never_connect_are_tried_together_less_and_less_often():
@@ -351,7 +359,7 @@ def test_ranks_that_never_connect_are_tried_together_less_and_less_often():
         if len(server.roster._together()) == 2:
             tried.append(server.now_s)
             for rank in server.ranks:
-                rank.ask("apart", ranks=[1 - rank.rank])
+                rank.ask("unreachable", ranks=[1 - rank.rank])
         for rank in server.ranks:
             rank.beat()
     pauses = [round(later - earlier) for earlier, later in pairwise(tried)]
@@ -363,10 +371,10 @@ def test_a_newcomer_does_not_begin_the_run_anew_when_all_who_had_its_model_are_l
     for member in server.ranks:
         member.is_alive = False
     newcomer = server.rank()
-    newcomer.ask("enter", founds=True)
+    newcomer.ask("next_generation", is_starting=True)
     server.pass_s(LOST_S - 1.0)
-    assert "is_lost" not in newcomer.told and not newcomer.epoch
-    newcomer.ask("enter", founds=True)
+    assert "is_lost" not in newcomer.told and not newcomer.generation
+    newcomer.ask("next_generation", is_starting=True)
     server.pass_s(2.0)
     assert newcomer.told == {"is_lost": True}
 
@@ -377,12 +385,12 @@ def test_ranks_with_a_checkpoint_begin_the_run_anew_when_all_others_are_lost():
         member.is_alive = False
     server.pass_s(LOST_S + 1.0)
     newcomer, first, second = server.rank(), server.rank(), server.rank()
-    newcomer.ask("enter", founds=True)
+    newcomer.ask("next_generation", is_starting=True)
     assert newcomer.told == {"is_lost": True}
     newcomer.ask("leave")
-    first.ask("enter", founds=True, resumes=True)
-    assert not first.epoch, "the run begins with two ranks"
-    second.ask("enter", founds=True, resumes=True)
+    first.ask("next_generation", is_starting=True, resumes=True)
+    assert not first.generation, "the run begins with two ranks"
+    second.ask("next_generation", is_starting=True, resumes=True)
     assert len(first.members) == 2 and first.members == second.members
 
 
@@ -392,11 +400,11 @@ def test_newcomers_without_a_checkpoint_wait_until_those_with_one_have_begun():
         member.is_alive = False
     server.pass_s(LOST_S + 1.0)
     first, newcomer, second = server.rank(), server.rank(), server.rank()
-    first.ask("enter", founds=True, resumes=True)
-    newcomer.ask("enter", founds=True)
+    first.ask("next_generation", is_starting=True, resumes=True)
+    newcomer.ask("next_generation", is_starting=True)
     server.pass_s(1.0)
-    assert not first.epoch and not newcomer.epoch
-    second.ask("enter", founds=True, resumes=True)
+    assert not first.generation and not newcomer.generation
+    second.ask("next_generation", is_starting=True, resumes=True)
     assert first.members == second.members and newcomer.rank not in first.members
     first.beat()
     server.pass_s(0.2)
@@ -406,8 +414,8 @@ def test_newcomers_without_a_checkpoint_wait_until_those_with_one_have_begun():
 def test_one_that_leaves_is_not_waited_for():
     server = running()
     first, second, third = server.ranks
-    first.ask("enter")
-    second.ask("enter")
+    first.ask("next_generation")
+    second.ask("next_generation")
     third.ask("leave")
     assert first.members == (0, 1)
 
@@ -416,5 +424,5 @@ def test_one_that_leaves_is_not_waited_for():
 def test_words_without_sense_change_nothing(word):
     server = running()
     with pytest.raises((ValueError, KeyError, TypeError)):
-        server.roster.asked("enter", [word], lambda _: None)
-    assert server.ranks[0].beat() == {"is_change_due": False, "has_failed": False}
+        server.roster.asked("next_generation", [word], lambda _: None)
+    assert server.ranks[0].beat() == {"is_change_requested": False, "has_failed": False}

@@ -12,14 +12,13 @@ from torch.optim import Optimizer
 from lasgd.algorithms.registry import Algorithm
 from lasgd.core.codec import Codec
 from lasgd.core.counters import IntervalCallback, StepTimer
+from lasgd.core.mean_collector import MeanCollector
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
-from lasgd.errors import ConfigurationError
-from lasgd.rendezvous.lighthouse import ElasticGroup
+from lasgd.rendezvous.group import Group
 from lasgd.runtime.engine.averager import Averager, QuantizedAverager
 from lasgd.runtime.engine.communicator import Communicator
 from lasgd.runtime.engine.ddp import DDPModelWrapper, ModelWrapper
-from lasgd.runtime.engine.mean_collector import MeanCollector
 from lasgd.runtime.engine.p2p_worker import P2PWorker
 from lasgd.runtime.engine.rounds import Rounds
 from lasgd.runtime.engine.step_driver import StepDriver
@@ -27,19 +26,19 @@ from lasgd.runtime.lifecycle.component import Component
 from lasgd.runtime.lifecycle.phase import Lifecycle
 from lasgd.runtime.membership.initial_sync import not_averaged
 from lasgd.runtime.membership.intra_node_sync import IntraNodeSync, NodeRunState
-from lasgd.runtime.membership.reconfiguration import Reconfigurer
+from lasgd.runtime.membership.manager import MembershipManager
 from lasgd.runtime.monitoring.metrics_logger import MetricsLogger
 from lasgd.runtime.monitoring.model_changes import AddedParameterCheck, WeightLoadingMonitor
 from lasgd.runtime.monitoring.parent_watchdog import ParentWatchdog
 from lasgd.runtime.monitoring.stats import PeerStats, Stats, stats
-from lasgd.transport.base import GradientGroup, P2PTransport, SupportsGradientGroup, SupportsP2P, Transport
+from lasgd.transport.base import GradientGroup, P2PTransport
 
 
 @dataclass(frozen=True)
 class Connections:
     """A rank's ways to the others, and how long it waits on them."""
 
-    group: Transport
+    group: Group
     timeout_s: float
     start_timeout_s: float
     gradient_group: GradientGroup | None = None
@@ -49,28 +48,20 @@ class Connections:
 
     @classmethod
     def wait_opened(
-        cls, group: Transport, algorithm: Algorithm, ddp: bool, timeout_s: float, start_timeout_s: float
+        cls, group: Group, algorithm: Algorithm, ddp: bool, timeout_s: float, start_timeout_s: float
     ) -> Connections:
         """Opens what the algorithm needs; on all ranks. Raises ConfigurationError where the group does not have it."""
         gradient_group = p2p = None
         if ddp:
-            if not isinstance(group, SupportsGradientGroup):
-                raise _lacks(group, "ddp=True", "a lane")
-            gradient_group = group.wait_gradient_group(start_timeout_s)
+            gradient_group = group.transport.wait_gradient_group(start_timeout_s)
         if algorithm.uses_p2p:
-            if not isinstance(group, SupportsP2P):
-                raise _lacks(group, algorithm.name, "mail")
-            p2p = group.wait_p2p(start_timeout_s)
+            p2p = group.transport.wait_p2p(start_timeout_s)
         return cls(group, timeout_s, start_timeout_s, gradient_group, p2p)
 
     @property
     def bytes_sent(self) -> int:
         """Payload bytes that this rank has put on the wire."""
         return self.group.bytes_sent + (0 if self.p2p is None else self.p2p.bytes_sent)
-
-
-def _lacks(group: Transport, who: str, what: str) -> ConfigurationError:
-    return ConfigurationError(f"{who} needs a group with {what} (lasgd.transport.base), not {type(group).__name__}")
 
 
 MembershipCallback = Callable[[Sequence[int]], None]
@@ -127,11 +118,10 @@ def assemble(
     averager = Averager(group, replica) if wire is None else QuantizedAverager(wire, group, replica, run_state)
     stopwatch = StepTimer(replica.counters, record)
     peer_stats = PeerStats(run_state.members)
-    membership_callbacks: list[MembershipCallback] = [averager.set_members, peer_stats.set_members]
-    members = None
-    if isinstance(group, ElasticGroup):
-        others = not_averaged(model, replica.layout)
-        members = Reconfigurer(group, replica, run_state, others, membership_callbacks, connections.start_timeout_s)
+    others = not_averaged(model, replica.layout)
+    members = MembershipManager(group, replica, run_state, others, connections.start_timeout_s)
+    membership_callbacks = members.callbacks
+    membership_callbacks += [averager.set_members, peer_stats.set_members]
     communicator = Communicator(
         algorithm.communicate(replica, run_state) if algorithm.communicate else None,
         Rounds(

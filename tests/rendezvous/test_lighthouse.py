@@ -11,24 +11,31 @@ from lasgd.errors import PeerError
 from lasgd.network.secret import Secret
 from lasgd.network.store_client import SharedStore, StoreClient
 from lasgd.network.store_server import StoreServer
-from lasgd.rendezvous.lighthouse import KEPT_EPOCHS, ElasticGroup
+from lasgd.rendezvous.group import Group
+from lasgd.rendezvous.lighthouse import RETAINED_GENERATIONS, LighthouseRendezvous
 from lasgd.rendezvous.membership_service import MembershipService
-from lasgd.transport import gloo_transport as c10d
+from lasgd.rendezvous.policy import MembershipPolicy
+from lasgd.transport import gloo_transport
+from lasgd.transport.gloo_transport import GlooTransport
 from training_runs import wait_until
+
+
+def connect(address: str, secret: Secret, timeout_s: float, rank: int = -1, factory=GlooTransport) -> Group:
+    return Group(LighthouseRendezvous(address, secret, factory, rank), MembershipPolicy.CONTINUE, timeout_s)
 
 
 @pytest.mark.timeout(60)
 def test_ranks_average_without_one_that_reaches_the_lighthouse_but_not_all_of_them(monkeypatch, caplog):
     monkeypatch.setattr(
-        c10d,
+        gloo_transport,
         "wait_unreachable_pairs",
         lambda exchange, rank, address: [(1, 2)] if len(exchange("size", b"")) == 3 else [],
     )
     secret = Secret.generate()
 
     def join(rank: int, address: str) -> tuple[int, ...]:
-        group = ElasticGroup(address, secret, 30.0, rank)
-        group.end()
+        group = connect(address, secret, 30.0, rank)
+        group.rendezvous.announce_end()
         group.leave()
         return tuple(group.members)
 
@@ -42,37 +49,36 @@ def test_ranks_average_without_one_that_reaches_the_lighthouse_but_not_all_of_th
     ]
 
 
-def test_what_is_kept_for_newcomers_may_grow_while_it_is_being_left():
-    group, left = ElasticGroup.__new__(ElasticGroup), {}
-    group.epoch, group.rank, group.members, group._epochs = "epoch", 0, (0,), deque()
-    group._kept = {"data": b"1"}
+def test_startup_values_may_grow_while_they_are_written():
+    group, left = LighthouseRendezvous.__new__(LighthouseRendezvous), {}
+    group.generation, group.rank, group.members, group._stored_generations = "generation", 0, (0,), deque()
+    group._startup_values = {"data": b"1"}
 
     class Store:
         def check(self, keys):
-            group._kept["model"] = b"2"  # the training thread has come that far
+            group._startup_values["model"] = b"2"  # the training thread has come that far
             return False
 
         def multi_set(self, keys, values):
             left.update(zip(keys, values, strict=True))
 
-    group._store = Store()
-    group._keep()
-    assert left == {"founders/data": b"1"}
-    group._keep()
-    assert left == {"founders/data": b"1", "founders/model": b"2"}
+    group._maintain_store(Store())
+    assert left == {"startup/data": b"1"}
+    group._maintain_store(Store())
+    assert left == {"startup/data": b"1", "startup/model": b"2"}
 
 
 @pytest.mark.timeout(60)
-def test_the_store_does_not_grow_with_every_epoch():
+def test_the_store_does_not_grow_with_every_generation():
     secret = Secret.generate()
     with StoreServer("127.0.0.1", 0, secret, [MembershipService(1, is_new=True)]) as server:
-        group = ElasticGroup(server.address, secret, 30.0)
+        group = connect(server.address, secret, 30.0)
         store = SharedStore(client := StoreClient(server.address, secret), LIMIT_S)
 
         def change(times: int) -> int:
             for _ in range(times):
-                group.wait_next_epoch()
-            wait_until(lambda: len(group._epochs) <= KEPT_EPOCHS, "a beat")
+                group.wait_next_generation()
+            wait_until(lambda: len(group.rendezvous._stored_generations) <= RETAINED_GENERATIONS, "a beat")
             return store.num_keys()
 
         assert change(10) == change(10)
@@ -81,20 +87,20 @@ def test_the_store_does_not_grow_with_every_epoch():
 
 
 @pytest.mark.timeout(60)
-def test_a_rank_goes_on_telling_that_it_is_there_whatever_happens_to_one_beat(monkeypatch, caplog):
-    keep, tries = ElasticGroup._keep, []
+def test_heartbeats_continue_after_an_unexpected_error(monkeypatch, caplog):
+    keep, tries = LighthouseRendezvous._maintain_store, []
 
-    def fails_at_first(self):
+    def fails_at_first(self, store):
         tries.append(self)
         if len(tries) <= 2:
             raise MemoryError("for the moment")
-        keep(self)
+        keep(self, store)
 
-    monkeypatch.setattr(ElasticGroup, "_keep", fails_at_first)
+    monkeypatch.setattr(LighthouseRendezvous, "_maintain_store", fails_at_first)
     secret = Secret.generate()
     with StoreServer("127.0.0.1", 0, secret, [MembershipService(1, is_new=True)]) as server:
-        group = ElasticGroup(server.address, secret, 30.0)
+        group = connect(server.address, secret, 30.0)
         wait_until(lambda: len(tries) > 3, "more beats")
         group.leave()
     [record] = caplog.records
-    assert record.getMessage().endswith("It tries again: MemoryError: for the moment")
+    assert record.getMessage().endswith("will retry: MemoryError: for the moment")

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from lasgd.core.run_state import RunState
-from lasgd.runtime.engine.timeouts import IdleTimer
+from lasgd.core.timeouts import IdleTimer
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,110 @@
+"""The advanced options of `lasgd.attach`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields, replace
+from typing import Any, Literal
+
+from lasgd.core.codec import wire as wire_named
+from lasgd.errors import ConfigurationError
+from lasgd.network.sockets import parse_address
+from lasgd.rendezvous.policy import MembershipPolicy
+from lasgd.transport.base import TransportFactory
+from lasgd.transport.gloo_transport import GlooTransport
+
+MAX_TIMEOUT_S = 30 * 24 * 3600.0
+"""The longest accepted duration, thirty days. Much larger timeouts overflow in system calls."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class AveragingConfig:
+    """The advanced options of `lasgd.attach`. Creating one with an invalid value raises ConfigurationError."""
+
+    algorithm_settings: Mapping[str, Any] | None = None
+    """Overrides for the algorithm's hyperparameters, such as {"outer_lr": 1.0} for "diloco" or {"boost": 0}."""
+    wire: str = "auto"
+    """The number format in which "lasgd" sends averages: "fp32", "bf16" or "int8". "auto" uses int8 on slow links."""
+    fragments: int | Literal["auto"] = "auto"
+    """The number of slices of the model, of which each round averages one. "auto" chooses up to 20 to suit the link."""
+    steps_per_round: float = 1.0
+    """The minimum number of local steps of the median rank between two rounds. Rounds are at most 30 s apart."""
+    averages_on: Literal["device", "host"] = "device"
+    """Where to store the averaging buffers, one to two copies of the parameters. "host" saves GPU memory."""
+    ddp: bool = False
+    """Whether "sync_sgd" uses DistributedDataParallel. The training loop must then call `averaging.model(x)`."""
+    keep_mean: bool = False
+    """Whether to keep a copy of the latest mean from the start, so that `mean_weights()` does not wait for one."""
+
+    evaluations: int = 0
+    """Divides the budget into this many intervals. `evaluation_due` is incremented after each but the last."""
+    checkpoints: int = 0
+    """Divides the budget into this many intervals. `checkpoint_due` is incremented after each but the last."""
+    checkpoint_every_s: float = 0.0
+    """The maximum time between checkpoints; 0 disables it. The first ones are due sooner, at 15 s, 30 s, 60 s."""
+
+    start_timeout_s: float = 120.0
+    """The time in which all ranks must start and complete their first round."""
+    must_match: Mapping[str, Any] | None = None
+    """Settings of your script that `attach` checks for equality on all ranks."""
+    lighthouse: str | None = field(default_factory=lambda: os.environ.get("LASGD_LIGHTHOUSE"))
+    """The HOST:PORT of the membership server, by default LASGD_LIGHTHOUSE. With it, ranks may fail and join."""
+    min_ranks: int = 1
+    """A warning is logged when the run has fewer ranks than this."""
+    wait_for_ranks: bool = False
+    """Whether an elastic run pauses training while it has fewer than `min_ranks` ranks."""
+    transport: TransportFactory = GlooTransport
+    """The factory that connects the ranks, at the start and after each membership change."""
+
+    def __post_init__(self) -> None:
+        check_integers(0, evaluations=self.evaluations, checkpoints=self.checkpoints)
+        check_integers(1, min_ranks=self.min_ranks)
+        check_range(1e-9, 1e6, steps_per_round=self.steps_per_round)
+        check_range(0, MAX_TIMEOUT_S, checkpoint_every_s=self.checkpoint_every_s)
+        check_range(1e-3, MAX_TIMEOUT_S, start_timeout_s=self.start_timeout_s)
+        wire_named(self.wire)
+        is_count = type(self.fragments) is int and self.fragments >= 1
+        self._check("fragments", is_count or self.fragments == "auto", "'auto' or an integer of at least 1")
+        self._check("averages_on", self.averages_on in ("device", "host"), "'device' or 'host'")
+        self._check("transport", callable(self.transport), "a function that creates a transport")
+        for name in ("ddp", "keep_mean", "wait_for_ranks"):
+            self._check(name, isinstance(getattr(self, name), bool), "True or False")
+        for name in ("algorithm_settings", "must_match"):
+            value = getattr(self, name) or {}
+            is_named = isinstance(value, Mapping) and all(isinstance(key, str) for key in value)
+            self._check(name, is_named, "a dict with names of settings as keys")
+        if self.lighthouse:
+            try:
+                parse_address(str(self.lighthouse))
+            except ValueError:
+                raise ConfigurationError(f"lighthouse should be HOST:PORT, got {self.lighthouse!r}") from None
+
+    @property
+    def policy(self) -> MembershipPolicy:
+        """What the run does when it loses a rank: it continues if it has a lighthouse, and aborts otherwise."""
+        return MembershipPolicy.select(elastic=bool(self.lighthouse))
+
+    def _check(self, name: str, is_valid: bool, expected: str) -> None:
+        if not is_valid:
+            raise ConfigurationError(f"{name} should be {expected}, got {getattr(self, name)!r}")
+
+
+def attach_arguments(**options: Any) -> dict[str, Any]:
+    """Returns keyword arguments for `attach`, with all options that are AveragingConfig fields moved into `config`."""
+    overrides = {each.name: options.pop(each.name) for each in fields(AveragingConfig) if each.name in options}
+    return options | {"config": replace(options.get("config") or AveragingConfig(), **overrides)}
+
+
+def check_integers(minimum: int, **values: int) -> None:
+    """Raises ConfigurationError unless every keyword argument is an integer of at least `minimum`."""
+    for name, value in values.items():
+        if not isinstance(value, int) or isinstance(value, bool) or value < minimum:
+            raise ConfigurationError(f"{name} should be an integer of at least {minimum}, got {value!r}")
+
+
+def check_range(minimum: float, maximum: float, **values: float) -> None:
+    """Raises ConfigurationError unless every keyword argument is a number from `minimum` to `maximum`."""
+    for name, value in values.items():
+        if not isinstance(value, int | float) or isinstance(value, bool) or not minimum <= value <= maximum:
+            raise ConfigurationError(f"{name} should be a number from {minimum:g} to {maximum:,.0f}, got {value!r}")

@@ -1,0 +1,71 @@
+"""The state transition at a membership change, as a pure function that real and simulated ranks share.
+
+A rank that has completed the same rounds as the majority continues unchanged. Any other rank adopts the majority's
+state and receives one cycle of averages before it contributes again. A returning rank keeps the progress that it made
+while disconnected. A joining rank, which is new or was away for too long, replaces its model by the mean.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from lasgd.core.health import Health
+
+MAX_STEPS_ALONE = 300
+"""A rank that took more local steps while disconnected discards them. Progress this stale is of little use, and after
+a thousand steps it harms the model (docs/experiments.md)."""
+
+
+@dataclass(frozen=True)
+class MemberStatus:
+    """The state that a rank reports to the other ranks after a membership change."""
+
+    rank: int
+    generation: str
+    """The generation in which the rank completed its latest round. It is empty for a new rank."""
+    round: int
+    """The number of completed rounds. Ranks with equal generation and round have the same run state."""
+    health: Health = Health.HEALTHY
+    steps_alone: int = 0
+    """The number of local steps since the rank's latest round."""
+    has_ended: bool = False
+    """Whether the rank knows that training has finished."""
+
+    @property
+    def has_model(self) -> bool:
+        """Whether the rank has received the run's model completely."""
+        return bool(self.generation) and self.health != Health.JOINING
+
+
+@dataclass(frozen=True)
+class MembershipTransition:
+    """Describes how the ranks resynchronize after a membership change."""
+
+    source: int
+    """The rank whose run state and fragment position all members adopt."""
+    rejoining: Mapping[int, Health]
+    """RETURNING or JOINING for each rank that has missed rounds."""
+    has_joining_ranks: bool
+    """Whether any member lacks the latest mean, so that averages cannot be sent as differences from it."""
+
+
+def plan_transition(members: Sequence[MemberStatus]) -> MembershipTransition | None:
+    """Decides which rank the members synchronize with, and how. Returns None if no member has the model.
+
+    The source is a rank that knows that training has finished, if there is one. Otherwise it belongs to the largest
+    set of ranks with equal state. Ties go to the latest round, then to a healthy rank, then to the first one listed.
+    """
+    candidates = [member for member in members if member.has_model]
+    if not candidates:
+        return None
+    votes = Counter((member.generation, member.round) for member in candidates)
+    source = min(candidates, key=lambda m: (not m.has_ended, -votes[m.generation, m.round], -m.round, m.health))
+    rejoining = {
+        member.rank: Health.RETURNING if member.has_model and member.steps_alone <= MAX_STEPS_ALONE else Health.JOINING
+        for member in members
+        if (member.generation, member.round) != (source.generation, source.round)
+    }
+    is_catching_up = any(member.health >= Health.JOINING for member in members)
+    return MembershipTransition(source.rank, rejoining, bool(rejoining) or is_catching_up)

@@ -1,0 +1,62 @@
+"""The rendezvous interface, which decides the members of each generation, and its static implementation."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+
+from lasgd.errors import PeerError
+from lasgd.transport.base import Transport
+
+
+class Rendezvous(ABC):
+    """Determines which ranks form each generation, a period with fixed members, and connects this rank to them."""
+
+    def __init__(self, rank: int, members: Sequence[int]):
+        self.rank, self.members = rank, tuple(members)
+        self.generation = ""
+        """The ID of the generation that this rank connected to most recently. It is empty before the first one."""
+        self.is_joining = False
+        """Whether this rank was started after training had begun."""
+        self.is_change_requested = False
+        """Whether another rank is waiting for the next generation."""
+        self.has_model = False
+        """Whether this rank's model is synchronized with the run. The runtime sets it."""
+        self.is_complete = False
+        """Whether all members are known to have the final average."""
+        self.on_peer_lost: Callable[[], None] = lambda: None
+        """Called from a background thread when the current generation has lost a member."""
+
+    @abstractmethod
+    def wait_initial(self, deadline_s: float) -> Transport | None:
+        """Connects to the initial members. Returns None if training has begun without this rank. Raises PeerError."""
+
+    def wait_next(self, has_failed: bool) -> Transport:
+        """Connects to the members of the next generation. Raises PeerError if there is none."""
+        raise PeerError("the members of this run cannot change")
+
+    def share_startup_value(self, topic: str, value: bytes) -> bytes | None:
+        """Stores an exchanged value for ranks that join later. On such a rank, returns the initial members' value."""
+        return None
+
+    def announce_end(self) -> None:
+        """Stops admitting ranks, because training has finished."""
+        return None
+
+    def close(self) -> None:
+        """Deregisters this rank and releases the resources of the rendezvous."""
+        return None
+
+
+class StaticRendezvous(Rendezvous):
+    """A rendezvous with a single generation, whose members the launcher has chosen."""
+
+    def __init__(self, transport: Transport, members: Sequence[int] | None = None):
+        """Takes ownership of `transport`. For a subgroup, `members` lists the global rank of each of its ranks."""
+        members = members or range(transport.world_size)
+        super().__init__(members[transport.rank], members)
+        self.generation, self._transport = "static", transport
+
+    def wait_initial(self, deadline_s: float) -> Transport:
+        """Returns the transport, which is connected already."""
+        return self._transport

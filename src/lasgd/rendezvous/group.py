@@ -1,0 +1,165 @@
+"""The group of ranks that average together, in static and elastic runs alike."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+from torch import Tensor
+
+from lasgd.errors import PeerError
+from lasgd.rendezvous.base import Rendezvous, StaticRendezvous
+from lasgd.rendezvous.policy import MembershipPolicy
+from lasgd.transport.base import Transport
+
+T = TypeVar("T")
+
+
+class Group:
+    """The ranks that average together. `lasgd.connect` returns one.
+
+    A group passes through generations, each with fixed members and its own transport. A failed collective raises
+    PeerError and ends the generation, and the `policy` decides whether another one follows. One thread uses the group
+    at a time, and all members call its `wait_...` methods in the same order.
+    """
+
+    def __init__(self, rendezvous: Rendezvous, policy: MembershipPolicy, timeout_s: float = 0.0):
+        """Takes ownership of `rendezvous` and waits up to `timeout_s` for the initial members. Raises PeerError."""
+        self.rendezvous, self.policy = rendezvous, policy
+        self._transport: Transport | None = None
+        self._failure: str | None = None  # why the current generation has ended
+        self._earlier_bytes_sent = 0
+        self._has_left = False
+        rendezvous.on_peer_lost = self._abort
+        try:
+            self._transport = rendezvous.wait_initial(time.monotonic() + timeout_s)
+        except BaseException:
+            self.leave()
+            raise
+
+    @classmethod
+    def from_transport(cls, transport: Transport, members: Sequence[int] | None = None) -> Group:
+        """Returns a static group that owns `transport`. For a subgroup, `members` lists its global ranks."""
+        return cls(StaticRendezvous(transport, members), MembershipPolicy.ABORT)
+
+    @property
+    def rank(self) -> int:
+        """The rank of this process, which stays the same when other ranks join or leave."""
+        return self.rendezvous.rank
+
+    @property
+    def members(self) -> tuple[int, ...]:
+        """The current ranks, ascending. Until a joining rank is admitted, it sees only the leader and itself."""
+        return self.rendezvous.members
+
+    @property
+    def world_size(self) -> int:
+        """The number of current members."""
+        return len(self.members)
+
+    @property
+    def is_joining(self) -> bool:
+        """Whether this rank was started after training had begun, and so gets its model from the other ranks."""
+        return self.rendezvous.is_joining
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether this rank belongs to a generation in which no collective has failed."""
+        return self._transport is not None and self._failure is None
+
+    @property
+    def transport(self) -> Transport:
+        """The transport of the current generation. Raises PeerError if the generation has ended."""
+        transport = self._transport
+        if transport is None or self._failure is not None:
+            state = "this rank has left the group" if self._has_left else "the group's members are changing"
+            raise PeerError(self._failure or state)
+        return transport
+
+    @property
+    def bytes_sent(self) -> int:
+        """The payload bytes that this rank has sent for averaging, over all generations."""
+        transport = self._transport
+        return self._earlier_bytes_sent + (0 if transport is None else transport.bytes_sent)
+
+    def wait_next_generation(self) -> None:
+        """Reconnects to the ranks that are available now. Raises PeerError if the run cannot continue."""
+        has_failed = self._failure is not None
+        if has_failed:
+            self.policy.on_lost_rank(PeerError(self._failure))
+        self._disconnect()
+        self._failure, self._transport = None, self.rendezvous.wait_next(has_failed)
+
+    def wait_retrying(self, step: Callable[[], T], timeout_s: float) -> T:
+        """Calls the collective function `step`. If a rank is lost, raises PeerError or retries, as the policy says.
+
+        Use it before `attach`, where retries stop after `timeout_s`, or after the final average. If the other ranks
+        have begun training in the meantime, this rank becomes a joining rank.
+        """
+        deadline_s = time.monotonic() + timeout_s
+        while True:
+            try:
+                return step()
+            except PeerError as error:
+                self.policy.on_lost_rank(error)
+                if self._has_left or (not self.rendezvous.has_model and time.monotonic() > deadline_s):
+                    raise
+            if self.rendezvous.has_model:
+                self.wait_next_generation()
+            else:
+                self._disconnect()
+                self._failure, self._transport = None, self.rendezvous.wait_initial(deadline_s)
+
+    def wait_all_reduce(self, header: Tensor, vector: Tensor, timeout_s: float) -> tuple[float, float]:
+        """Sums both CPU tensors over the members, in place. Returns the completion time of each."""
+        return self._run(self.transport.wait_all_reduce, header, vector, timeout_s)
+
+    def wait_all_to_all(
+        self, header: Tensor, chunks: Tensor, received: Tensor, timeout_s: float
+    ) -> tuple[float, float]:
+        """Sends one row of `chunks` to each member, receives one from each, and sums the header."""
+        return self._run(self.transport.wait_all_to_all, header, chunks, received, timeout_s)
+
+    def wait_all_gather(self, chunk: Tensor, received: Tensor, timeout_s: float) -> float:
+        """Gathers every member's chunk into the rows of `received`. Returns the completion time."""
+        return self._run(self.transport.wait_all_gather, chunk, received, timeout_s)
+
+    def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:
+        """Overwrites the CPU tensor with that of rank `source`. Does nothing on a rank that is not admitted yet."""
+        if self.rendezvous.generation:
+            self._run(self.transport.wait_broadcast, tensor, self.members.index(source), timeout_s)
+
+    def wait_exchange(self, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
+        """All-gathers a short byte string, in the order of `members`. Each `topic` can be used once per generation.
+
+        A joining rank that is not admitted yet gets the value that the initial members had, followed by its own.
+        """
+        if (initial_value := self.rendezvous.share_startup_value(topic, value)) is not None:
+            return [initial_value, value]
+        return self._run(self.transport.wait_exchange, topic, value, timeout_s)
+
+    def leave(self, reason: str | None = None) -> None:
+        """Leaves the group immediately. The errors on other ranks quote `reason`. Idempotent."""
+        if not self._has_left:
+            self._has_left = True
+            self._disconnect(reason)
+            self.rendezvous.close()
+
+    def _run(self, collective: Callable[..., T], *arguments: object) -> T:
+        try:
+            return collective(*arguments)
+        except PeerError as error:
+            self._failure = str(error)
+            raise
+
+    def _abort(self) -> None:
+        if (transport := self._transport) is not None:
+            self._failure = "a member has been lost"
+            transport.abort()
+
+    def _disconnect(self, reason: str | None = None) -> None:
+        transport, self._transport = self._transport, None
+        if transport is not None:
+            self._earlier_bytes_sent += transport.bytes_sent
+            transport.leave(reason)

@@ -1,0 +1,192 @@
+"""Applies membership changes between two rounds, and completes the final average if a rank is lost during it.
+
+After a change, all members exchange their status and apply the result of `lasgd.core.membership.plan_transition`.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from collections.abc import Callable, Sequence
+from dataclasses import astuple
+
+import torch
+from torch import Tensor
+
+from lasgd.core.layout import Fragment
+from lasgd.core.membership import MemberStatus, plan_transition
+from lasgd.core.replica import Replica
+from lasgd.core.requests import AllReduceMean, Contribution, Failure, Mean
+from lasgd.core.run_state import EndReason, RunState
+from lasgd.errors import PeerError
+from lasgd.rendezvous.group import Group
+from lasgd.rendezvous.lighthouse import MODEL_LOST_MESSAGE
+from lasgd.runtime.membership.broadcast import wait_broadcast
+
+EXCHANGE_TIMEOUT_S = 10.0
+
+RoundFunction = Callable[[AllReduceMean], Mean]
+"""Runs one all-reduce with the current members, or raises PeerError."""
+
+
+class MembershipManager:
+    """Resynchronizes this rank with the others when ranks join, leave or fail. Runs on the communicator thread."""
+
+    def __init__(
+        self, group: Group, replica: Replica, run_state: RunState, not_averaged: Sequence[Tensor], timeout_s: float
+    ):
+        """A joining rank receives the tensors `not_averaged`, such as frozen parameters, within `timeout_s` each."""
+        self.callbacks: list[Callable[[Sequence[int]], None]] = []
+        """Functions that are called with the new members after each change, before the next round."""
+        self._group, self._rendezvous, self._replica, self._run_state = group, group.rendezvous, replica, run_state
+        self._not_averaged, self._timeout_s = not_averaged, timeout_s
+        self._generation = group.rendezvous.generation  # of the latest completed round
+        self._steps_at_round = 0
+        self._rounds_after_last_step = 0
+        self._ended_between_rounds = False
+        self._final_offsets: list[int] = []  # for each member, how many elements of the final average it has
+        group.rendezvous.has_model = not group.is_joining
+
+    def wait_between_rounds(self) -> None:
+        """Applies a pending membership change, which may be this rank's own departure. Raises PeerError."""
+        if self._group.is_connected and not self._run_state.change_due:
+            return
+        if self._run_state.change_due and self._may_depart:
+            self._run_state.end = EndReason.DEPARTED
+            self._group.leave()
+        else:
+            self.wait_reconfigured()
+        self._ended_between_rounds = self._run_state.end is not None
+
+    @property
+    def _may_depart(self) -> bool:
+        """Whether this rank wants to leave and every fragment has been averaged since its last local step."""
+        return self._replica.counters.is_leaving and self._rounds_after_last_step >= len(self._replica.fragments)
+
+    def wait_mean(self, request: AllReduceMean, run_round: RoundFunction) -> Mean | Failure:
+        """Runs one round. If a rank is lost, raises PeerError or returns a Failure, as the membership policy says.
+
+        A round of the final average is repeated instead of returning a Failure.
+        """
+        if request.exact:
+            return self._wait_final_mean(request.sent, run_round)
+        if self._ended_between_rounds:
+            return Failure(PeerError("training has finished in a round that this rank missed"))
+        counters = self._replica.counters
+        has_left = counters.has_left
+        counters.wants_change = self._rendezvous.is_change_requested or self._may_depart
+        try:
+            mean = run_round(request)
+        except PeerError as error:
+            self._group.policy.on_lost_rank(error)
+            return Failure(error)
+        self._rounds_after_last_step += has_left
+        self._generation, self._steps_at_round = self._rendezvous.generation, counters.local_steps
+        return mean
+
+    def _wait_final_mean(self, sent: Contribution, run_round: RoundFunction) -> Mean:
+        self._rendezvous.announce_end()
+        begin = sent.begin
+        while True:
+            try:
+                if self._resend_final_fragments(begin, run_round):  # which overwrites the buffer of `sent`
+                    sent = self._replica.snapshot(self._fragment_at(begin))
+                is_known_elsewhere = any(offset > begin for offset in self._final_offsets)
+                return self._run_final_round(sent, not is_known_elsewhere, run_round)
+            except PeerError as error:
+                self._group.policy.on_lost_rank(error)
+                self.wait_reconfigured(begin)
+                sent = self._replica.snapshot(self._fragment_at(begin))
+
+    def wait_final_confirmed(self, run_round: RoundFunction) -> None:
+        """Waits until every member has the complete final average, resending fragments where necessary."""
+        size = self._replica.layout.size
+        while self._group.policy.survives_lost_rank and not self._rendezvous.is_complete:
+            try:
+                self._resend_final_fragments(size, run_round)
+                self._group.wait_exchange("final average", b"", EXCHANGE_TIMEOUT_S)
+                self._rendezvous.is_complete = True
+            except PeerError:
+                self.wait_reconfigured(size)
+
+    def _resend_final_fragments(self, end: int, run_round: RoundFunction) -> bool:
+        """Resends the final average below offset `end` to ranks that missed it. Returns whether any rank had.
+
+        Only the lowest rank that has a fragment sends it, because averaging equal values can change the last bit.
+        """
+        has_resent = False
+        while (begin := min(self._final_offsets, default=end)) < end:
+            sender = next(index for index, offset in enumerate(self._final_offsets) if offset > begin)
+            sent = self._replica.adopted_mean(self._fragment_at(begin))
+            self._run_final_round(sent, self._group.members[sender] == self._group.rank, run_round)
+            has_resent = True
+        return has_resent
+
+    def _run_final_round(self, sent: Contribution, contributes: bool, run_round: RoundFunction) -> Mean:
+        if not contributes:
+            sent = Contribution(sent.values.zero_(), 0.0, sent.begin)
+        mean = run_round(AllReduceMean(sent, exact=True))
+        self._final_offsets = [self._fragment_at(at).end if at == sent.begin else at for at in self._final_offsets]
+        return mean
+
+    def _fragment_at(self, begin: int) -> Fragment:
+        return next(fragment for fragment in self._replica.fragments if fragment.begin == begin)
+
+    def wait_reconfigured(self, final_offset: int = 0) -> None:
+        """Connects to the next generation of members and synchronizes with them.
+
+        `final_offset` is the number of elements of the final average that this rank has. Raises PeerError if the run
+        has ended without this rank, or if no remaining rank has the model.
+        """
+        while True:
+            self._group.wait_next_generation()
+            try:
+                if not self._rendezvous.is_complete:
+                    self._synchronize(final_offset)
+                return
+            except PeerError:
+                if self._group.is_connected:
+                    raise
+
+    def _synchronize(self, final_offset: int) -> None:
+        group, run_state, replica, counters = self._group, self._run_state, self._replica, self._replica.counters
+        steps_alone, has_ended = counters.local_steps - self._steps_at_round, run_state.end is not None
+        status = MemberStatus(group.rank, self._generation, run_state.round, replica.health, steps_alone, has_ended)
+        payload = json.dumps([astuple(status), replica.cycle_position, run_state.state_dict(), final_offset])
+        reports = map(json.loads, group.wait_exchange("member status", payload.encode(), EXCHANGE_TIMEOUT_S))
+        rows, positions, states, final_offsets = zip(*reports, strict=True)
+        statuses = [MemberStatus(*row) for row in rows]
+        if (transition := plan_transition(statuses)) is None:
+            raise PeerError(MODEL_LOST_MESSAGE)
+        source = group.members.index(transition.source)
+        if group.rank in transition.rejoining:
+            run_state.load_state_dict(states[source])
+            replica.rejoin(tuple(positions[source]), transition.rejoining[group.rank])
+            counters.saved_checkpoint = run_state.checkpoint
+            if not self._generation:
+                counters.earlier_s = run_state.elapsed_s
+        elif run_state.end is None:
+            replica.resume_from(tuple(positions[source]))
+        if new_ranks := [status.rank for status in statuses if not status.generation]:
+            self._send_not_averaged(transition.source, new_ranks)
+        self._generation, self._rendezvous.has_model = statuses[source].generation, True
+        self._final_offsets = list(final_offsets) if run_state.end is not None else []
+        run_state.set_members(group.members, transition.has_joining_ranks)
+        for callback in self.callbacks:
+            callback(group.members)
+
+    def _send_not_averaged(self, source: int, new_ranks: Sequence[int]) -> None:
+        """Sends frozen parameters and integer buffers from `source` to new ranks whose copies differ. Collective.
+
+        Averaging pauses meanwhile, so checksums avoid sending large frozen weights that a new rank has loaded itself.
+        """
+        group, tensors, timeout_s = self._group, self._not_averaged, self._timeout_s
+        local = [_crc32(tensor) for tensor in tensors] if group.rank in (source, *new_ranks) else None
+        gathered = map(json.loads, group.wait_exchange("not averaged", json.dumps(local).encode(), timeout_s))
+        rows = zip(tensors, *(checksums for checksums in gathered if checksums is not None), strict=True)
+        differing = [tensor for tensor, *checksums in rows if len(set(checksums)) > 1]
+        wait_broadcast(group, differing, timeout_s, source, receives=group.rank in new_ranks)
+
+
+def _crc32(tensor: Tensor) -> int:
+    return zlib.crc32(tensor.detach().contiguous().cpu().view(-1).view(torch.uint8).numpy().data)
