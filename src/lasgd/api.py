@@ -117,7 +117,9 @@ def attach(
         _on_error(cleanup, group.leave)
         world_size = group.policy.planned_world_size(group.world_size)
         adapts = adapt_steps and spec.supports_outer_momentum and world_size > 1
-        spec = _resolve_momentum(spec, config, optimizers, node.trained if node else [model], world_size, adapts)
+        spec = _resolve_momentum(
+            spec, config, optimizers, node.trainable_shards if node else [model], world_size, adapts
+        )
         replica = (DDPReplica if config.ddp else Replica)(
             model if node is None else node.local_shard,
             RankCounters(batch_size, group.rank),
@@ -150,7 +152,7 @@ def attach(
         averaging.algorithm, averaging.config, averaging.node = spec, config, node
         _on_error(cleanup, averaging.close)
         if together is not None:
-            together.forget_by(replica.on_recovery)
+            together.on_recovery(replica.on_recovery)
         parts.all.extend(outputs.parts(model, averaging))
         if config.min_ranks > 1:
             averaging.min_ranks_guard = MinRanksGuard(

@@ -21,7 +21,7 @@ def lighthouse(monkeypatch):
     secret = Secret.generate()
     for name, value in secret.environment().items():
         monkeypatch.setenv(name, value)
-    server = StoreServer("127.0.0.1", 0, secret, [MembershipService(founders=2, is_new=True)])
+    server = StoreServer("127.0.0.1", 0, secret, [MembershipService(initial_size=2, is_new=True)])
     yield server.address
     server.close()
 

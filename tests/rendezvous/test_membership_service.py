@@ -8,11 +8,11 @@ from itertools import pairwise
 import pytest
 
 from lasgd.rendezvous.membership_service import (
-    APART_S,
     HEARTBEAT_TIMEOUT_S,
     INITIAL_MEMBERS_TIMEOUT_S,
-    LOST_S,
-    PATIENCE_S,
+    MODEL_LOST_TIMEOUT_S,
+    PARTITION_BACKOFF_S,
+    REJOIN_TIMEOUT_S,
     MembershipService,
 )
 
@@ -22,9 +22,9 @@ SAME = "the generation that it is in"
 class Server:
     """A roster, its clock, and the ranks that it knows."""
 
-    def __init__(self, founders: int = 2):
+    def __init__(self, initial_size: int = 2):
         self.now_s = 0.0
-        self.roster = MembershipService(founders, now_s=lambda: self.now_s)
+        self.service = MembershipService(initial_size, now_s=lambda: self.now_s)
         self.now_s += HEARTBEAT_TIMEOUT_S
         self.ranks: list[Rank] = []
 
@@ -39,7 +39,7 @@ class Server:
             for rank in self.ranks:
                 if rank.is_alive:
                     rank.beat()
-            self.roster.tick(self.now_s)
+            self.service.tick(self.now_s)
 
     def lose(self, rank: Rank) -> None:
         rank.is_alive = False
@@ -65,12 +65,12 @@ class Rank:
         } | more
         if more.get("failed") == SAME:
             word["failed"] = self.generation
-        self.server.roster.asked(verb, [json.dumps(word).encode()], self._hear)
+        self.server.service.asked(verb, [json.dumps(word).encode()], self._hear)
 
     def beat(self) -> dict[str, bool]:
         heard = []
         word = {"name": self.name, "rank": self.rank, "generation": self.generation, "has_model": bool(self.generation)}
-        self.server.roster.asked("heartbeat", [json.dumps(word).encode()], heard.extend)
+        self.server.service.asked("heartbeat", [json.dumps(word).encode()], heard.extend)
         return json.loads(heard[0])
 
     def _hear(self, answer: list[bytes]) -> None:
@@ -80,9 +80,9 @@ class Rank:
         self.members = tuple(self.told.get("members", ()))
 
 
-def running(founders: int = 3) -> Server:
-    server = Server(founders)
-    for _ in range(founders):
+def running(initial_size: int = 3) -> Server:
+    server = Server(initial_size)
+    for _ in range(initial_size):
         server.rank().ask("next_generation", is_starting=True)
     for rank in server.ranks:
         rank.beat()
@@ -90,7 +90,7 @@ def running(founders: int = 3) -> Server:
 
 
 def test_the_first_generation_waits_for_its_founders():
-    server = Server(founders=2)
+    server = Server(initial_size=2)
     first, second = server.rank(), server.rank()
     first.ask("next_generation", is_starting=True)
     assert not first.generation
@@ -100,7 +100,7 @@ def test_the_first_generation_waits_for_its_founders():
 
 
 def test_founders_that_never_come_are_not_waited_for_for_ever():
-    server = Server(founders=3)
+    server = Server(initial_size=3)
     only = server.rank()
     only.ask("next_generation", is_starting=True)
     server.pass_s(INITIAL_MEMBERS_TIMEOUT_S)
@@ -108,7 +108,7 @@ def test_founders_that_never_come_are_not_waited_for_for_ever():
 
 
 def test_founders_that_start_long_after_the_server_are_waited_for_as_well():
-    server = Server(founders=2)
+    server = Server(initial_size=2)
     server.pass_s(2 * INITIAL_MEMBERS_TIMEOUT_S)
     first, second = server.rank(), server.rank()
     first.ask("next_generation", is_starting=True)
@@ -119,7 +119,7 @@ def test_founders_that_start_long_after_the_server_are_waited_for_as_well():
 
 
 def test_founders_that_are_lost_before_the_run_begins_are_not_waited_for():
-    server = Server(founders=4)
+    server = Server(initial_size=4)
     first, second, third, fourth = (server.rank() for _ in range(4))
     for founder in (first, second, third):
         founder.ask("next_generation", is_starting=True)
@@ -143,7 +143,7 @@ def test_a_silent_member_is_left_out_as_soon_as_the_others_ask():
 
 
 def test_a_member_that_is_lost_while_it_connects_is_missed():
-    server = Server(founders=2)
+    server = Server(initial_size=2)
     first, second = server.rank(), server.rank()
     first.ask("next_generation", is_starting=True)
     second.ask("next_generation", is_starting=True)
@@ -170,7 +170,7 @@ def test_a_newcomer_waits_until_the_members_have_finished_their_round():
 def test_one_that_is_there_and_does_not_ask_delays_the_others_only_for_a_while():
     server = running()
     server.leave_generation(*server.ranks[:2])
-    server.pass_s(PATIENCE_S - 0.2)
+    server.pass_s(REJOIN_TIMEOUT_S - 0.2)
     assert server.ranks[0].told["members"] == [0, 1, 2]
     server.pass_s(0.4)
     assert server.ranks[0].members == (0, 1)
@@ -178,7 +178,7 @@ def test_one_that_is_there_and_does_not_ask_delays_the_others_only_for_a_while()
 
 def test_one_that_hangs_is_left_out_though_the_others_ask_again_and_again():
     server = running()
-    for _ in range(round(PATIENCE_S / 2) + 1):
+    for _ in range(round(REJOIN_TIMEOUT_S / 2) + 1):
         for member in server.ranks[:2]:
             if len(member.members) == 3:
                 member.ask("next_generation", failed=SAME)
@@ -193,7 +193,7 @@ def test_one_that_has_been_away_waits_until_the_others_have_finished_their_round
     server.leave_generation(first, second)
     third.is_alive = True
     third.ask("next_generation", failed=SAME)
-    server.pass_s(2 * PATIENCE_S)
+    server.pass_s(2 * REJOIN_TIMEOUT_S)
     assert len(third.members) == 3, "it has not been answered"
     assert first.beat() == {"is_change_requested": True, "has_failed": False}
     for member in (first, second):
@@ -202,7 +202,7 @@ def test_one_that_has_been_away_waits_until_the_others_have_finished_their_round
 
 
 def test_an_answer_that_nobody_heard_is_given_again():
-    server = running(founders=2)
+    server = running(initial_size=2)
     first, second = server.ranks
     before = second.generation
     first.ask("next_generation", assigned=before)
@@ -222,7 +222,7 @@ def test_one_that_hung_and_is_lost_costs_the_others_nothing():
     server = running()
     first, second, third = server.ranks
     server.leave_generation(first, second)
-    server.pass_s(PATIENCE_S + 0.2)
+    server.pass_s(REJOIN_TIMEOUT_S + 0.2)
     assert first.members == (0, 1)
     third.generation = "the one before"
     server.lose(third)
@@ -240,7 +240,7 @@ def test_ranks_are_never_given_twice():
 
 def test_a_server_that_is_started_again_learns_who_is_in_before_it_decides():
     server = running()
-    server.roster = MembershipService(3, now_s=lambda: server.now_s)
+    server.service = MembershipService(3, now_s=lambda: server.now_s)
     newcomer = server.rank()
     newcomer.ask("next_generation", is_starting=True)
     assert newcomer.told == {}
@@ -250,8 +250,8 @@ def test_a_server_that_is_started_again_learns_who_is_in_before_it_decides():
 
 def test_a_server_that_is_started_again_gives_no_number_before_it_knows_the_members():
     server, given = running(), []
-    server.roster = MembershipService(3, now_s=lambda: server.now_s)
-    server.roster.asked("allocate_rank", [], given.extend)
+    server.service = MembershipService(3, now_s=lambda: server.now_s)
+    server.service.asked("allocate_rank", [], given.extend)
     assert not given
     server.pass_s(HEARTBEAT_TIMEOUT_S + 0.1)
     assert json.loads(given[0]) == {"has_ended": False, "rank": 3}
@@ -311,7 +311,7 @@ def test_who_was_away_until_all_others_were_done_ends_without_a_model_of_its_own
 
 
 def test_one_that_has_not_heard_that_all_are_done_is_told_so():
-    server = running(founders=2)
+    server = running(initial_size=2)
     first, second = server.ranks
     first.ask("leave", is_ending=True, is_complete=True)
     second.ask("next_generation", failed=SAME, is_ending=True)
@@ -321,7 +321,7 @@ def test_one_that_has_not_heard_that_all_are_done_is_told_so():
 
 
 def test_the_largest_group_that_can_connect_goes_on_and_the_others_are_tried_again_later():
-    server = running(founders=4)
+    server = running(initial_size=4)
     for rank, unreached in ((0, [3]), (1, [3]), (3, [0, 1])):
         server.ranks[rank].ask("unreachable", ranks=unreached)
     first, second, third, last = server.ranks
@@ -329,11 +329,11 @@ def test_the_largest_group_that_can_connect_goes_on_and_the_others_are_tried_aga
         rank.ask("next_generation", failed=SAME)
     assert first.members == second.members == third.members == (0, 1, 2)
     assert last.told == {"is_partitioned": True}
-    server.pass_s(APART_S[0] / 2)
+    server.pass_s(PARTITION_BACKOFF_S[0] / 2)
     last.ask("next_generation", failed=SAME)
     assert last.told == {"is_partitioned": True}
     assert first.beat() == {"is_change_requested": False, "has_failed": False}, "the others' generation goes on"
-    server.pass_s(APART_S[0] / 2 + 0.2)
+    server.pass_s(PARTITION_BACKOFF_S[0] / 2 + 0.2)
     last.ask("next_generation")
     assert first.beat()["is_change_requested"]
     for rank in (first, second, third):
@@ -352,11 +352,11 @@ def test_a_newcomer_that_cannot_connect_to_a_member_does_not_push_it_out():
 
 
 def test_ranks_that_never_connect_are_tried_together_less_and_less_often():
-    server = running(founders=2)
+    server = running(initial_size=2)
     tried = []
     for _ in range(800):
         server.now_s += 5.0
-        if len(server.roster._together()) == 2:
+        if len(server.service._together()) == 2:
             tried.append(server.now_s)
             for rank in server.ranks:
                 rank.ask("unreachable", ranks=[1 - rank.rank])
@@ -372,7 +372,7 @@ def test_a_newcomer_does_not_begin_the_run_anew_when_all_who_had_its_model_are_l
         member.is_alive = False
     newcomer = server.rank()
     newcomer.ask("next_generation", is_starting=True)
-    server.pass_s(LOST_S - 1.0)
+    server.pass_s(MODEL_LOST_TIMEOUT_S - 1.0)
     assert "is_lost" not in newcomer.told and not newcomer.generation
     newcomer.ask("next_generation", is_starting=True)
     server.pass_s(2.0)
@@ -380,10 +380,10 @@ def test_a_newcomer_does_not_begin_the_run_anew_when_all_who_had_its_model_are_l
 
 
 def test_ranks_with_a_checkpoint_begin_the_run_anew_when_all_others_are_lost():
-    server = running(founders=2)
+    server = running(initial_size=2)
     for member in server.ranks:
         member.is_alive = False
-    server.pass_s(LOST_S + 1.0)
+    server.pass_s(MODEL_LOST_TIMEOUT_S + 1.0)
     newcomer, first, second = server.rank(), server.rank(), server.rank()
     newcomer.ask("next_generation", is_starting=True)
     assert newcomer.told == {"is_lost": True}
@@ -395,10 +395,10 @@ def test_ranks_with_a_checkpoint_begin_the_run_anew_when_all_others_are_lost():
 
 
 def test_newcomers_without_a_checkpoint_wait_until_those_with_one_have_begun():
-    server = running(founders=2)
+    server = running(initial_size=2)
     for member in server.ranks:
         member.is_alive = False
-    server.pass_s(LOST_S + 1.0)
+    server.pass_s(MODEL_LOST_TIMEOUT_S + 1.0)
     first, newcomer, second = server.rank(), server.rank(), server.rank()
     first.ask("next_generation", is_starting=True, resumes=True)
     newcomer.ask("next_generation", is_starting=True)
@@ -424,5 +424,5 @@ def test_one_that_leaves_is_not_waited_for():
 def test_words_without_sense_change_nothing(word):
     server = running()
     with pytest.raises((ValueError, KeyError, TypeError)):
-        server.roster.asked("next_generation", [word], lambda _: None)
+        server.service.asked("next_generation", [word], lambda _: None)
     assert server.ranks[0].beat() == {"is_change_requested": False, "has_failed": False}

@@ -12,7 +12,7 @@ from lasgd.config import attach_arguments
 from lasgd.core.counters import RankCounters
 from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.data_iterator import WARN_AFTER_BATCHES, Loop
+from lasgd.runtime.data_iterator import WARN_AFTER_BATCHES, BatchIterator
 from lasgd.transport.scripted import ScriptedNetwork
 from scripted_driver import vector
 
@@ -24,7 +24,7 @@ class Run:
         self.run_state, self.counters = RunState(2, budget), RankCounters(1)
         self.begun: list = []
         self.ends_waited = 0
-        self.loop = Loop(self.run_state, self.counters, self.begun.append, self._wait_end)
+        self.loop = BatchIterator(self.run_state, self.counters, self.begun.append, self._wait_end)
 
     def _wait_end(self) -> None:
         self.ends_waited += 1

@@ -15,8 +15,8 @@ from lasgd.core.header import HEADER_COLUMNS
 from lasgd.core.health import NodeHealth
 from lasgd.core.layout import Layout
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.membership.intra_node_sync import Pauses
-from lasgd.runtime.membership.node import ModelShard, _check, _divided, _tensors_of, _with_something
+from lasgd.runtime.membership.intra_node_sync import SyncIntervalTuner
+from lasgd.runtime.membership.node import ModelShard, _check_equal_sizes, _local_tensors, _partition, _with_placeholder
 from training_runs import free_port
 from warm_python import server
 
@@ -140,7 +140,7 @@ def assert_they_learnt_although_one_held_nan(told: list[dict]) -> None:
 def test_ranks_talk_the_more_seldom_the_longer_it_takes_beside_a_step_of_50_ms(monkeypatch, talk_s, steps):
     now_s = 100.0
     monkeypatch.setattr("time.monotonic", lambda: now_s)
-    pauses = Pauses()
+    pauses = SyncIntervalTuner()
     for _ in range(5):
         now_s += 0.05 * pauses.steps
         pauses.begin()
@@ -159,7 +159,7 @@ def test_the_ranks_of_a_node_have_about_equal_shares_and_the_first_has_the_buffe
     model = nn.Sequential(
         *[layer for width in range(20, 40) for layer in (nn.Linear(width, width + 1), nn.BatchNorm1d(width + 1))]
     )
-    shares = _divided(_tensors_of(model), n)
+    shares = _partition(_local_tensors(model), n)
     sizes = [sum(tensor.numel() for tensor in share.values()) for share in shares]
     assert sum(sizes) == sum(tensor.numel() for tensor in model.state_dict().values())
     assert max(sizes) < 1.1 * sum(sizes) / n
@@ -169,7 +169,7 @@ def test_the_ranks_of_a_node_have_about_equal_shares_and_the_first_has_the_buffe
 def test_what_is_frozen_is_nobodys_work():
     backbone, head = nn.Sequential(nn.Linear(50, 50), nn.BatchNorm1d(50), nn.Linear(50, 50)), nn.Linear(50, 10)
     backbone.requires_grad_(False)
-    shares = _divided(_tensors_of(nn.Sequential(backbone, head)), 3)
+    shares = _partition(_local_tensors(nn.Sequential(backbone, head)), 3)
     trainable = [sorted(name for name, tensor in share.items() if tensor.requires_grad) for share in shares]
     assert sorted(trainable) == [[], ["1.bias"], ["1.weight"]]
     assert sum(map(len, shares)) == 11, "each tensor has its place"
@@ -178,11 +178,11 @@ def test_what_is_frozen_is_nobodys_work():
 def test_a_rank_with_nothing_to_train_averages_a_single_zero():
     like = nn.Parameter(torch.ones(3, dtype=torch.bfloat16))
     frozen = {"frozen": nn.Parameter(torch.ones(3), requires_grad=False)}
-    layout = Layout(ModelShard(_with_something(frozen, like)))
+    layout = Layout(ModelShard(_with_placeholder(frozen, like)))
     assert (layout.size, layout.slots[0].tensor().tolist(), len(layout.frozen)) == (1, [0.0], 1)
-    assert _with_something({"weight": like}, like) == {"weight": like}
+    assert _with_placeholder({"weight": like}, like) == {"weight": like}
 
 
 def test_nodes_with_different_numbers_of_ranks_are_refused():
     with pytest.raises(ConfigurationError, match=r"ranks 3, 4 are 2, ranks 0, 1, 2 are 3\. .* start as many on every"):
-        _check(((0, 1, 2), (3, 4)))
+        _check_equal_sizes(((0, 1, 2), (3, 4)))

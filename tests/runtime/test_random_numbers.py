@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from helpers import alone, small_model, train_step
-from lasgd.runtime import seeding as random_numbers
+from lasgd.runtime import seeding
 from lasgd.runtime.seeding import restore_common_seed, seed_per_rank
 
 
@@ -20,7 +20,7 @@ class Run:
 
 @pytest.fixture(autouse=True)
 def own_generators(monkeypatch):
-    monkeypatch.setattr(random_numbers, "_going_on", weakref.WeakSet())
+    monkeypatch.setattr(seeding, "_active_runs", weakref.WeakSet())
     before = torch.get_rng_state(), random.getstate(), np.random.get_state()
     yield
     torch.set_rng_state(before[0])

@@ -1,4 +1,4 @@
-"""Keeps the mean of the replicas as the rounds bring it, fragment by fragment, for evaluation."""
+"""Assembles the averaged model for evaluation from the fragments that successive rounds average."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from lasgd.core.timeouts import IdleTimer
 
 @dataclass(frozen=True)
 class MeanSnapshot:
-    """The mean of the whole vector, put together from one cycle of rounds."""
+    """A flat copy of the averaged model, with the training progress at which it was taken."""
 
     vector: Tensor  # (D,) on the CPU, owned by the receiver
     samples: int  # processed by all ranks when its last fragment arrived
@@ -24,8 +24,8 @@ class MeanSnapshot:
     evaluation: int = 0  # the number of the evaluation that it is for
 
 
-class Collection:
-    """A vector that successive rounds fill; complete when they have covered every element."""
+class _FragmentAssembler:
+    """A flat model vector that successive rounds fill, one fragment at a time."""
 
     def __init__(self, size: int, dtype: torch.dtype):
         self.vector = torch.empty(size, dtype=dtype)
@@ -33,7 +33,7 @@ class Collection:
         self._next_begin: int | None = None
 
     def take(self, begin: int, values: Tensor) -> bool:
-        """Copies one round's mean into the vector. Returns whether it is complete."""
+        """Copies one averaged fragment into the vector. Returns whether all elements have been filled."""
         size, end = self.vector.numel(), begin + values.numel()
         if self._next_begin not in (None, begin):
             self._filled = 0  # a round was missed
@@ -44,64 +44,64 @@ class Collection:
 
 
 class MeanCollector:
-    """Keeps the latest mean of all replicas. It takes no memory until somebody asks for a mean, then one vector."""
+    """Keeps a CPU copy of the latest averaged model. It allocates memory only once a mean is requested."""
 
     def __init__(self, size: int, dtype: torch.dtype):
         self._size, self._dtype = size, dtype
         self._lock = threading.Lock()
-        self._kept: Collection | None = None
+        self._latest: _FragmentAssembler | None = None
         self._is_complete = threading.Event()
-        self._taken = 0
+        self._fragments_received = 0
         self._evaluation = 0
-        self._collecting: Collection | None = None
-        self._deliver: Callable[[MeanSnapshot], None] | None = None
+        self._collecting: _FragmentAssembler | None = None
+        self._callback: Callable[[MeanSnapshot], None] | None = None
 
     def keep(self) -> None:
-        """Keeps the latest mean from now on. Any thread may call it."""
+        """Starts keeping a copy of the latest averaged model. Thread-safe."""
         with self._lock:
-            if self._kept is None:
-                self._kept = Collection(self._size, self._dtype)
+            if self._latest is None:
+                self._latest = _FragmentAssembler(self._size, self._dtype)
 
-    def deliver_evaluations(self, deliver: Callable[[MeanSnapshot], None]) -> None:
-        """Calls `deliver` with a mean for every evaluation, on the communicator's thread. Comes before the start."""
-        self._deliver = deliver
+    def deliver_evaluations(self, callback: Callable[[MeanSnapshot], None]) -> None:
+        """Registers a callback that receives a snapshot on the communicator thread whenever an evaluation is due."""
+        self._callback = callback
 
     def resume_from(self, evaluation: int) -> None:
-        """The evaluations up to this one were delivered before the run was resumed."""
+        """Skips the evaluations up to number `evaluation`, which took place before this rank started."""
         self._evaluation = evaluation
 
     def is_wanted(self, run_state: RunState) -> bool:
-        """Whether anybody would use a mean of this moment."""
-        if self._kept is not None or self._collecting is not None:
+        """Returns whether the current mean is needed, for `mean_weights` or for an evaluation that is due."""
+        if self._latest is not None or self._collecting is not None:
             return True
-        return self._deliver is not None and run_state.evaluation > self._evaluation
+        return self._callback is not None and run_state.evaluation > self._evaluation
 
     def take(self, begin: int, values: Tensor, run_state: RunState) -> None:
-        """Takes one round's mean of the elements from `begin` on; copies what it needs. Called by the communicator."""
-        if self._kept is not None:
+        """Copies an averaged fragment that starts at offset `begin`, if it is needed for evaluation."""
+        if self._latest is not None:
             with self._lock:
-                self._taken += 1
-                if self._kept.take(begin, values):
+                self._fragments_received += 1
+                if self._latest.take(begin, values):
                     self._is_complete.set()
-        if self._deliver is None:
+        if self._callback is None:
             return
         if self._collecting is None and run_state.evaluation > self._evaluation:
             self._evaluation = run_state.evaluation
-            self._collecting = Collection(self._size, self._dtype)
+            self._collecting = _FragmentAssembler(self._size, self._dtype)
         if self._collecting is not None and self._collecting.take(begin, values):
             done, self._collecting = self._collecting, None
-            self._deliver(MeanSnapshot(done.vector, run_state.samples, time.monotonic(), self._evaluation))
+            self._callback(MeanSnapshot(done.vector, run_state.samples, time.monotonic(), self._evaluation))
 
     def wait_vector(self, timeout_s: float, is_over: Callable[[], bool]) -> Tensor | None:
-        """Returns a copy of the latest whole mean, (D,).
+        """Returns a copy of the latest complete averaged model, of shape (D,).
 
-        None if no part of one arrives for `timeout_s`, or `is_over` says that none will.
+        Returns None if no fragment arrives for `timeout_s`, or once `is_over()` is true.
         """
         self.keep()
-        silence = IdleTimer(timeout_s, self._taken)
+        idle_timer = IdleTimer(timeout_s, self._fragments_received)
         while not self._is_complete.wait(0.05):
-            if is_over() or silence.is_too_long(self._taken):
+            if is_over() or idle_timer.has_expired(self._fragments_received):
                 return None
         with self._lock:
-            assert self._kept is not None
-            return self._kept.vector.clone()
+            assert self._latest is not None
+            return self._latest.vector.clone()

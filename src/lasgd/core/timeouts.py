@@ -1,4 +1,4 @@
-"""How long a rank waits for a round before it takes another one for lost: measured, not guessed."""
+"""Timeouts that adapt to measured round durations, or that restart whenever there is progress."""
 
 from __future__ import annotations
 
@@ -6,52 +6,52 @@ import statistics
 import time
 from collections import deque
 
-KNOWN_ROUNDS = 5
-"""Rounds of a kind, after which their duration is known."""
+MIN_MEASUREMENTS = 5
+"""The number of measured rounds that an estimate needs."""
 RECENT_ROUNDS = 50
-TIMES = 10.0
-"""A round may take so many times its median, and so many times its usual deviation more."""
+SAFETY_FACTOR = 10.0
+"""The timeout is this multiple of the median duration plus the median absolute deviation."""
 MIN_S = 2.0
 
 
 class AdaptiveTimeout:
-    """Takes in how long rounds last, by kind: the number of fragments and the wire format, which decide their bytes."""
+    """Estimates an all-reduce timeout from recent rounds of the same `kind`, that is, with the same payload size."""
 
-    def __init__(self, longest_s: float):
-        """`longest_s` holds for rounds whose duration is not known yet, and is never exceeded."""
-        self._longest_s = longest_s
+    def __init__(self, max_s: float):
+        """`max_s` is the upper limit, and also the timeout until enough rounds have been measured."""
+        self._max_s = max_s
         self._kind: object = None
         self._recent: deque[float] = deque(maxlen=RECENT_ROUNDS)
 
-    def take(self, kind: object, round_s: float) -> None:
-        """Takes in one finished round."""
+    def record(self, kind: object, round_s: float) -> None:
+        """Records the duration of a completed round."""
         if kind != self._kind:
             self._kind = kind
             self._recent.clear()
         self._recent.append(round_s)
 
-    def forget(self) -> None:
-        """Takes in a failed round, which may only have been slow: the next ones get as much time as any."""
+    def reset(self) -> None:
+        """Discards the measurements after a failed round, because the link may have become slower."""
         self._recent.clear()
 
     def limit_s(self, kind: object) -> float:
-        """The seconds that the next round may take."""
-        if kind != self._kind or len(self._recent) < KNOWN_ROUNDS:
-            return self._longest_s
-        usual = statistics.median(self._recent)
-        deviation = statistics.median(abs(seconds - usual) for seconds in self._recent)
-        return min(self._longest_s, max(MIN_S, TIMES * (usual + deviation)))
+        """Returns the timeout for the next round."""
+        if kind != self._kind or len(self._recent) < MIN_MEASUREMENTS:
+            return self._max_s
+        median = statistics.median(self._recent)
+        deviation = statistics.median(abs(seconds - median) for seconds in self._recent)
+        return min(self._max_s, max(MIN_S, SAFETY_FACTOR * (median + deviation)))
 
 
 class IdleTimer:
-    """Begins anew whenever `sign` changes, a number that counts what has come."""
+    """Detects that a progress counter has not changed for `limit_s` seconds."""
 
-    def __init__(self, limit_s: float, sign: int):
-        self._limit_s, self._sign, self._since_s = limit_s, sign, time.monotonic()
+    def __init__(self, limit_s: float, progress: int):
+        self._limit_s, self._progress, self._since_s = limit_s, progress, time.monotonic()
 
-    def is_too_long(self, sign: int) -> bool:
-        """Whether nothing has come for more than `limit_s` seconds."""
+    def has_expired(self, progress: int) -> bool:
+        """Returns whether the progress counter has been unchanged for longer than the limit."""
         now_s = time.monotonic()
-        if sign != self._sign:
-            self._sign, self._since_s = sign, now_s
+        if progress != self._progress:
+            self._progress, self._since_s = progress, now_s
         return now_s - self._since_s > self._limit_s

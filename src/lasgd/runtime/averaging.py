@@ -26,7 +26,7 @@ from lasgd.core.run_state import RunState
 from lasgd.core.timeouts import IdleTimer
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.rendezvous.policy import MembershipPolicy
-from lasgd.runtime.data_iterator import Batch, Loop
+from lasgd.runtime.data_iterator import Batch, BatchIterator
 from lasgd.runtime.finalizer import Finalizer
 from lasgd.runtime.lifecycle.optimizer_hooks import OptimizerHooks
 from lasgd.runtime.lifecycle.phase import Phase
@@ -117,7 +117,7 @@ class Averaging:
         self._reshard = functools.partial(
             reshard, rank=place, world_size=self.world_size, model=model, layout=replica.layout
         )
-        self._loop = Loop(parts.agreed, self.counters, self._batch_is_there, self.wait_end)
+        self._loop = BatchIterator(parts.agreed, self.counters, self._batch_is_there, self.wait_end)
         self._mean = MeanModelProvider(model, replica, algorithm, run_state, parts, self._end, connections.timeout_s)
         self._saved = AveragingState(replica, run_state, self._loop, parts.averager, connections)
         self._forgetters: list[Callable[[], None]] = []
@@ -300,7 +300,7 @@ class Averaging:
         silence = IdleTimer(timeout_s, self.run_state.round)
         while self.replica.is_recovering:
             self._lifecycle.raise_failure()
-            if silence.is_too_long(self.run_state.round):
+            if silence.has_expired(self.run_state.round):
                 raise PeerError(
                     f"{self._lifecycle.where}: no part of the others' model has arrived for {timeout_s:g} s"
                 )

@@ -1,4 +1,4 @@
-"""Random numbers that differ between ranks while a run goes on, although their scripts are seeded alike."""
+"""Gives each rank different random numbers during a run, even if the script sets the same seed on all ranks."""
 
 from __future__ import annotations
 
@@ -8,54 +8,51 @@ import weakref
 import numpy as np
 import torch
 
-Drawn = tuple[int, int, list[int]]
-"""A number from each generator, or several: equal on all ranks whose scripts are seeded alike."""
+BaseSeeds = tuple[int, int, list[int]]
+"""Values from the torch, `random` and NumPy generators, from which new seeds are derived."""
 
-_going_on: weakref.WeakSet[object] = weakref.WeakSet()
-"""The runs of this process that have not ended."""
+_active_runs: weakref.WeakSet[object] = weakref.WeakSet()
 
-_before: Drawn
-"""Drawn before the first of them, so before this rank's numbers differed from those of the others."""
+_common_seeds: BaseSeeds
+"""The seeds from before the first active run, when the generators were still equal on all ranks."""
 
 
 def seed_per_rank(rank: int, run: object) -> None:
-    """Seeds torch (on all devices), `random` and NumPy's global generator anew, on every rank but 0, for this `run`.
+    """Reseeds torch, `random` and NumPy on every rank except 0, reproducibly, from the script's seeds and the rank.
 
-    The new seeds follow from the rank and from how its script has seeded these generators, so a run can be repeated.
-    Otherwise the usual `torch.manual_seed(0)` would give all ranks the same batches and the same dropout.
+    Otherwise the usual `torch.manual_seed(0)` would give all ranks the same batches and the same dropout masks.
     """
-    global _before
-    drawn = _drawn()
-    if not _going_on:
-        _before = drawn
-    _going_on.add(run)
+    global _common_seeds
+    seeds = _peek_seeds()
+    if not _active_runs:
+        _common_seeds = seeds
+    _active_runs.add(run)
     if rank != 0:
-        _seed(drawn, rank)
+        _seed(seeds, rank)
 
 
 def restore_common_seed(run: object) -> None:
-    """Seeds them anew when `run` has ended, and alike on all ranks, however many numbers each has drawn meanwhile.
+    """Reseeds the generators identically on all ranks once the last active run has ended. Idempotent.
 
-    What the script draws next, say a split of the data for another run, is to be the same everywhere. Where the process
-    has several runs, this waits for the last one's end. Does nothing when called again.
+    Random operations after training, such as a new train/validation split, then agree across ranks.
     """
-    if run in _going_on:
-        _going_on.remove(run)
-        if not _going_on:
-            _seed(_before, 0)  # which `seed_per_rank` leaves free
+    if run in _active_runs:
+        _active_runs.remove(run)
+        if not _active_runs:
+            _seed(_common_seeds, 0)  # `seed_per_rank` does not use stream 0
 
 
-def _drawn() -> Drawn:
-    """Draws, and puts the generators back to where they were."""
+def _peek_seeds() -> BaseSeeds:
+    """Returns values from the global random generators without advancing their state."""
     states = random.getstate(), np.random.get_state()
-    drawn = torch.initial_seed(), random.getrandbits(64), np.random.randint(2**31, size=4).tolist()
+    seeds = torch.initial_seed(), random.getrandbits(64), np.random.randint(2**31, size=4).tolist()
     random.setstate(states[0])
     np.random.set_state(states[1])
-    return drawn
+    return seeds
 
 
-def _seed(drawn: Drawn, number: int) -> None:
-    of_torch, of_random, of_numpy = drawn
-    torch.manual_seed(random.Random(f"{of_torch} {number}").getrandbits(63))
-    random.seed(f"{of_random} {number}")
-    np.random.seed([*of_numpy, number])
+def _seed(seeds: BaseSeeds, stream: int) -> None:
+    torch_seed, python_seed, numpy_seeds = seeds
+    torch.manual_seed(random.Random(f"{torch_seed} {stream}").getrandbits(63))
+    random.seed(f"{python_seed} {stream}")
+    np.random.seed([*numpy_seeds, stream])

@@ -8,7 +8,7 @@ from typing import Any
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.data_iterator import Loop
+from lasgd.runtime.data_iterator import BatchIterator
 from lasgd.runtime.engine.averager import Averager
 from lasgd.runtime.membership.broadcast import wait_broadcast
 from lasgd.runtime.rank_runtime import Connections
@@ -20,7 +20,9 @@ VERSION = 1
 class AveragingState:
     """One rank's part of checkpoints. Used by the training thread."""
 
-    def __init__(self, replica: Replica, run_state: RunState, loop: Loop, averager: Averager, connections: Connections):
+    def __init__(
+        self, replica: Replica, run_state: RunState, loop: BatchIterator, averager: Averager, connections: Connections
+    ):
         self._replica, self._run_state, self._loop = replica, run_state, loop
         self._averager, self._connections = averager, connections
         self._loads = 0

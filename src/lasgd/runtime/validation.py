@@ -1,4 +1,4 @@
-"""Which models, optimizers and budgets can be attached, and what to pass instead of those that cannot."""
+"""Validates the arguments of `lasgd.attach`."""
 
 from __future__ import annotations
 
@@ -42,47 +42,44 @@ def check_algorithm(algorithm: Algorithm, config: AveragingConfig, group: object
         policy.require(MembershipPolicy.ABORT, "nodes of several ranks cannot be elastic; remove the lighthouse")
 
 
-def unwrap_optimizers(given: Any) -> list[Optimizer]:
-    """The optimizers in `given`, one or several, each without the wrapper that a framework has put around it.
-
-    Raises ConfigurationError for what cannot be attached.
-    """
-    given = list(given) if isinstance(given, list | tuple) else [given]
-    if not given:
+def unwrap_optimizers(argument: Any) -> list[Optimizer]:
+    """Returns a list of the optimizers without framework wrappers. Raises ConfigurationError for unsupported ones."""
+    argument = list(argument) if isinstance(argument, list | tuple) else [argument]
+    if not argument:
         raise ConfigurationError("expected a torch.optim.Optimizer or several of them, got none")
-    optimizers = [_unwrapped(one) for one in given]
+    optimizers = [_unwrap(optimizer) for optimizer in argument]
     check_optimizers(optimizers)
     return optimizers
 
 
-def _unwrapped(optimizer: Any) -> Any:
-    """What steps in the end. Accelerate's and Lightning's wrappers are optimizers by class, but never made as such."""
-    if type(optimizer).__name__ == "Lookahead":  # of several libraries
+def _unwrap(optimizer: Any) -> Any:
+    """Returns the innermost optimizer. The wrappers of Accelerate and Lightning do not support step hooks."""
+    if type(optimizer).__name__ == "Lookahead":  # several libraries define this class
         raise ConfigurationError(
-            "Lookahead pulls the weights back towards older ones, which undoes a part of every average. Give "
+            "Lookahead pulls the weights back towards older ones, which partly undoes every average. Give "
             "lasgd.attach the optimizer within it, and call that one's step() in your loop"
         )
     base = getattr(optimizer, "base_optimizer", None)
-    if isinstance(base, Optimizer):  # SAM and its kin, whose two steps for each batch end with the one of this
-        return _unwrapped(base)
+    if isinstance(base, Optimizer):  # SAM and its variants step this optimizer once per batch
+        return _unwrap(base)
     inner = getattr(optimizer, "optimizer", None)
     has_hooks = "_optimizer_step_post_hooks" in getattr(optimizer, "__dict__", {})
-    return _unwrapped(inner) if isinstance(inner, Optimizer) and not has_hooks else optimizer
+    return _unwrap(inner) if isinstance(inner, Optimizer) and not has_hooks else optimizer
 
 
 def check_model(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
-    """Raises ConfigurationError for a wrapped model, and for optimizers that update what is not in the model."""
+    """Raises ConfigurationError if the model is wrapped, or if an optimizer has parameters from outside the model."""
     if not isinstance(model, nn.Module):
         raise ConfigurationError(f"model should be a torch.nn.Module, got {type(model).__name__}")
     for name, module in model.named_modules():
         _check_not_wrapped(name, module)
-    own = {id(p) for p in model.parameters()}
+    model_ids = {id(p) for p in model.parameters()}
     for index, optimizer in enumerate(optimizers):
-        strangers = [p for g in optimizer.param_groups for p in g["params"] if id(p) not in own]
-        if strangers:
+        foreign = [p for g in optimizer.param_groups for p in g["params"] if id(p) not in model_ids]
+        if foreign:
             raise ConfigurationError(
-                f"optimizer {index} updates {len(strangers)} parameters that are not in the model, the first of shape "
-                f"{tuple(strangers[0].shape)}: they would not be averaged. Attach a module that holds them all, "
+                f"optimizer {index} updates {len(foreign)} parameters that are not in the model, the first of shape "
+                f"{tuple(foreign[0].shape)}: they would not be averaged. Attach a module that holds them all, "
                 "for example nn.ModuleList([model, loss])"
             )
 
@@ -101,11 +98,11 @@ def _check_not_wrapped(name: str, module: nn.Module) -> None:
         )
 
 
-def check_budget(what: str, samples: int, world_size: int, batch_size: int) -> None:
-    """Raises ConfigurationError if `samples`, which `what` names, are less than one batch on every rank."""
-    least = world_size * batch_size
-    if samples < least:
+def check_budget(subject: str, samples: int, world_size: int, batch_size: int) -> None:
+    """Raises ConfigurationError if `samples` is less than one batch per rank. The message starts with `subject`."""
+    minimum = world_size * batch_size
+    if samples < minimum:
         raise ConfigurationError(
-            f"{what} is less than one batch on every rank: {counted(world_size, 'rank')} times a batch of "
-            f"{batch_size} need at least {least:,}."
+            f"{subject} is less than one batch on every rank: {counted(world_size, 'rank')} times a batch of "
+            f"{batch_size} need at least {minimum:,}."
         )

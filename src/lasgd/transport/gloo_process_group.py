@@ -1,4 +1,4 @@
-"""One Gloo process group: how a rank joins it, waits for its collectives, and closes it after a failure."""
+"""Wraps a Gloo process group with peer authentication, interruptible waits and a shutdown that does not block."""
 
 from __future__ import annotations
 
@@ -22,35 +22,32 @@ from lasgd.transport.failure_reports import STORE_TIMEOUT_S, FailureReports, cal
 
 T = TypeVar("T")
 
-ABORT_S = 1.0
-"""Longest wait for connections to close."""
+CLOSE_TIMEOUT_S = 1.0
+"""The maximum time to wait for the connections to close."""
 
-EXIT_S = 10.0
-"""Longest wait when the process exits, for the last collective of a closed group to end."""
+EXIT_TIMEOUT_S = 10.0
+"""The maximum time to wait at process exit for a pending collective of a closed group."""
 
 POLL_INTERVAL_S = 0.5
-"""Interval at which a waiting rank looks whether another rank has reported a failure."""
+"""How often a rank that waits for a collective checks whether another rank has reported a failure."""
 
 MAX_CONNECTIONS = 4
-"""A guess for many cores. On two, two connections carry as much as four (docs/results/wide_links.md)."""
+"""The maximum number of parallel connections to a peer. It is an estimate (docs/results/wide_links.md)."""
 
 MIN_CHUNK_BYTES = 8 << 20
-"""A vector is not cut into parts smaller than this to travel over several connections."""
+"""The minimum chunk size when a tensor is split over several connections."""
 
 
 def connections_per_peer(hosts: Sequence[str], cores: Sequence[int]) -> int:
-    """The number of connections between two ranks, given every rank's host and how many cores it has there.
+    """Returns how many parallel connections to open to each peer, given every rank's host and core count.
 
-    One connection keeps one core busy at each end, at about 1 GB/s.
+    One connection saturates one core at each end, at about 1 GB/s.
     """
-    return min(max(1, min(MAX_CONNECTIONS, own // hosts.count(host))) for host, own in zip(hosts, cores, strict=True))
+    return min(max(1, min(MAX_CONNECTIONS, n // hosts.count(host))) for host, n in zip(hosts, cores, strict=True))
 
 
 class GlooProcessGroup:
-    """The connections of one process group to all other ranks. Gloo matches collectives by their order.
-
-    With several connections to each rank, Gloo takes the next one for each collective.
-    """
+    """A ProcessGroupGloo that converts errors to PeerError and can be closed while a collective is pending."""
 
     def __init__(
         self,
@@ -62,17 +59,16 @@ class GlooProcessGroup:
         address: str | None,
         num_connections: int = 1,
     ):
-        """Connects to the other ranks, which do the same. They reach this one at `address`.
+        """Opens `num_connections` connections to each rank, which Gloo uses in turn. Collective.
 
-        Without an address, Gloo uses the interfaces that GLOO_SOCKET_IFNAME names. There are `num_connections` connections to
-        each rank, or that many for each interface, on all ranks. Raises RuntimeError or TimeoutError if a rank is
-        missing.
+        Listens on `address`, or without one on each interface in GLOO_SOCKET_IFNAME. Raises RuntimeError or
+        TimeoutError if a rank is missing.
         """
         self.failure_reports = failure_reports
         self._has_left = False
         options = dist.ProcessGroupGloo._Options()  # pyright: ignore[reportAttributeAccessIssue]  the stubs lack it
         options._timeout = timedelta(seconds=timeout_s)
-        options._threads = 1 + num_connections  # a header and a vector, each part of which needs a thread
+        options._threads = 1 + num_connections  # one for the header and one per chunk
         interfaces = os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")
         self._devices = num_connections * (len(interfaces) if address is None else 1)
 
@@ -83,12 +79,12 @@ class GlooProcessGroup:
             return connected
 
         self.gloo: dist.ProcessGroupGloo | None = call_with_timeout(connect, timeout_s + STORE_TIMEOUT_S)
-        """The process group; None after the connections were closed."""
+        """The underlying process group, or None after it has been closed."""
 
     def authenticate_peers(self, keys: list[bytes], rank: int, timeout_s: float) -> bool:
-        """Whether the other ranks are at the other ends of the connections, and nobody who came before them.
+        """Returns whether every Gloo connection leads to a rank of this run. Collective.
 
-        `keys` has a random one of every rank, which only ranks know. All ranks call this at the same time.
+        `keys` contains one random key per rank, exchanged through the authenticated store.
         """
         sent = torch.tensor([[*_proof(key, rank)] for key in keys], dtype=torch.uint8)
         expected = torch.tensor([[*_proof(keys[rank], other)] for other in range(len(keys))], dtype=torch.uint8)
@@ -106,61 +102,58 @@ class GlooProcessGroup:
         return True
 
     def split(self, vector: Tensor) -> Sequence[Tensor]:
-        """Views of the vector, one for each connection to a rank, or fewer if they would be small."""
+        """Splits the vector into one view per connection, or into fewer if the views would be small."""
         return vector.chunk(max(1, min(self._devices, vector.nbytes // MIN_CHUNK_BYTES)))
 
-    def start(self, collective: Callable[[Any], T], what: str, timeout_s: float) -> T:
-        """Returns what `collective(gloo)` returns, which must keep no reference to `gloo`: see `_abort`.
+    def start(self, collective: Callable[[Any], T], operation: str, timeout_s: float) -> T:
+        """Starts a collective by calling `collective(gloo)`, which must not keep a reference to `gloo`.
 
-        If Gloo raises an error, the connections are closed, and the error becomes a PeerError.
+        If Gloo raises an error, closes the connections and raises PeerError.
         """
         if self.gloo is None:
-            raise PeerError(f"{what}: this rank has left the group")
+            raise PeerError(f"{operation}: this rank has left the group")
         begin_s = time.monotonic()
         try:
             return collective(self.gloo)
         except RuntimeError as error:
-            raise self.failure(error, what, time.monotonic() - begin_s, timeout_s) from error
+            raise self.failure(error, operation, time.monotonic() - begin_s, timeout_s) from error
 
-    def wait_all(self, works: list[dist.Work], what: str, begin_s: float, timeout_s: float) -> list[float]:
-        """Returns when each of the collectives was complete, in seconds of time.monotonic(). Raises PeerError."""
+    def wait_all(self, works: list[dist.Work], operation: str, begin_s: float, timeout_s: float) -> list[float]:
+        """Waits for the collectives and returns the `time.monotonic()` at which each completed. Raises PeerError."""
         done_s = []
         try:
             for work in works:
                 self.wait_done(work)
                 done_s.append(time.monotonic())
         except RuntimeError as error:
-            raise self.failure(error, what, time.monotonic() - begin_s, timeout_s) from error
+            raise self.failure(error, operation, time.monotonic() - begin_s, timeout_s) from error
         return done_s
 
-    def failure(self, error: Exception, what: str, after_s: float, timeout_s: float) -> PeerError:
-        """Returns the PeerError that explains an error of Gloo.
-
-        Closes the connections, because their collectives no longer match those of the other ranks.
-        """
-        if self._has_left:  # the training thread has left meanwhile: the error is this rank's own doing
-            return PeerError(f"{what}: this rank has left the group")
+    def failure(self, error: Exception, operation: str, elapsed_s: float, timeout_s: float) -> PeerError:
+        """Closes the connections, which are out of sync after a Gloo error, and returns a PeerError to raise."""
+        if self._has_left:  # the training thread caused the error by closing the group
+            return PeerError(f"{operation}: this rank has left the group")
         self._abort()
         return PeerError(
-            f"{what} not finished after {after_s:.1f} s ({first_line(error)}). {self.failure_reports.diagnose()} "
+            f"{operation} not finished after {elapsed_s:.1f} s ({first_line(error)}). {self.failure_reports.diagnose()} "
             f"Raise timeout_s (now {timeout_s:g}) if the link is slow; see docs/how-to/troubleshooting.md#silent-rank"
         )
 
     def wait_done(self, work: dist.Work) -> None:
-        """Waits for a collective, which has its own time-out. Raises RuntimeError if it or another rank fails."""
+        """Waits for one collective. Raises RuntimeError if it times out or another rank reports a failure."""
         while True:
             try:
                 work.wait(timedelta(seconds=POLL_INTERVAL_S))
                 return
             except RuntimeError:
                 if work.is_completed():
-                    work.wait()  # raises its own error; it may also have succeeded between the two questions
+                    work.wait()  # raises its error, unless it has just succeeded
                     return
                 if self._has_left or self.failure_reports.has_failure():
                     raise RuntimeError("another rank has failed") from None
 
     def leave(self) -> None:
-        """Closes the connections; a second call does nothing."""
+        """Closes the connections. Idempotent."""
         self._has_left = True
         self._abort()
 
@@ -168,42 +161,40 @@ class GlooProcessGroup:
         gloo, self.gloo = self.gloo, None
         if gloo is None:
             return
-        # Closing the connections tells the ranks that wait for this one. If the training thread leaves while the
+        # Closing the connections unblocks the ranks that wait for this one. If the training thread leaves while the
         # communicator is in a collective, torch waits for the collective to end, in `abort` or in the destructor.
         # So another thread must hold the last reference.
-        held = [gloo]
+        references = [gloo]
         del gloo
-        release_process_group(held, abort=True)
+        release_process_group(references, abort=True)
 
 
 def _proof(key: bytes, sender: int) -> bytes:
-    """What rank `sender` shows to the rank that has this key."""
+    """Returns the token with which rank `sender` authenticates itself to the owner of `key`."""
     return hashlib.blake2b(b"%d" % sender, key=key, digest_size=16).digest()
 
 
-def release_process_group(held: list[Any], abort: bool = False) -> None:
-    """Releases a process group on another thread, and waits for that thread for at most a second.
+def release_process_group(references: list[Any], abort: bool = False) -> None:
+    """Destroys a process group on a helper thread, and waits for that for at most a second.
 
-    `held` has all references to the group. The ProcessGroupGloo comes first in it and is released last: its destructor
-    waits for Gloo's threads, and these need Python's interpreter lock to release the objects that a collective holds.
-    Torch gives up the lock meanwhile if the ProcessGroupGloo goes last. If DDP's Reducer went last, both sides would
-    wait for each other for ever.
+    `references` contains all references to the group, with the ProcessGroupGloo first so that it is released last. Its
+    destructor joins Gloo's threads, which need the GIL. Torch releases the GIL only if the ProcessGroupGloo is the last
+    reference; if DDP's Reducer were, the threads would deadlock.
 
-    If the thread is still at work when the process exits, the exit waits for it a little longer: a thread that returns
-    from native code to an interpreter that no longer exists may end the process with SIGABRT.
+    The helper thread is joined at exit, because a thread that returns to a finalized interpreter can cause SIGABRT.
     """
 
     def release() -> None:
         if abort:
-            held[0].abort()
-        while held:
-            held.pop()
+            references[0].abort()
+        while references:
+            references.pop()
 
-    thread = threading.Thread(target=release, name="lasgd-give-up", daemon=True)
+    thread = threading.Thread(target=release, name="lasgd-release-group", daemon=True)
     thread.start()
-    thread.join(ABORT_S)
+    thread.join(CLOSE_TIMEOUT_S)
     if thread.is_alive():
-        atexit.register(thread.join, EXIT_S)
+        atexit.register(thread.join, EXIT_TIMEOUT_S)
 
 
 def with_timeout(options: Any, timeout_s: float) -> Any:
@@ -213,11 +204,11 @@ def with_timeout(options: Any, timeout_s: float) -> Any:
 
 
 def megabytes(tensor: Tensor) -> str:
-    """The tensor's size, for messages."""
+    """Formats the size of a tensor for an error message."""
     return f"{tensor.nbytes / 1e6:.3g} MB"
 
 
 def first_line(error: Exception) -> str:
-    """The first line of Gloo's message, without source positions, addresses and advice."""
+    """Returns the first line of a Gloo error, without source locations, addresses and advice."""
     text = str(error).strip().splitlines()[0].split(" This is typically")[0]
     return re.sub(r"\[[^\]]*\](:\d+)?:?\s*", "", text).strip(" .")[:160] or type(error).__name__

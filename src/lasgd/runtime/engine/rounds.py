@@ -101,9 +101,9 @@ class Rounds:
         try:
             mean, arrived_s = self._averager.wait_mean(request, header, timeout_s)
         except PeerError:
-            self._patience.forget()
+            self._patience.reset()
             raise
-        self._patience.take(kind, arrived_s - begin_s)
+        self._patience.record(kind, arrived_s - begin_s)
         self._peer_stats.update(header)
         if sent.values.numel():  # else there is nothing but the header
             self._record("round", begin_s, arrived_s)

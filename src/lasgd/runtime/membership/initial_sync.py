@@ -1,4 +1,4 @@
-"""All ranks begin alike: with the same settings, models of equal structure, and rank 0's values."""
+"""Checks at startup that all ranks have the same settings and model structure, and broadcasts the initial weights."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from lasgd.errors import ConfigurationError
 from lasgd.rendezvous.group import Group
 from lasgd.runtime.membership.broadcast import wait_broadcast
 
-Description = list[tuple[str, list[int], str]]
+ModelSignature = list[tuple[str, list[int], str]]
 """Name, shape and dtype of each tensor of a model."""
 
 
@@ -26,8 +26,8 @@ def wait_initial_sync(
 
     Raises the same ConfigurationError on all ranks if they disagree, and PeerError if one is missing.
     """
-    state = _state_once(model)
-    others = [described(name, tensor) for name, tensor in _others(model, layout).items()]
+    state = _unique_state(model)
+    others = [described(name, tensor) for name, tensor in _named_not_averaged(model, layout).items()]
 
     def synchronize() -> None:
         _wait_equal_settings(group, settings, timeout_s)
@@ -38,23 +38,23 @@ def wait_initial_sync(
 
 
 def not_averaged(model: nn.Module, layout: Layout) -> list[Tensor]:
-    """The model's frozen parameters, and persistent buffers of integers or with infinity."""
-    return list(_others(model, layout).values())
+    """Returns the model tensors that are not averaged: frozen parameters, and integer or infinite buffers."""
+    return list(_named_not_averaged(model, layout).values())
 
 
-def _others(model: nn.Module, layout: Layout) -> dict[str, Tensor]:
-    averaged = {memory_key(place.tensor()) for place in layout.slots}
-    return {name: tensor for name, tensor in _state_once(model).items() if memory_key(tensor) not in averaged}
+def _named_not_averaged(model: nn.Module, layout: Layout) -> dict[str, Tensor]:
+    averaged = {memory_key(slot.tensor()) for slot in layout.slots}
+    return {name: tensor for name, tensor in _unique_state(model).items() if memory_key(tensor) not in averaged}
 
 
 def check_writable(model: nn.Module) -> None:
-    """Raises ConfigurationError for a tensor whose elements cannot be written one by one."""
-    for name, tensor in _state_once(model).items():
+    """Raises ConfigurationError if a model tensor has overlapping memory, as after `expand`."""
+    for name, tensor in _unique_state(model).items():
         check_not_expanded(name, tensor)
 
 
-def _state_once(model: nn.Module) -> dict[str, Tensor]:
-    """The model's live parameters and persistent buffers; tied ones once, under their first name."""
+def _unique_state(model: nn.Module) -> dict[str, Tensor]:
+    """Returns the model's parameters and persistent buffers by name, listing tied tensors only once."""
     state: dict[Hashable, tuple[str, Tensor]] = {}
     for name, tensor in model.state_dict(keep_vars=True).items():
         if isinstance(tensor, Tensor):
@@ -63,35 +63,35 @@ def _state_once(model: nn.Module) -> dict[str, Tensor]:
 
 
 def _wait_equal_settings(group: Group, settings: Mapping[str, Any], timeout_s: float) -> None:
-    all_settings = [json.loads(text) for text in group.wait_exchange("settings", _encode(settings), timeout_s)]
-    for rank, theirs in zip(group.members, all_settings, strict=True):
-        # The algorithm's last: they may follow from another setting, which is the one to name.
-        for key in sorted(all_settings[0].keys() | theirs.keys(), key=lambda key: (key == "algorithm_settings", key)):
+    all_settings = [json.loads(payload) for payload in group.wait_exchange("settings", _encode(settings), timeout_s)]
+    for rank, actual in zip(group.members, all_settings, strict=True):
+        # Compare algorithm_settings last, because they may be derived from another setting that differs.
+        for key in sorted(all_settings[0].keys() | actual.keys(), key=lambda key: (key == "algorithm_settings", key)):
             first = all_settings[0].get(key)
-            if theirs.get(key) != first:
+            if actual.get(key) != first:
                 raise ConfigurationError(
                     f"ranks disagree on {key}: rank {group.members[0]} has {first!r}, rank {rank} has "
-                    f"{theirs.get(key)!r}. Start all ranks with the same settings"
+                    f"{actual.get(key)!r}. Start all ranks with the same settings"
                 )
 
 
-def _wait_equal_models(group: Group, averaged: Description, others: Description, timeout_s: float) -> None:
-    models = [json.loads(text) for text in group.wait_exchange("model", _encode([averaged, others]), timeout_s)]
+def _wait_equal_models(group: Group, averaged: ModelSignature, others: ModelSignature, timeout_s: float) -> None:
+    models = [json.loads(payload) for payload in group.wait_exchange("model", _encode([averaged, others]), timeout_s)]
     first, (first_averaged, first_others) = group.members[0], models[0]
     for rank, (averaged, others) in zip(group.members, models, strict=True):
         if (averaged, others) == (first_averaged, first_others):
             continue
-        if unlike := [t for t in first_averaged if t in others] + [t for t in averaged if t in first_others]:
+        if mismatched := [t for t in first_averaged if t in others] + [t for t in averaged if t in first_others]:
             raise ConfigurationError(
-                f"{unlike[0][0]!r} is averaged on one of the ranks {first} and {rank}, but not on the other, where it "
+                f"{mismatched[0][0]!r} is averaged on one of the ranks {first} and {rank}, but not on the other, where it "
                 "is frozen or holds infinity. All replicas need the same model"
             )
         reference, model = first_averaged + first_others, averaged + others
         counts = [sum(torch.Size(shape).numel() for _, shape, _ in tensors) for tensors in (reference, model)]
-        ours, theirs = next(pair for pair in itertools.zip_longest(reference, model) if pair[0] != pair[1])
+        expected, actual = next(pair for pair in itertools.zip_longest(reference, model) if pair[0] != pair[1])
         raise ConfigurationError(
             f"ranks disagree on the model: rank {first} has {counts[0]:,} elements, rank {rank} has "
-            f"{counts[1]:,}. First difference: {_tensor(ours)} on rank {first}, {_tensor(theirs)} on rank {rank}. "
+            f"{counts[1]:,}. First difference: {_format_tensor(expected)} on rank {first}, {_format_tensor(actual)} on rank {rank}. "
             "All replicas need the same model"
         )
 
@@ -100,7 +100,7 @@ def _encode(value: Any) -> bytes:
     return json.dumps(value, sort_keys=True, default=str).encode()
 
 
-def _tensor(described: Sequence[Any] | None) -> str:
+def _format_tensor(described: Sequence[Any] | None) -> str:
     if described is None:
         return "nothing more"
     name, shape, dtype = described

@@ -1,14 +1,13 @@
-"""What the ranks of a node have to do in the same step, although each of them averages by itself.
+"""Makes the ranks of a multi-GPU node act on averaging results at the same optimizer step.
 
-They wait for each other in every step, so whoever left the loop earlier would leave the others waiting for ever. And
-with DistributedDataParallel all have the same model, so what an average changes on one must change on all. So at a step
-boundary each tells the others where it stands, and all draw the same conclusions:
+These ranks train synchronously, so one that left the loop early would block the others, and under DDP their weights
+must stay equal. They therefore exchange their status at step boundaries:
 
-    the end, epochs, checkpoints     come when the first rank of the node has heard of them
-    what an average has changed      goes from the rank that has averaged it to the others
-    recovery from NaN, Inf ...       if one sits out, all do, and all show the others' mean in the same step
+    end of the run, epochs, checkpoints    take effect when local rank 0 has received them
+    corrections                            are broadcast by the rank that has averaged the shard
+    recovery from divergence               involves all ranks of the node, which apply the mean in the same step
 
-Where this takes long beside a local step, it is not done at every step boundary, and nothing changes at the others.
+If the exchange is slow compared with a step, it runs only every few steps, and corrections are deferred until then.
 """
 
 from __future__ import annotations
@@ -34,18 +33,18 @@ from lasgd.runtime.membership.node import Node
 from lasgd.transport.base import Transport
 
 BUFFER_BYTES = 25 * 2**20
-"""Tensors travel together in buffers of about this size."""
+"""The bucket size of coalesced broadcasts."""
 
-MAX_OF_A_STEP = 0.02
-"""The ranks of a node tell each other where they stand so seldom that it takes at most this share of their time ..."""
-MAX_STEPS = 4
-"""... but at least once in so many steps."""
+MAX_SYNC_OVERHEAD = 0.02
+"""The fraction of training time that status exchanges within a node should not exceed."""
+MAX_SYNC_INTERVAL = 4
+"""The maximum number of steps between two status exchanges."""
 
-ENDS = (None, *EndReason)
+END_REASONS = (None, *EndReason)
 
 
-class NodeStatusField(IntEnum):
-    """The columns of what ranks of a node tell each other."""
+class StatusColumn(IntEnum):
+    """The columns of the status table that the ranks of a node all-reduce."""
 
     END = 0
     PROGRESS = auto()
@@ -55,26 +54,26 @@ class NodeStatusField(IntEnum):
     WANTS_STOP = auto()
     RECOVERY = auto()
     HAS_RECOVERED = auto()
-    SHOWN_FROM = auto()
-    SHOWN_TO = auto()
+    APPLIED_BEGIN = auto()
+    APPLIED_END = auto()
     STEPS = auto()
 
 
-class Recovery(IntEnum):
-    """How far a rank is with taking the others' mean, after NaN, Inf or running away."""
+class RecoveryStage(IntEnum):
+    """The progress of a diverged rank in replacing its weights by the mean of the other ranks."""
 
     NONE = 0
-    UNDER_WAY = 1
-    READY = 2  # it has all of the mean, and shows it when the whole node has
+    IN_PROGRESS = 1
+    READY = 2  # the rank has the complete mean and applies it once the whole node has
 
 
-NEIGHBOURS = {frozenset({Recovery.NONE}): NodeHealth.HEALTHY, frozenset({Recovery.READY}): NodeHealth.READY}
-"""What follows if all ranks of the node say the same. If anything else, some are sick."""
+NODE_HEALTH = {frozenset({RecoveryStage.NONE}): NodeHealth.HEALTHY, frozenset({RecoveryStage.READY}): NodeHealth.READY}
+"""The health of a node whose ranks all report the same stage. In any other case the node is unhealthy."""
 
 
 @dataclass
 class NodeRunState:
-    """What all ranks of a node know at the same step boundary: see `RunState`."""
+    """The progress of the run as all ranks of a node see it at the same optimizer step."""
 
     end: EndReason | None = None
     progress: float = 0.0
@@ -83,152 +82,153 @@ class NodeRunState:
     evaluation: int = 0
 
     def resume_from(self, run_state: RunState) -> None:
-        """Takes over what was agreed before a checkpoint, of which all ranks know the same."""
+        """Copies the progress from a run state that has just been loaded from a checkpoint."""
         self.progress, self.evaluation = run_state.progress, run_state.evaluation
         self.checkpoint, self.durable_checkpoint = run_state.checkpoint, run_state.durable_checkpoint
 
 
-class Pauses:
-    """Finds out how often the ranks of a node can talk, from how long it takes and how long a local step takes."""
+class SyncIntervalTuner:
+    """Chooses the number of steps between status exchanges within a node, from their measured overhead."""
 
     def __init__(self) -> None:
         self.steps = 1
-        """From one talk to the next, as this rank would have it."""
+        """The interval that this rank proposes, in local steps."""
         self._began_s = self._ended_s = 0.0
         self._steps_before = 0
-        self._shares: deque[float] = deque(maxlen=9)
+        self._overheads: deque[float] = deque(maxlen=9)
 
     def begin(self) -> None:
-        """The ranks begin to talk."""
+        """Marks the start of a status exchange."""
         self._began_s = time.monotonic()
 
     def end(self, steps: int) -> None:
-        """They have talked, and take so many `steps` until the next time."""
+        """Marks the end of a status exchange. The next one follows after `steps` local steps."""
         now_s = time.monotonic()
         if self._steps_before:
             step_s = (self._began_s - self._ended_s) / self._steps_before
-            self._shares.append((now_s - self._began_s) / max(step_s, 1e-6))
-            self.steps = min(MAX_STEPS, max(1, math.ceil(statistics.median(self._shares) / MAX_OF_A_STEP)))
+            self._overheads.append((now_s - self._began_s) / max(step_s, 1e-6))
+            self.steps = min(
+                MAX_SYNC_INTERVAL, max(1, math.ceil(statistics.median(self._overheads) / MAX_SYNC_OVERHEAD))
+            )
         self._ended_s, self._steps_before = now_s, steps
 
 
 class IntraNodeSync(Component):
-    """One rank's side of it. Used by the training thread, which waits for the other ranks of the node."""
+    """Synchronizes run progress and corrections among the ranks of a node. Runs on the training thread."""
 
     def __init__(self, node: Node, group: Transport, replica: Replica, run_state: RunState, timeout_s: float):
-        """Takes over `group`, that of the ranks of this node."""
+        """Takes ownership of `group`, the transport between the ranks of this node."""
         self.agreed = NodeRunState()
         self._node, self._group, self._replica, self._run_state = node, group, replica, run_state
         self._timeout_s = timeout_s
-        self._layouts = [Layout(part) for part in node.shares]
-        self._said = torch.zeros(group.world_size, len(NodeStatusField), dtype=torch.float64)
-        self._shown_from, self._shown_to = math.inf, 0.0
-        self._has_recovered, self._forget = False, replica.on_recovery
-        replica.on_apply, replica.node_health = self._note_shown, NodeHealth.HEALTHY
-        self._steps_left = 1  # until the ranks tell each other again
-        self._pauses = Pauses()
+        self._layouts = [Layout(shard) for shard in node.shards]
+        self._status = torch.zeros(group.world_size, len(StatusColumn), dtype=torch.float64)
+        self._applied_begin, self._applied_end = math.inf, 0.0
+        self._has_recovered, self._reset = False, replica.on_recovery
+        replica.on_apply, replica.node_health = self._record_applied, NodeHealth.HEALTHY
+        self._steps_left = 1  # until the next status exchange
+        self._interval = SyncIntervalTuner()
 
-    def forget_by(self, forget: Callable[[], None]) -> None:
-        """`forget` clears the optimizers' state; it is called on all ranks of the node when one has recovered."""
-        self._forget = forget
-        self._replica.on_recovery = self._note_recovery
+    def on_recovery(self, reset: Callable[[], None]) -> None:
+        """Registers the function that resets the optimizers on all local ranks when one of them has recovered."""
+        self._reset = reset
+        self._replica.on_recovery = self._record_recovery
 
     def step_done(self) -> None:
-        """Counts the local step, after some of which the ranks talk. Raises PeerError."""
+        """Exchanges the status with the other ranks of the node if that is due. Raises PeerError."""
         self._steps_left -= 1
         if not self._steps_left:
-            self._pauses.begin()
-            self._steps_left = self._talk()
-            self._pauses.end(self._steps_left)
+            self._interval.begin()
+            self._steps_left = self._synchronize()
+            self._interval.end(self._steps_left)
         self._replica.may_merge = self._steps_left == 1
 
-    def _talk(self) -> int:
-        """Tells the others where this rank stands, and does what follows from what all say.
-
-        Returns after how many local steps they talk again.
-        """
+    def _synchronize(self) -> int:
+        """Exchanges the status within the node and applies it. Returns the number of steps until the next exchange."""
         replica = self._replica
-        recovery = Recovery.NONE
+        recovery = RecoveryStage.NONE
         if not replica.is_healthy:
-            recovery = Recovery.UNDER_WAY if replica.is_recovering else Recovery.READY
-        said = self._wait_said(
+            recovery = RecoveryStage.IN_PROGRESS if replica.is_recovering else RecoveryStage.READY
+        status = self._wait_status(
             {
-                NodeStatusField.PROGRESS: self._run_state.progress,
-                NodeStatusField.CHECKPOINT: self._run_state.checkpoint,
-                NodeStatusField.DURABLE_CHECKPOINT: self._run_state.durable_checkpoint,
-                NodeStatusField.EVALUATION: self._run_state.evaluation,
-                NodeStatusField.WANTS_STOP: replica.counters.wants_stop,
-                NodeStatusField.RECOVERY: recovery,
-                NodeStatusField.HAS_RECOVERED: self._has_recovered,
-                NodeStatusField.SHOWN_FROM: self._shown_from if self._shown_to else 0,
-                NodeStatusField.SHOWN_TO: self._shown_to,
-                NodeStatusField.STEPS: self._pauses.steps,
+                StatusColumn.PROGRESS: self._run_state.progress,
+                StatusColumn.CHECKPOINT: self._run_state.checkpoint,
+                StatusColumn.DURABLE_CHECKPOINT: self._run_state.durable_checkpoint,
+                StatusColumn.EVALUATION: self._run_state.evaluation,
+                StatusColumn.WANTS_STOP: replica.counters.wants_stop,
+                StatusColumn.RECOVERY: recovery,
+                StatusColumn.HAS_RECOVERED: self._has_recovered,
+                StatusColumn.APPLIED_BEGIN: self._applied_begin if self._applied_end else 0,
+                StatusColumn.APPLIED_END: self._applied_end,
+                StatusColumn.STEPS: self._interval.steps,
             }
         )
-        self._shown_from, self._shown_to, self._has_recovered = math.inf, 0.0, False
-        first = said[0]
-        self.agreed.end = ENDS[int(first[NodeStatusField.END])]
-        self.agreed.progress = float(first[NodeStatusField.PROGRESS])
+        self._applied_begin, self._applied_end, self._has_recovered = math.inf, 0.0, False
+        leader = status[0]
+        self.agreed.end = END_REASONS[int(leader[StatusColumn.END])]
+        self.agreed.progress = float(leader[StatusColumn.PROGRESS])
         self.agreed.checkpoint, self.agreed.evaluation = (
-            int(first[NodeStatusField.CHECKPOINT]),
-            int(first[NodeStatusField.EVALUATION]),
+            int(leader[StatusColumn.CHECKPOINT]),
+            int(leader[StatusColumn.EVALUATION]),
         )
-        self.agreed.durable_checkpoint = int(said[:, NodeStatusField.DURABLE_CHECKPOINT].min())
-        replica.counters.wants_stop = bool(said[:, NodeStatusField.WANTS_STOP].any())
-        replica.node_health = NEIGHBOURS.get(
-            frozenset(said[:, NodeStatusField.RECOVERY].tolist()), NodeHealth.UNHEALTHY
+        self.agreed.durable_checkpoint = int(status[:, StatusColumn.DURABLE_CHECKPOINT].min())
+        replica.counters.wants_stop = bool(status[:, StatusColumn.WANTS_STOP].any())
+        replica.node_health = NODE_HEALTH.get(
+            frozenset(status[:, StatusColumn.RECOVERY].tolist()), NodeHealth.UNHEALTHY
         )
-        self._spread([(int(row[NodeStatusField.SHOWN_FROM]), int(row[NodeStatusField.SHOWN_TO])) for row in said])
-        if said[:, NodeStatusField.HAS_RECOVERED].any():
-            self._forget()
-        return int(said[:, NodeStatusField.STEPS].max())
+        self._broadcast_changes(
+            [(int(row[StatusColumn.APPLIED_BEGIN]), int(row[StatusColumn.APPLIED_END])) for row in status]
+        )
+        if status[:, StatusColumn.HAS_RECOVERED].any():
+            self._reset()
+        return int(status[:, StatusColumn.STEPS].max())
 
     def complete(self, model: nn.Module, state: dict[str, Tensor]) -> None:
-        """Where all have the whole model: takes each rank's share of `state`, a state dict of it. All ranks call it."""
+        """Under DDP, broadcasts each local rank's shard of the state dict `state` within the node. Collective."""
         if len(self._layouts) > 1:
-            for place, layout in enumerate(self._layouts):
-                self._send(place, [state[name] for name in layout.names(model)])
+            for source, layout in enumerate(self._layouts):
+                self._broadcast(source, [state[name] for name in layout.names(model)])
 
     def wait_recorded(self) -> None:
-        """After the last exact average, of which each rank has its share: gives the others of the node the same."""
-        said = self._wait_said({})
-        if {ENDS[int(end)] for end in said[:, NodeStatusField.END]} <= {EndReason.SAMPLES, EndReason.LEFT}:
-            self._spread([(0, layout.size) for layout in self._layouts])
-            if len(self._layouts) == 1:  # of a sharded model, every rank has buffers of its own
-                self._send(0, [buffer for buffer in self._node.module.buffers() if buffer.is_floating_point()])
+        """Broadcasts each rank's shard of the final average within the node. Collective."""
+        status = self._wait_status({})
+        if {END_REASONS[int(end)] for end in status[:, StatusColumn.END]} <= {EndReason.SAMPLES, EndReason.LEFT}:
+            self._broadcast_changes([(0, layout.size) for layout in self._layouts])
+            if len(self._layouts) == 1:  # with fully_shard, buffers differ between the ranks
+                self._broadcast(0, [buffer for buffer in self._node.module.buffers() if buffer.is_floating_point()])
 
     def close(self) -> None:
-        """Leaves the others of the node."""
+        """Closes the transport within the node."""
         self._group.leave()
 
-    def _wait_said(self, words: dict[NodeStatusField, float]):
-        table = self._said.numpy()
+    def _wait_status(self, fields: dict[StatusColumn, float]):
+        table = self._status.numpy()
         table.fill(0.0)
-        own = table[self._node.place]
-        own[NodeStatusField.END] = ENDS.index(self._run_state.end)
-        for column, value in words.items():
-            own[column] = value
-        self._group.wait_all_reduce(self._said, _NOTHING, self._timeout_s)
+        row = table[self._node.local_rank]
+        row[StatusColumn.END] = END_REASONS.index(self._run_state.end)
+        for column, value in fields.items():
+            row[column] = value
+        self._group.wait_all_reduce(self._status, _EMPTY, self._timeout_s)
         return table
 
     @torch.no_grad()
-    def _spread(self, changed: list[tuple[int, int]]) -> None:
-        """Where all have the whole model: gives the others what each rank has `changed` of its share."""
+    def _broadcast_changes(self, changed: list[tuple[int, int]]) -> None:
+        """Under DDP, broadcasts the range of elements that each local rank has `changed` in its shard."""
         if len(self._layouts) > 1:
-            for place, (layout, (begin, end)) in enumerate(zip(self._layouts, changed, strict=True)):
+            for source, (layout, (begin, end)) in enumerate(zip(self._layouts, changed, strict=True)):
                 if begin < end:
-                    self._send(place, [rows.live().detach() for rows in layout.rows_within(begin, end)])
+                    self._broadcast(source, [rows.live().detach() for rows in layout.rows_within(begin, end)])
 
-    def _send(self, place: int, tensors: list[Tensor]) -> None:
+    def _broadcast(self, source: int, tensors: list[Tensor]) -> None:
         if tensors:
-            dist._broadcast_coalesced(self._node.process_group, tensors, BUFFER_BYTES, place)
+            dist._broadcast_coalesced(self._node.process_group, tensors, BUFFER_BYTES, source)
 
-    def _note_shown(self, fragment: Fragment) -> None:
-        self._shown_from = min(self._shown_from, fragment.begin)
-        self._shown_to = max(self._shown_to, fragment.end)
+    def _record_applied(self, fragment: Fragment) -> None:
+        self._applied_begin = min(self._applied_begin, fragment.begin)
+        self._applied_end = max(self._applied_end, fragment.end)
 
-    def _note_recovery(self) -> None:
+    def _record_recovery(self) -> None:
         self._has_recovered = True
 
 
-_NOTHING = torch.empty(0)
+_EMPTY = torch.empty(0)

@@ -1,15 +1,12 @@
-"""Nodes of several ranks: within a node they wait for each other in every step, between nodes nobody waits.
+"""Hierarchical training on multi-GPU nodes: synchronous within a node, and averaged in the background across nodes.
 
-Within a node torch does the work: DistributedDataParallel (DDP), or fully_shard. Between nodes lasgd does: each rank
-averages a share of the model with those who have its place in the other nodes.
+                local rank 0   local rank 1
+    node 0      rank 0         rank 1          a row trains with DistributedDataParallel (DDP) or fully_shard
+    node 1      rank 2         rank 3          a column averages one shard of the model
 
-                place 0   place 1
-    node 0      rank 0    rank 1      a row waits in every step
-    node 1      rank 2    rank 3      a column averages in the background, as if there were no other
-
-With fully_shard a rank's share is its shard. With DDP every rank has the whole model, so the ranks of a node divide its
-tensors among them. What an average changes in one rank's share, the others of the node get at the same step boundary
-(same_step.py). A rank for which nothing trainable is left averages a single zero, and so takes part in all rounds.
+With fully_shard, a rank averages its own shard. With DDP, the tensors are partitioned among the ranks of a node, which
+broadcast their corrections to each other (intra_node_sync.py). A rank without a trainable tensor averages a
+placeholder, so that it still takes part in every round.
 """
 
 from __future__ import annotations
@@ -33,32 +30,32 @@ from lasgd.rendezvous.torchrun import is_single_host, wait_rendezvous, wait_tran
 from lasgd.transport.base import Transport, TransportOptions
 from lasgd.transport.gloo_transport import GlooTransport
 
-NOTHING = "nothing"
-"""The name of the zero that a rank averages for which nothing trainable is left."""
+PLACEHOLDER = "placeholder"
+"""The name of the dummy parameter in a shard that has nothing else to train."""
 
 
 @dataclass(frozen=True)
 class Node:
-    """The ranks that train together in every step, seen from one of them."""
+    """The ranks of one machine that train synchronously, with DDP or fully_shard."""
 
     module: nn.Module
-    """The model, without DDP around it."""
+    """The model without its DDP wrapper."""
     process_group: dist.ProcessGroup
-    """Torch's, which they wait for each other by."""
+    """The process group that DDP or fully_shard uses within the node."""
     nodes: tuple[tuple[int, ...], ...]
     """The ranks of every node, ascending."""
     rank: int
-    shares: tuple[ModelShard, ...]
+    shards: tuple[ModelShard, ...]
     """With DDP, the tensors that each rank of the node averages; with fully_shard, this rank's shard only."""
 
     @classmethod
     def wait_detected(cls, model: nn.Module, timeout_s: float) -> Node | None:
-        """The node over whose ranks `model` is wrapped; None if it is not, or over all ranks of several hosts.
+        """Returns the node over whose ranks `model` is wrapped or sharded, or None. Collective if there is a node.
 
-        Over all ranks of a single host, DDP counts only with a device mesh: else it is what lasgd should replace.
-        To be called on all ranks, if on any. Raises the same ConfigurationError on all if nodes do not fit together.
+        A wrapper over all ranks counts as a node only on a single host and with a device mesh. Raises the same
+        ConfigurationError on all ranks if nodes differ in size.
         """
-        model = getattr(model, "_orig_mod", model)  # what torch.compile was given
+        model = getattr(model, "_orig_mod", model)  # unwraps torch.compile
         if isinstance(model, DistributedDataParallel):
             module, process_group = model.module, model.process_group
             has_mesh = hasattr(model, "device_mesh")
@@ -68,8 +65,8 @@ class Node:
             return None
         if process_group is None:
             return None
-        if (everyone := dist.get_world_size()) == dist.get_world_size(process_group):
-            if not (has_mesh and is_single_host(everyone)):
+        if (world_size := dist.get_world_size()) == dist.get_world_size(process_group):
+            if not (has_mesh and is_single_host(world_size)):
                 return None
             if dist.get_rank() == 0:
                 logging.getLogger("lasgd").warning(
@@ -77,12 +74,12 @@ class Node:
                     "background. With several nodes, or a mesh of smaller ones, lasgd averages between them"
                 )
         nodes = _wait_nodes(dist.get_process_group_ranks(process_group), timeout_s)
-        _check(nodes)
-        tensors = _tensors_of(module)
-        shares = [tensors] if module is model else _divided(tensors, len(nodes[0]))
+        _check_equal_sizes(nodes)
+        tensors = _local_tensors(module)
+        shards = [tensors] if module is model else _partition(tensors, len(nodes[0]))
         if trainable := [tensor for tensor in tensors.values() if tensor.requires_grad]:
-            shares = [_with_something(share, trainable[0]) for share in shares]
-        return cls(module, process_group, nodes, dist.get_rank(), tuple(map(ModelShard, shares)))
+            shards = [_with_placeholder(shard, trainable[0]) for shard in shards]
+        return cls(module, process_group, nodes, dist.get_rank(), tuple(map(ModelShard, shards)))
 
     @property
     def ranks(self) -> tuple[int, ...]:
@@ -90,23 +87,23 @@ class Node:
         return next(ranks for ranks in self.nodes if self.rank in ranks)
 
     @property
-    def place(self) -> int:
-        """This rank's place among them."""
+    def local_rank(self) -> int:
+        """The index of this rank within its node."""
         return self.ranks.index(self.rank)
 
     @property
-    def trained(self) -> list[ModelShard]:
-        """The shares of which something is trainable."""
-        return [share for share in self.shares if NOTHING not in share._parameters]
+    def trainable_shards(self) -> list[ModelShard]:
+        """The model shards that contain trainable parameters."""
+        return [shard for shard in self.shards if PLACEHOLDER not in shard._parameters]
 
     @property
     def local_shard(self) -> ModelShard:
-        """What this rank averages with the other nodes."""
-        return self.shares[self.place if len(self.shares) > 1 else 0]
+        """The tensors that this rank averages with the other nodes."""
+        return self.shards[self.local_rank if len(self.shards) > 1 else 0]
 
     def wait_groups(self, config: AveragingConfig) -> tuple[Transport, Group]:
         """Returns a transport within this node, and the group of ranks with the same local rank on all nodes."""
-        timeout_s, node_rank, local_rank = config.start_timeout_s, self.nodes.index(self.ranks), self.place
+        timeout_s, node_rank, local_rank = config.start_timeout_s, self.nodes.index(self.ranks), self.local_rank
         _, _, store, hosts_store = wait_rendezvous(timeout_s)
         intra_store, options = dist.PrefixStore(f"node/{node_rank}", store), TransportOptions(hosts_store)
         intra_node = GlooTransport(intra_store, local_rank, len(self.ranks), timeout_s, options)
@@ -121,7 +118,7 @@ class Node:
 
 
 class ModelShard(nn.Module):
-    """Some of a model's own tensors, under the names that they have there. It shares their memory."""
+    """A module that holds a subset of a model's parameters and buffers, sharing their names and memory."""
 
     def __init__(self, tensors: Mapping[str, Tensor]):
         super().__init__()
@@ -146,71 +143,67 @@ def _wait_nodes(local_ranks: list[int], timeout_s: float) -> tuple[tuple[int, ..
     return tuple(sorted({tuple(sorted(map(int, payload.split()))) for payload in payloads}))
 
 
-def _tensors_of(module: nn.Module) -> dict[str, Tensor]:
-    """The model's parameters and persistent buffers; tied ones once, and of sharded ones this rank's shard.
+def _local_tensors(module: nn.Module) -> dict[str, Tensor]:
+    """Returns the model's parameters and persistent buffers, with tied ones once and DTensors as local shards.
 
-    The forward pass puts whole parameters in the place of sharded ones, in another thread than the one that averages.
-    So the shards are taken out here, once.
+    The shards are captured once, because fully_shard swaps in unsharded parameters during the forward pass.
     """
-    found: dict[Hashable, tuple[str, Tensor]] = {}
+    tensors: dict[Hashable, tuple[str, Tensor]] = {}
     for name, tensor in module.state_dict(keep_vars=True).items():
         if not isinstance(tensor, Tensor):  # a module's extra state
             continue
-        own = local_tensor(tensor)
-        if isinstance(tensor, nn.Parameter) and own is not tensor:
-            own = nn.Parameter(own, tensor.requires_grad)
-        found.setdefault(memory_key(own), (name, own))
-    return dict(found.values())
+        local = local_tensor(tensor)
+        if isinstance(tensor, nn.Parameter) and local is not tensor:
+            local = nn.Parameter(local, tensor.requires_grad)
+        tensors.setdefault(memory_key(local), (name, local))
+    return dict(tensors.values())
 
 
-def _divided(tensors: Mapping[str, Tensor], n: int) -> list[dict[str, Tensor]]:
-    """Divides the trainable parameters among `n` ranks, about equally.
+def _partition(tensors: Mapping[str, Tensor], n: int) -> list[dict[str, Tensor]]:
+    """Partitions the trainable parameters into `n` shards of similar size.
 
-    The first rank also has what is frozen, and all buffers, as DDP copies them from it.
+    The first shard also gets the frozen parameters and all buffers, because DDP broadcasts buffers from that rank.
     """
     trainable = [name for name, tensor in tensors.items() if tensor.requires_grad]
-    shares: list[dict[str, Tensor]] = [{} for _ in range(n)]
-    shares[0] = {name: tensor for name, tensor in tensors.items() if not tensor.requires_grad}
-    buffers = sum(tensor.numel() for tensor in shares[0].values() if not isinstance(tensor, nn.Parameter))
-    loads = [(0 if place else buffers, place) for place in range(n)]
+    shards: list[dict[str, Tensor]] = [{} for _ in range(n)]
+    shards[0] = {name: tensor for name, tensor in tensors.items() if not tensor.requires_grad}
+    buffers = sum(tensor.numel() for tensor in shards[0].values() if not isinstance(tensor, nn.Parameter))
+    loads = [(0 if local_rank else buffers, local_rank) for local_rank in range(n)]
     heapq.heapify(loads)
     for name in sorted(trainable, key=lambda name: -tensors[name].numel()):
-        load, place = loads[0]
-        shares[place][name] = tensors[name]
-        heapq.heapreplace(loads, (load + tensors[name].numel(), place))
-    return shares
+        load, local_rank = loads[0]
+        shards[local_rank][name] = tensors[name]
+        heapq.heapreplace(loads, (load + tensors[name].numel(), local_rank))
+    return shards
 
 
-def _with_something(share: dict[str, Tensor], like: Tensor) -> dict[str, Tensor]:
-    """The share, with a single zero `like` the other parameters if nothing in it is trainable."""
-    if any(tensor.requires_grad and tensor.numel() for tensor in share.values()):
-        return share
-    return share | {NOTHING: nn.Parameter(like.detach().new_zeros(1))}
+def _with_placeholder(shard: dict[str, Tensor], like: Tensor) -> dict[str, Tensor]:
+    """Adds a one-element dummy parameter, with the dtype and device of `like`, to a shard with nothing trainable."""
+    if any(tensor.requires_grad and tensor.numel() for tensor in shard.values()):
+        return shard
+    return shard | {PLACEHOLDER: nn.Parameter(like.detach().new_zeros(1))}
 
 
 def _mesh_of(model: nn.Module) -> Any:
-    """The device mesh over which the model is sharded; None if it is not.
-
-    Raises ConfigurationError if that is not a plain row of ranks.
-    """
+    """Returns the device mesh of a sharded model, or None. Raises ConfigurationError unless it is a single 1-D mesh."""
     meshes = {id(mesh): mesh for p in model.parameters() if (mesh := getattr(p, "device_mesh", None)) is not None}
     if not meshes:
         return None
     mesh = next(iter(meshes.values()))
     if len(meshes) > 1 or mesh.ndim > 1 or any(local_tensor(p) is p for p in model.parameters()):
         raise ConfigurationError(
-            "the model is sharded in several ways. Shard all of it, with fully_shard(model, mesh=...) for the whole "
-            "model at last, over the ranks of one node: say mesh=init_device_mesh(device, (nodes, ranks), "
+            "the model is sharded in several ways. Shard all of it, with fully_shard(model, mesh=...) on the root "
+            "module, over the ranks of one node, such as mesh=init_device_mesh(device, (nodes, ranks), "
             "mesh_dim_names=('nodes', 'ranks'))['ranks']"
         )
     return mesh
 
 
-def _check(nodes: tuple[tuple[int, ...], ...]) -> None:
+def _check_equal_sizes(nodes: tuple[tuple[int, ...], ...]) -> None:
     sizes = {len(ranks): ranks for ranks in nodes}
     if len(sizes) > 1:
-        (few, least), *_, (many, most) = sorted(sizes.items())
+        (few, smallest), *_, (many, largest) = sorted(sizes.items())
         raise ConfigurationError(
-            f"nodes have different numbers of ranks: {format_ranks(least)} are {few}, {format_ranks(most)} are "
-            f"{many}. Each rank averages with those in its place in other nodes, so start as many on every node"
+            f"nodes have different numbers of ranks: {format_ranks(smallest)} are {few}, {format_ranks(largest)} are "
+            f"{many}. Start the same number of ranks on every node"
         )
