@@ -16,7 +16,7 @@ from lasgd.recipe import presets
 from lasgd.recipe.settings import MAY_DIFFER, Settings, option
 from lasgd.run_folder.records import read_json
 
-SettingsT = TypeVar("Kind", bound=Settings)
+SettingsT = TypeVar("SettingsT", bound=Settings)
 
 _BUDGETS = ("samples", "epochs", "seconds")
 

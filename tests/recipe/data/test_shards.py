@@ -96,7 +96,7 @@ def test_without_a_cache_for_the_index_it_works_too(folder, tmp_path):
     "files, mode, words",
     [
         ({"0.png": image(0)}, "w", r"set-train-0.tar: 0.png has no label: there is no 0.cls"),
-        ({"0.png": image(0), "0.cls": b"cat"}, "w", r"set-train-0.tar: 0.cls: expected the number .* found b'cat'"),
+        ({"0.png": image(0), "0.cls": b"cat"}, "w", r"set-train-0.tar: 0.cls: expected a class index .* found b'cat'"),
         ({"0.png": image(0), "0.cls": b"1440764"}, "w", r"a class index from 0 to 99,999, found b'1440764'"),
         (examples(0), "w:gz", r"set-train-0.tar: cannot be read as a shard, which is a tar file without compression"),
         (examples(0, lambda number: 0), "w", r"need the same classes, but train lacks '1'"),
