@@ -31,12 +31,12 @@ def test_a_users_secret_is_only_taken_from_a_file_that_nobody_else_can_read(tmp_
     [other] = tmp_path.glob("lasgd-*/secret")
     other.unlink()
     other.symlink_to(tmp_path / "cache" / "lasgd" / "secret")
-    with pytest.raises(ConfigurationError, match=r"no place for a secret .*others can read it.*symbolic"):
+    with pytest.raises(ConfigurationError, match=r"cannot create a private secret .*others can read it.*symbolic"):
         Secret.from_user_file()
 
 
 @pytest.mark.parametrize(
-    ("environment", "words"),
+    ("environment", "message"),
     [
         ({"LASGD_SECRET": "password"}, "LASGD_SECRET has 8 characters and should have 16 .*secrets.token_hex"),
         ({"LASGD_SECRET_FILE": "/none"}, r"cannot read the secret in /none \(LASGD_SECRET_FILE\): No such file"),
@@ -44,8 +44,8 @@ def test_a_users_secret_is_only_taken_from_a_file_that_nobody_else_can_read(tmp_
         ({"LASGD_SECRET_FILE": "/"}, "Is a directory"),
     ],
 )
-def test_one_that_cannot_be_used_is_refused(environment, words):
-    with pytest.raises(ConfigurationError, match=words) as refused:
+def test_one_that_cannot_be_used_is_refused(environment, message):
+    with pytest.raises(ConfigurationError, match=message) as refused:
         Secret.from_environment(environment)
     assert "password" not in str(refused.value)
 
@@ -55,4 +55,4 @@ def test_it_does_not_show_and_gives_other_keys_for_every_purpose():
     assert "horse" not in f"{secret} {secret!r}"
     keys = {*secret.server_keys, *secret.client_keys, *Secret("correct horse battery stapler").server_keys}
     assert len(keys) == 6 and {len(key) for key in keys} == {40}
-    assert secret.derived("one") != secret.derived("two")
+    assert secret.derive_key("one") != secret.derive_key("two")

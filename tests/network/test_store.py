@@ -22,7 +22,7 @@ from lasgd.network import key_value_service as key_values
 from lasgd.network import store_server
 from lasgd.network.secret import Secret
 from lasgd.network.store_client import SharedStore, StoreClient, StoreRequestError
-from lasgd.network.store_server import HEAD, MAX_FRAME, StoreServer
+from lasgd.network.store_server import HEAD, MAX_VALUE_BYTES, StoreServer
 
 SECRET = Secret("correct horse battery staple")
 SHORT_S = 0.15
@@ -68,9 +68,9 @@ def test_it_does_what_torchs_own_store_does(store):
 
 
 def test_all_keys_that_begin_alike_are_deleted_at_once(store):
-    store.multi_set(["epoch/1/a", "epoch/1/b", "epoch/10/a"], ["1", "2", "3"])
-    store.client.request("delete_all", b"epoch/1/", timeout_s=LIMIT_S)
-    assert store.num_keys() == 1 and store.get("epoch/10/a") == b"3"
+    store.multi_set(["generation/1/a", "generation/1/b", "generation/10/a"], ["1", "2", "3"])
+    store.client.request("delete_all", b"generation/1/", timeout_s=LIMIT_S)
+    assert store.num_keys() == 1 and store.get("generation/10/a") == b"3"
 
 
 def test_a_value_is_waited_for_and_others_are_served_meanwhile(store):
@@ -90,7 +90,7 @@ def test_a_value_that_never_comes_ends_in_a_time_out_and_is_forgotten(store, ser
         store.wait(["never"], timedelta(seconds=0.05))
     keys = server._services[0]
     keys.tick(time.monotonic() + 1)
-    assert (keys._waiting, keys._waiting_for) == ({}, {})
+    assert (keys._waiters, keys._waiters_by_key) == ({}, {})
 
 
 def test_gloo_meets_over_it(server):
@@ -146,10 +146,10 @@ def test_who_asks_again_over_the_same_connection_is_answered_once(server, store,
 
 
 def test_who_has_another_secret_is_told_so_and_gets_nothing(server, store):
-    stranger = StoreClient(server.address, Secret("another secret, as long"))
+    attacker = StoreClient(server.address, Secret("another secret, as long"))
     with pytest.raises(TimeoutError, match=r"does not have this run's secret.*LASGD_SECRET should be the same"):
-        stranger.request("set", b"a", b"stranger", timeout_s=SHORT_S)
-    stranger.close()
+        attacker.request("set", b"a", b"stranger", timeout_s=SHORT_S)
+    attacker.close()
     assert not store.check(["a"])
 
 
@@ -163,17 +163,17 @@ def test_where_nobody_listens_the_address_is_named():
 
 
 def test_knowing_the_servers_public_key_is_not_enough(server, store):
-    with zmq.Context() as context, context.socket(zmq.DEALER) as stranger:
+    with zmq.Context() as context, context.socket(zmq.DEALER) as attacker:
         public, private = zmq.curve_keypair()
-        stranger.setsockopt(zmq.LINGER, 0)
-        stranger.curve_serverkey, stranger.curve_publickey, stranger.curve_secretkey = (
+        attacker.setsockopt(zmq.LINGER, 0)
+        attacker.curve_serverkey, attacker.curve_publickey, attacker.curve_secretkey = (
             SECRET.server_keys.public,
             public,
             private,
         )
-        stranger.connect(f"tcp://{server.address}")
-        stranger.send_multipart([HEAD.pack(b"x" * 16, 1000), b"set", b"a", b"stranger"])
-        assert not stranger.poll(int(1000 * SHORT_S))
+        attacker.connect(f"tcp://{server.address}")
+        attacker.send_multipart([HEAD.pack(b"x" * 16, 1000), b"set", b"a", b"stranger"])
+        assert not attacker.poll(int(1000 * SHORT_S))
     assert not store.check(["a"])
 
 
@@ -188,11 +188,11 @@ def test_knowing_the_servers_public_key_is_not_enough(server, store):
     ids=["http", "no curve", "huge", "empty hello"],
 )
 def test_strange_bytes_end_the_connection_and_nothing_else(server, store, sent):
-    with socket.create_connection(server.address.split(":"), timeout=LIMIT_S) as stranger:
-        stranger.sendall(sent)
+    with socket.create_connection(server.address.split(":"), timeout=LIMIT_S) as attacker:
+        attacker.sendall(sent)
         received = b""
         with contextlib.suppress(ConnectionResetError):
-            while more := stranger.recv(1000):  # until the server closes it
+            while more := attacker.recv(1000):  # until the server closes it
                 received += more
     assert b"READY" not in received
     store.set("a", "1")
@@ -216,8 +216,8 @@ def test_strange_bytes_end_the_connection_and_nothing_else(server, store, sent):
     ids=range(11),
 )
 def test_the_server_survives_requests_that_make_no_sense(server, client, frames, capfd, monkeypatch):
-    monkeypatch.setattr(store_server, "MAX_FRAMES", 100)
-    connection = client._take_connection()
+    monkeypatch.setattr(store_server, "MAX_FIELDS", 100)
+    connection = client._acquire_connection()
     assert connection.poll(int(1000 * LIMIT_S), zmq.POLLOUT)
     if frames:
         connection.send_multipart(frames)
@@ -230,20 +230,20 @@ def test_the_server_survives_requests_that_make_no_sense(server, client, frames,
 
 
 def test_what_is_too_large_is_refused_on_either_side(client, monkeypatch):
-    with pytest.raises(StoreRequestError, match="16,777,217 bytes at once; the store takes 16,777,216"):
-        client.request("set", b"a", bytes(MAX_FRAME + 1), timeout_s=LIMIT_S)
-    client.request("set", b"a", bytes(MAX_FRAME), timeout_s=LIMIT_S)
-    assert client.request("get", b"0", b"a", timeout_s=LIMIT_S) == [bytes(MAX_FRAME)]
+    with pytest.raises(StoreRequestError, match="16,777,217 bytes; the store's limit is 16,777,216"):
+        client.request("set", b"a", bytes(MAX_VALUE_BYTES + 1), timeout_s=LIMIT_S)
+    client.request("set", b"a", bytes(MAX_VALUE_BYTES), timeout_s=LIMIT_S)
+    assert client.request("get", b"0", b"a", timeout_s=LIMIT_S) == [bytes(MAX_VALUE_BYTES)]
     client.request("delete", b"a", timeout_s=LIMIT_S)
-    monkeypatch.setattr(key_values, "MAX_BYTES", 100)
+    monkeypatch.setattr(key_values, "MAX_TOTAL_BYTES", 100)
     client.request("set", b"a", bytes(90), timeout_s=LIMIT_S)
     client.request("set", b"a", bytes(91), timeout_s=LIMIT_S)
-    with pytest.raises(StoreRequestError, match="refuses 'set': the store is full: 1 keys, 92 bytes"):
+    with pytest.raises(StoreRequestError, match="rejected 'set': the store is full: 1 keys, 92 bytes"):
         client.request("set", b"b", bytes(90), timeout_s=LIMIT_S)
     client.request("delete", b"a", timeout_s=LIMIT_S)
     client.request("set", b"b", bytes(90), timeout_s=LIMIT_S)
-    monkeypatch.setattr(store_server, "MAX_UNANSWERED", 0)
-    with pytest.raises(StoreRequestError, match="0 requests wait for answers already"):
+    monkeypatch.setattr(store_server, "MAX_PENDING_REQUESTS", 0)
+    with pytest.raises(StoreRequestError, match="0 requests are already pending"):
         client.request("count", timeout_s=LIMIT_S)
 
 
@@ -275,7 +275,7 @@ def test_a_service_answers_when_it_likes_and_its_errors_end_nothing(capfd):
         client = StoreClient(server.address, SECRET)
         for _ in range(3):
             assert client.request("echo", b"a", b"b", timeout_s=LIMIT_S) == [b"b", b"a"]
-        with pytest.raises(StoreRequestError, match="refuses 'fail': OSError: planned"):
+        with pytest.raises(StoreRequestError, match="rejected 'fail': OSError: planned"):
             client.request("fail", timeout_s=LIMIT_S)
         client.close()
     assert capfd.readouterr().err.count("planned tick") >= 1

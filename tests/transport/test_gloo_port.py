@@ -56,7 +56,7 @@ def test_looking_for_ports_leaves_the_locks_on_files_alone(tmp_path):
     file = tmp_path / "locked"
     with open(file, "w") as mine:
         fcntl.lockf(mine, fcntl.LOCK_EX)
-        assert isinstance(port.listening(), dict)
+        assert isinstance(port.find_listeners(), dict)
         script = f"import fcntl; fcntl.lockf(open({str(file)!r}, 'w'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
         assert subprocess.run([sys.executable, "-c", script], capture_output=True).returncode, (
             "somebody else has it now"

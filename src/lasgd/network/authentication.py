@@ -82,7 +82,7 @@ class CurveAuthenticator:
         self._doors: list[_Door] = []
         self._thread = threading.Thread(target=self._keep, name="lasgd-doorkeeper", daemon=True)
 
-    def open(self, guarded: zmq.Socket, listener: socket.socket) -> None:
+    def bind(self, guarded: zmq.Socket, listener: socket.socket) -> None:
         """Has the ZeroMQ socket listen in the place of `listener`, which it takes over, and ask for the secret."""
         for option, value in (
             (zmq.CURVE_SERVER, 1),
@@ -95,10 +95,10 @@ class CurveAuthenticator:
         ):
             guarded.setsockopt(option, value)
         self._doors.append(_Door(guarded, port.twin(listener.fileno())))
-        guarded.bind(f"tcp://{port.in_words(*listener.getsockname()[:2])}")
+        guarded.bind(f"tcp://{port.format_address(*listener.getsockname()[:2])}")
         listener.detach()  # ZeroMQ closes it
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Lets the first ones in, when all doors are open."""
         self._thread.start()
 
@@ -134,8 +134,8 @@ class CurveAuthenticator:
             self._questions.send_multipart([version, number, *verdict, b"", b""])
 
 
-def configure_client(guest: zmq.Socket, secret: Secret) -> None:
+def configure_client(client: zmq.Socket, secret: Secret) -> None:
     """Has `guest`, which is yet to be connected, show the secret's keys, and talk to nobody who lacks them."""
-    guest.setsockopt(zmq.CURVE_SERVERKEY, secret.server_keys.public)
-    guest.setsockopt(zmq.CURVE_PUBLICKEY, secret.client_keys.public)
-    guest.setsockopt(zmq.CURVE_SECRETKEY, secret.client_keys.private)
+    client.setsockopt(zmq.CURVE_SERVERKEY, secret.server_keys.public)
+    client.setsockopt(zmq.CURVE_PUBLICKEY, secret.client_keys.public)
+    client.setsockopt(zmq.CURVE_SECRETKEY, secret.client_keys.private)

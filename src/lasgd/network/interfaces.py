@@ -1,8 +1,8 @@
-"""At which of its addresses a machine is reached by the other ranks: one answer for Gloo's connections and for letters.
+"""Selects the IP address at which other ranks reach this host, for Gloo and for point-to-point messages.
 
-A machine's own name is no guide, though Gloo follows it: on an ordinary Debian it stands for 127.0.1.1. What counts is
-the way to the others. So each rank begins with the address from which it reaches MASTER_ADDR, and tells it to all. On
-the host that MASTER_ADDR names this may be a loopback address, and then the way to a rank elsewhere decides.
+Gloo resolves the host name by default, which is unreliable: on Debian it maps to 127.0.1.1. This module uses the
+routing table instead. Each rank publishes the source address of its route to MASTER_ADDR. On the master host that may
+be a loopback address, in which case the route to a rank on another host is used.
 """
 
 from __future__ import annotations
@@ -16,75 +16,76 @@ from importlib.util import find_spec
 from lasgd.errors import PeerError, format_ranks
 
 LOOPBACK = "127.0.0.1"
-_OUTSIDE = "192.0.2.1"  # nobody's address (RFC 5737); only the way there is asked for
-_PORT = 9  # any port will do
-_MAX_NAMED = 8
+_EXTERNAL_ADDRESS = "192.0.2.1"  # reserved by RFC 5737; used only for a route lookup
+_PROBE_PORT = 9  # any port will do
+_MAX_LISTED_ADDRESSES = 8
 
 
 def configured_interface() -> str | None:
-    """The network interface that GLOO_SOCKET_IFNAME names, the first one if it names several; None without it."""
+    """Returns the first network interface in GLOO_SOCKET_IFNAME, or None if the variable is not set."""
     return os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0] or None
 
 
-def local_address(towards: str, interface: str | None = None) -> str:
-    """The address from which this machine reaches the host `towards`; that of the network `interface`, if it is given.
+def local_address(remote_host: str, interface: str | None = None) -> str:
+    """Returns this host's IP address on `interface` or, by default, the source address of its route to `remote_host`.
 
-    Without either it is the address from which this machine reaches the world outside, or else the loopback's. IPv4
-    comes first, so that all ranks take the same kind. Raises PeerError if there is no such address.
+    An empty `remote_host` selects the default route, or loopback if there is none. IPv4 is preferred, so that all ranks
+    use the same address family. Raises PeerError if there is no such address.
     """
-    known = interfaces() if interface else {}
-    if known:  # empty without psutil; Gloo finds the interface by itself
-        if not known.get(str(interface)):
+    addresses = interfaces() if interface else {}
+    if addresses:  # empty without psutil; Gloo finds the interface by itself
+        if not addresses.get(str(interface)):
             raise PeerError(f"the network interface {interface!r} (GLOO_SOCKET_IFNAME) has no address on this machine")
-        return known[str(interface)][0]
-    problem = OSError("no way there")
+        return addresses[str(interface)][0]
+    last_error = OSError("no route to host")
     try:
-        ways = socket.getaddrinfo(towards or _OUTSIDE, _PORT, type=socket.SOCK_DGRAM)
+        candidates = socket.getaddrinfo(remote_host or _EXTERNAL_ADDRESS, _PROBE_PORT, type=socket.SOCK_DGRAM)
     except OSError as error:
-        ways, problem = [], error
-    for family, kind, protocol, _, there in sorted(ways, key=lambda way: way[0] != socket.AF_INET):
+        candidates, last_error = [], error
+    for family, kind, protocol, _, target in sorted(candidates, key=lambda candidate: candidate[0] != socket.AF_INET):
         try:
             with socket.socket(family, kind, protocol) as probe:
-                probe.connect(there)  # only asks the system for the way; sends nothing
+                probe.connect(target)  # connecting a UDP socket looks up the route and sends nothing
                 return probe.getsockname()[0]
         except OSError as error:
-            problem = error
-    if not towards:
+            last_error = error
+    if not remote_host:
         return LOOPBACK
-    raise PeerError(f"this machine cannot reach {towards} (MASTER_ADDR): {problem.strerror or problem}") from problem
+    raise PeerError(
+        f"this machine cannot reach {remote_host} (MASTER_ADDR): {last_error.strerror or last_error}"
+    ) from last_error
 
 
-def advertised_address(own: str, told: Sequence[str]) -> str:
-    """The address at which the others reach this machine, by what every rank has told of its `local_address`.
+def advertised_address(local: str, rank_addresses: Sequence[str]) -> str:
+    """Returns the address at which other ranks reach this host, given this rank's and all ranks' `local_address`.
 
-    Raises PeerError if a rank has told something else.
-
-    If all have told the same, they are on one machine, and the loopback is enough, which no other machine can reach.
+    If all ranks are on one host, this is a loopback address, which other hosts cannot reach. Raises PeerError if a rank
+    has published an invalid address.
     """
-    if len(set(told)) == 1:
-        return own if is_loopback(own) else LOOPBACK
-    elsewhere = [address for address in told if not is_loopback(address)]
-    return local_address(elsewhere[0]) if is_loopback(own) and elsewhere else own
+    if len(set(rank_addresses)) == 1:
+        return local if is_loopback(local) else LOOPBACK
+    remote = [address for address in rank_addresses if not is_loopback(address)]
+    return local_address(remote[0]) if is_loopback(local) and remote else local
 
 
 def interface_of(address: str) -> str:
-    """The name of the network interface that has this address; empty if it cannot be told, as without psutil."""
+    """Returns the name of the network interface that has `address`, or "" if it is unknown or psutil is missing."""
     return next((name for name, addresses in interfaces().items() if address in addresses), "")
 
 
-def format_rank_addresses(places: Sequence[str]) -> str:
-    """Which ranks are reached where, from every rank's place: `ranks 0, 1 at 10.0.0.1 (eth0); ranks ...`."""
+def format_rank_addresses(addresses: Sequence[str]) -> str:
+    """Formats one address per rank for a log line: `ranks 0, 1 at 10.0.0.1 (eth0); rank 2 at ...`."""
     ranks: dict[str, list[int]] = {}
-    for rank, place in enumerate(places):
-        ranks.setdefault(place, []).append(rank)
-    named = [f"{format_ranks(those)} at {place}" for place, those in ranks.items()]
-    if len(named) > _MAX_NAMED:
-        named[_MAX_NAMED:] = [f"and others at {len(named) - _MAX_NAMED} more addresses"]
-    return "; ".join(named)
+    for rank, address in enumerate(addresses):
+        ranks.setdefault(address, []).append(rank)
+    groups = [f"{format_ranks(group)} at {address}" for address, group in ranks.items()]
+    if len(groups) > _MAX_LISTED_ADDRESSES:
+        groups[_MAX_LISTED_ADDRESSES:] = [f"and others at {len(groups) - _MAX_LISTED_ADDRESSES} more addresses"]
+    return "; ".join(groups)
 
 
 def interfaces() -> dict[str, list[str]]:
-    """The addresses of each network interface, IPv4 first; empty if psutil is not installed."""
+    """Returns the IP addresses of each network interface, IPv4 first, or an empty dict if psutil is missing."""
     if find_spec("psutil") is None:
         return {}
     import psutil
@@ -97,8 +98,8 @@ def interfaces() -> dict[str, list[str]]:
 
 
 def is_loopback(address: str) -> bool:
-    """Whether only this machine reaches the address. Raises PeerError if it is none."""
+    """Returns whether `address` is a loopback address. Raises PeerError if it is not an IP address."""
     try:
         return ipaddress.ip_address(address).is_loopback
     except ValueError:
-        raise PeerError(f"a rank says that it is reached at {address[:80]!r}, which is no address") from None
+        raise PeerError(f"a rank advertised {address[:80]!r}, which is not an IP address") from None

@@ -1,4 +1,4 @@
-"""The keys and values that ranks share: a service of the store's server."""
+"""The server side of the key-value store that ranks share, with the operations of `torch.distributed.Store`."""
 
 from __future__ import annotations
 
@@ -7,34 +7,34 @@ import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
-MAX_KEY = 1024
-"""Bytes."""
+MAX_KEY_BYTES = 1024
 MAX_KEYS = 2**20
-MAX_BYTES = 2**28
-"""All keys and values together."""
-MAX_WAITING = 2**16
-"""Requests that wait for keys at the same time."""
+MAX_TOTAL_BYTES = 2**28
+"""Maximum total size of all keys and values."""
+MAX_WAITERS = 2**16
+"""Maximum number of requests that are blocked on missing keys."""
 
 MAX_WAIT_S = 86_400.0
 
 INT64 = struct.Struct("<q")
 
 Answer = Callable[[list[bytes]], None]
+"""A callback that sends the results of a request to the client."""
 
 
 class Refused(Exception):
-    """A request cannot be met; its text goes to whoever has asked."""
+    """Raised by a service of the store server to reject a request. The message is sent to the client."""
 
 
 @dataclass
-class _Waiting:
+class _KeyWaiter:
     missing: set[bytes]
-    until_s: float
-    answer: Callable[[], None]
+    deadline_s: float
+    reply: Callable[[], None]
 
 
 class KeyValueService:
-    """Bytes by key. Every verb is atomic, because one thread does them all, one after another."""
+    """An in-memory key-value store. Every operation is atomic, because all of them run on the server thread."""
 
     verbs: Collection[str] = (
         "set",
@@ -51,103 +51,103 @@ class KeyValueService:
 
     def __init__(self) -> None:
         self._values: dict[bytes, bytes] = {}
-        self._bytes = 0
-        self._waiting: dict[int, _Waiting] = {}
-        self._waiting_for: dict[bytes, set[int]] = {}
-        self._number = 0
+        self._total_bytes = 0
+        self._waiters: dict[int, _KeyWaiter] = {}
+        self._waiters_by_key: dict[bytes, set[int]] = {}
+        self._last_waiter_id = 0
 
-    def asked(self, verb: str, arguments: list[bytes], answer: Answer) -> None:
-        """Does what `verb` says. Raises Refused, ValueError or struct.error if the arguments do not allow it."""
-        getattr(self, f"_{verb}")(answer, *arguments)
+    def asked(self, verb: str, arguments: list[bytes], reply: Answer) -> None:
+        """Executes one store operation. Raises `Refused`, ValueError or struct.error for invalid arguments."""
+        getattr(self, f"_{verb}")(reply, *arguments)
 
     def tick(self, now_s: float) -> None:
-        """Forgets requests whose time is up; whoever asked has given up by itself."""
-        for number in [number for number, waiting in self._waiting.items() if waiting.until_s < now_s]:
-            self._forget(number)
+        """Discards blocked requests whose deadline has passed. Their clients have already timed out."""
+        for waiter_id in [waiter_id for waiter_id, waiter in self._waiters.items() if waiter.deadline_s < now_s]:
+            self._remove_waiter(waiter_id)
 
-    def _set(self, answer: Answer, *keys_and_values: bytes) -> None:
-        """Sets pairs of key and value."""
+    def _set(self, reply: Answer, *keys_and_values: bytes) -> None:
+        """Stores several values. The arguments alternate between key and value."""
         if len(keys_and_values) % 2:
             raise Refused("a key without a value")
         for key, value in zip(keys_and_values[::2], keys_and_values[1::2], strict=True):
             self._put(key, value)
-        answer([])
+        reply([])
 
-    def _get(self, answer: Answer, timeout_ms: bytes, *keys: bytes) -> None:
-        """Answers with the values of all keys, as soon as they exist."""
-        self._when_all_exist(keys, timeout_ms, lambda: answer([self._values.get(key, b"") for key in keys]))
+    def _get(self, reply: Answer, timeout_ms: bytes, *keys: bytes) -> None:
+        """Replies with the values of `keys` as soon as all of them exist."""
+        self._reply_when_present(keys, timeout_ms, lambda: reply([self._values.get(key, b"") for key in keys]))
 
-    def _wait(self, answer: Answer, timeout_ms: bytes, *keys: bytes) -> None:
-        self._when_all_exist(keys, timeout_ms, lambda: answer([]))
+    def _wait(self, reply: Answer, timeout_ms: bytes, *keys: bytes) -> None:
+        self._reply_when_present(keys, timeout_ms, lambda: reply([]))
 
-    def _check(self, answer: Answer, *keys: bytes) -> None:
-        answer([b"1" if all(key in self._values for key in keys) else b"0"])
+    def _check(self, reply: Answer, *keys: bytes) -> None:
+        reply([b"1" if all(key in self._values for key in keys) else b"0"])
 
-    def _add(self, answer: Answer, key: bytes, amount: bytes) -> None:
-        """Values that are counted up are decimal numbers, as in torch's stores."""
+    def _add(self, reply: Answer, key: bytes, amount: bytes) -> None:
+        """Increments a counter and replies with the new value. Counters are decimal strings, as in torch's stores."""
         total = b"%d" % (int(self._values.get(key, b"0")) + INT64.unpack(amount)[0])
         self._put(key, total)
-        answer([total])
+        reply([total])
 
-    def _append(self, answer: Answer, key: bytes, more: bytes) -> None:
-        self._put(key, self._values.get(key, b"") + more)
-        answer([])
+    def _append(self, reply: Answer, key: bytes, suffix: bytes) -> None:
+        self._put(key, self._values.get(key, b"") + suffix)
+        reply([])
 
-    def _compare_set(self, answer: Answer, key: bytes, expected: bytes, desired: bytes) -> None:
-        """Sets `desired` if the value is `expected`; a missing key counts as empty. Answers with the value then."""
-        present = self._values.get(key)
-        if present == expected or (present is None and not expected):
+    def _compare_set(self, reply: Answer, key: bytes, expected: bytes, desired: bytes) -> None:
+        """Sets `key` to `desired` if it holds `expected` (empty for a missing key), and replies with its value."""
+        current = self._values.get(key)
+        if current == expected or (current is None and not expected):
             self._put(key, desired)
-            present = desired
-        answer([expected if present is None else present])
+            current = desired
+        reply([expected if current is None else current])
 
-    def _delete(self, answer: Answer, key: bytes) -> None:
+    def _delete(self, reply: Answer, key: bytes) -> None:
         value = self._values.pop(key, None)
         if value is not None:
-            self._bytes -= len(key) + len(value)
-        answer([b"0" if value is None else b"1"])
+            self._total_bytes -= len(key) + len(value)
+        reply([b"0" if value is None else b"1"])
 
-    def _delete_all(self, answer: Answer, begin: bytes) -> None:
-        """Deletes all keys that begin like this."""
-        for key in [key for key in self._values if begin and key.startswith(begin)]:
-            self._bytes -= len(key) + len(self._values.pop(key))
-        answer([])
+    def _delete_all(self, reply: Answer, prefix: bytes) -> None:
+        """Deletes all keys that start with `prefix`."""
+        for key in [key for key in self._values if prefix and key.startswith(prefix)]:
+            self._total_bytes -= len(key) + len(self._values.pop(key))
+        reply([])
 
-    def _count(self, answer: Answer) -> None:
-        answer([b"%d" % len(self._values)])
+    def _count(self, reply: Answer) -> None:
+        reply([b"%d" % len(self._values)])
 
     def _put(self, key: bytes, value: bytes) -> None:
         old = self._values.get(key)
         growth = len(value) - len(old) if old is not None else len(key) + len(value)
-        if not 0 < len(key) <= MAX_KEY:
-            raise Refused(f"a key has {len(key)} bytes; 1 to {MAX_KEY} are allowed")
-        if (old is None and len(self._values) >= MAX_KEYS) or self._bytes + growth > MAX_BYTES:
-            raise Refused(f"the store is full: {len(self._values):,} keys, {self._bytes:,} bytes")
+        if not 0 < len(key) <= MAX_KEY_BYTES:
+            raise Refused(f"a key has {len(key)} bytes; 1 to {MAX_KEY_BYTES} are allowed")
+        if (old is None and len(self._values) >= MAX_KEYS) or self._total_bytes + growth > MAX_TOTAL_BYTES:
+            raise Refused(f"the store is full: {len(self._values):,} keys, {self._total_bytes:,} bytes")
         self._values[key] = value
-        self._bytes += growth
-        for number in self._waiting_for.pop(key, ()):
-            waiting = self._waiting[number]
-            waiting.missing.discard(key)
-            if not waiting.missing:
-                del self._waiting[number]
-                waiting.answer()
+        self._total_bytes += growth
+        for waiter_id in self._waiters_by_key.pop(key, ()):
+            waiter = self._waiters[waiter_id]
+            waiter.missing.discard(key)
+            if not waiter.missing:
+                del self._waiters[waiter_id]
+                waiter.reply()
 
-    def _when_all_exist(self, keys: tuple[bytes, ...], timeout_ms: bytes, answer: Callable[[], None]) -> None:
+    def _reply_when_present(self, keys: tuple[bytes, ...], timeout_ms: bytes, reply: Callable[[], None]) -> None:
         missing = {key for key in keys if key not in self._values}
         if not missing:
-            answer()
+            reply()
             return
-        if len(self._waiting) >= MAX_WAITING:
-            raise Refused(f"{len(self._waiting):,} requests wait for keys already")
-        until_s = time.monotonic() + min(int(timeout_ms) / 1000, MAX_WAIT_S)
-        self._number += 1
-        self._waiting[self._number] = _Waiting(missing, until_s, answer)
+        if len(self._waiters) >= MAX_WAITERS:
+            raise Refused(f"{len(self._waiters):,} requests are already waiting for keys")
+        deadline_s = time.monotonic() + min(int(timeout_ms) / 1000, MAX_WAIT_S)
+        self._last_waiter_id += 1
+        self._waiters[self._last_waiter_id] = _KeyWaiter(missing, deadline_s, reply)
         for key in missing:
-            self._waiting_for.setdefault(key, set()).add(self._number)
+            self._waiters_by_key.setdefault(key, set()).add(self._last_waiter_id)
 
-    def _forget(self, number: int) -> None:
-        for key in self._waiting.pop(number).missing:
-            others = self._waiting_for[key]
-            others.discard(number)
-            if not others:
-                del self._waiting_for[key]
+    def _remove_waiter(self, waiter_id: int) -> None:
+        for key in self._waiters.pop(waiter_id).missing:
+            waiter_ids = self._waiters_by_key[key]
+            waiter_ids.discard(waiter_id)
+            if not waiter_ids:
+                del self._waiters_by_key[key]

@@ -1,7 +1,7 @@
-"""Ports at which this process listens, and how they are shut without closing them.
+"""Helpers for listening TCP sockets: parsing addresses, finding listeners, and blocking new connections.
 
-A shut port drops whoever is new, as if nobody listened there; connections that exist do not notice. The system does it
-for any process (a socket filter), but only on Linux. Elsewhere ports stay open.
+Blocking attaches a BPF filter to the listening socket, which needs no privileges and does not affect established
+connections. It is only available on Linux.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ import stat
 import struct
 import sys
 
-_ATTACH_FILTER, _DETACH_FILTER = 26, 27  # as Linux numbers these options, which Python does not name
+_ATTACH_FILTER, _DETACH_FILTER = 26, 27  # Linux socket options that Python's socket module does not define
 _DROP = struct.pack("HBBI", 0x06, 0, 0, 0)  # one instruction of BPF: return 0 bytes of the packet
 
 
 def parse_address(address: str) -> tuple[str, int]:
-    """Takes HOST:PORT apart. An IPv6 address loses its brackets. Raises ValueError."""
+    """Splits `HOST:PORT` and removes the brackets around an IPv6 address. Raises ValueError if it is malformed."""
     host, _, port = address.rpartition(":")
     if not host:
         raise ValueError(f"{address!r} has no port")
@@ -27,10 +27,7 @@ def parse_address(address: str) -> tuple[str, int]:
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """Listens on the one interface that has the address `host`; with port 0 the system chooses the port.
-
-    Raises OSError.
-    """
+    """Returns a TCP socket that listens on the address `host` only. Port 0 selects a free port. Raises OSError."""
     try:
         family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
         return socket.create_server((host, port), family=family, backlog=1024)
@@ -53,23 +50,23 @@ def reopen(listener: socket.socket) -> None:
             listener.setsockopt(socket.SOL_SOCKET, _DETACH_FILTER, 0)
 
 
-def listening() -> dict[int, tuple]:
-    """Where this process listens, by the number of the file; empty where Linux's /proc is missing."""
-    found = {}
+def find_listeners() -> dict[int, tuple]:
+    """Returns the addresses of this process's listening sockets by file descriptor. Empty without Linux's /proc."""
+    listeners = {}
     with contextlib.suppress(OSError):
-        for number in map(int, os.listdir("/proc/self/fd")):
+        for descriptor in map(int, os.listdir("/proc/self/fd")):
             with contextlib.suppress(OSError):
-                if not stat.S_ISSOCK(os.fstat(number).st_mode):
+                if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
                     continue  # closing a file's twin would end all locks that this process has on the file
-                with twin(number) as same:
-                    if same.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
-                        found[number] = same.getsockname()
-    return found
+                with twin(descriptor) as candidate:
+                    if candidate.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                        listeners[descriptor] = candidate.getsockname()
+    return listeners
 
 
-def twin(number: int) -> socket.socket:
+def twin(descriptor: int) -> socket.socket:
     """The socket that has this number of a file, by a number of its own. Raises OSError if there is none."""
-    own = os.dup(number)
+    own = os.dup(descriptor)
     try:
         return socket.socket(fileno=own)
     except OSError:
@@ -77,6 +74,6 @@ def twin(number: int) -> socket.socket:
         raise
 
 
-def in_words(host: str, port: int) -> str:
-    """`host:port`, with brackets around an IPv6 address."""
+def format_address(host: str, port: int) -> str:
+    """Returns `host:port`, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -1,4 +1,4 @@
-"""The client of the store's server, and the torch.distributed store on top of it."""
+"""The client of the authenticated store server, and a `torch.distributed.Store` built on it."""
 
 from __future__ import annotations
 
@@ -17,30 +17,30 @@ from lasgd.errors import PeerError
 from lasgd.network.key_value_service import INT64
 from lasgd.network.secret import Secret
 from lasgd.network.sockets import parse_address
-from lasgd.network.store_server import HEAD, MAX_FRAME, OK
+from lasgd.network.store_server import HEAD, MAX_VALUE_BYTES, OK
 
-AGAIN_S = 1.0
-"""Interval at which an unanswered request is sent again, because its connection may have been lost."""
+RESEND_INTERVAL_S = 1.0
+"""Interval at which a request without a reply is sent again, in case its connection was lost."""
 
 POLL_INTERVAL_MS = 100
-"""Interval at which a waiting thread looks whether the client was closed."""
+"""Interval at which a waiting thread checks whether the client was closed."""
 
 
 class StoreRequestError(PeerError):
-    """The server has understood the request, and does not do it."""
+    """Raised when the store server rejects a request, for example because a value is too large."""
 
 
 class StoreClient:
-    """Asks the server at an address. Any thread may ask, many at the same time.
+    """A thread-safe client that sends requests to a `StoreServer`.
 
-    A connection carries one question at a time; each thread that asks while others wait for their answers gets another
-    one. ZeroMQ connects again by itself when the server has been away.
+    A connection carries one request at a time, so concurrent requests take separate connections from a pool. ZeroMQ
+    reconnects automatically after a server restart.
     """
 
     def __init__(self, address: str, secret: Secret, waits_for_restart: bool = True):
-        """Does not connect yet. `address` is that of StoreServer.
+        """Creates a client for the server at `address` (`host:port`). It connects on the first request.
 
-        Without `waits_for_restart`, a question fails at once when nobody listens there.
+        If `waits_for_restart` is False, a request fails immediately when the server is not listening.
         """
         import zmq
 
@@ -48,99 +48,98 @@ class StoreClient:
         self._secret, self._waits_for_restart = secret, waits_for_restart
         self._context = zmq.Context(io_threads=1)
         self._idle: list[zmq.Socket] = []
-        self._changing = threading.Lock()
+        self._lock = threading.Lock()
         self._is_closed = False
-        # Not at exit: a thread that is left behind may still use its connection then.
-        weakref.finalize(self, _end, self._context, self._idle).atexit = False
+        # Not at exit: a daemon thread may still be using its connection.
+        weakref.finalize(self, _destroy_context, self._context, self._idle).atexit = False
 
-    def request(self, verb: str, *arguments: bytes, timeout_s: float) -> list[bytes]:
-        """What the server answers.
+    def request(self, operation: str, *arguments: bytes, timeout_s: float) -> list[bytes]:
+        """Sends a request to the store server, waits for the reply and returns its results.
 
-        Raises TimeoutError if it does not answer in time, and says whether it lacks the secret or nobody is there;
-        ConnectionError if nobody listens, and nobody is expected to again; StoreRequestError if it does not do what it is
-        asked.
+        Raises TimeoutError if there is no reply in time, ConnectionError if the server is down and `waits_for_restart`
+        is False, and StoreRequestError if the server rejects the request.
         """
-        if (longest := max(map(len, arguments), default=0)) > MAX_FRAME:
-            raise StoreRequestError(f"{verb}: {longest:,} bytes at once; the store takes {MAX_FRAME:,}")
-        connection = self._take_connection()
+        if (longest := max(map(len, arguments), default=0)) > MAX_VALUE_BYTES:
+            raise StoreRequestError(
+                f"{operation}: a value has {longest:,} bytes; the store's limit is {MAX_VALUE_BYTES:,}"
+            )
+        connection = self._acquire_connection()
         is_answered = False
         try:
-            verdict, *results = self._wait_answer(connection, verb, arguments, timeout_s)
+            status, *results = self._wait_reply(connection, operation, arguments, timeout_s)
             is_answered = True
         finally:
-            self._give_back(connection, is_answered)
-        if verdict != OK:
+            self._release_connection(connection, is_answered)
+        if status != OK:
             raise StoreRequestError(
-                f"the store at {self.address} refuses {verb!r}: {results[0].decode(errors='replace')}"
+                f"the store at {self.address} rejected {operation!r}: {results[0].decode(errors='replace')}"
             )
         return results
 
     def close(self) -> None:
-        """Closes the connections; questions that are on their way get a TimeoutError. A second call does nothing."""
-        with self._changing:
+        """Closes all connections. Requests in flight raise TimeoutError. Calling it again has no effect."""
+        with self._lock:
             self._is_closed = True
             _close_all(self._idle)
 
-    def _wait_answer(self, connection: Any, verb: str, arguments: Sequence[bytes], timeout_s: float) -> list[bytes]:
+    def _wait_reply(self, connection: Any, operation: str, arguments: Sequence[bytes], timeout_s: float) -> list[bytes]:
         import zmq
 
         deadline_s = time.monotonic() + timeout_s
-        number = os.urandom(16)
+        request_id = os.urandom(16)
         was_connected = False
-        while (left_s := deadline_s - time.monotonic()) > 0 and not self._is_closed:
-            if not connection.poll(
-                _look_ms(left_s), zmq.POLLOUT
-            ):  # only when both have proved that they have the secret
-                if not self._waits_for_restart and (problem := self._unreachable()):
-                    raise ConnectionError(f"{verb}: {problem}")
+        while (remaining_s := deadline_s - time.monotonic()) > 0 and not self._is_closed:
+            if not connection.poll(_poll_timeout_ms(remaining_s), zmq.POLLOUT):  # writable only after the handshake
+                if not self._waits_for_restart and (problem := self._probe_server()):
+                    raise ConnectionError(f"{operation}: {problem}")
                 continue
             was_connected = True
-            head = HEAD.pack(number, min(int(1000 * left_s), 2**32 - 1))
-            connection.send_multipart([head, verb.encode(), *arguments])
-            again_s = time.monotonic() + AGAIN_S
-            while (left_s := min(deadline_s, again_s) - time.monotonic()) > 0 and not self._is_closed:
-                if connection.poll(_look_ms(left_s)):
-                    answered, *frames = connection.recv_multipart()
-                    if answered == number and frames:  # not the second answer to an earlier question
+            header = HEAD.pack(request_id, min(int(1000 * remaining_s), 2**32 - 1))
+            connection.send_multipart([header, operation.encode(), *arguments])
+            resend_at_s = time.monotonic() + RESEND_INTERVAL_S
+            while (remaining_s := min(deadline_s, resend_at_s) - time.monotonic()) > 0 and not self._is_closed:
+                if connection.poll(_poll_timeout_ms(remaining_s)):
+                    reply_id, *frames = connection.recv_multipart()
+                    if reply_id == request_id and frames:  # skips late replies to earlier requests
                         return frames
                 elif not connection.get(zmq.EVENTS) & zmq.POLLOUT:
                     break  # the connection is lost
-        raise TimeoutError(f"{verb}: {self._why_silent(was_connected)} within {timeout_s:g} s")
+        raise TimeoutError(f"{operation}: {self._explain_timeout(was_connected)} within {timeout_s:g} s")
 
-    def _why_silent(self, was_connected: bool) -> str:
+    def _explain_timeout(self, was_connected: bool) -> str:
         if self._is_closed:
             return f"the connection to the store at {self.address} was closed; no answer"
         if was_connected:
             return f"the store at {self.address} did not answer"
-        return self._unreachable() or (
-            f"whoever listens at {self.address} does not have this run's secret, or is no store of lasgd's "
+        return self._probe_server() or (
+            f"the server at {self.address} does not have this run's secret, or is not a lasgd store "
             "(LASGD_SECRET should be the same for all ranks); no connection"
         )
 
-    def _unreachable(self) -> str:
-        """Why nobody can be reached at the address; empty if somebody listens there."""
+    def _probe_server(self) -> str:
+        """Tries a plain TCP connection to the server. Returns an error message, or "" if the connection succeeds."""
         try:
             socket.create_connection(parse_address(self.address), timeout=1.0).close()
             return ""
         except OSError as error:
             return f"no store can be reached at {self.address} ({error.strerror or error})"
 
-    def _take_connection(self) -> Any:
+    def _acquire_connection(self) -> Any:
         import zmq
 
         from lasgd.network.authentication import CURVE_BYTES, configure_client
 
-        with self._changing:
+        with self._lock:
             if self._is_closed:
                 raise TimeoutError(f"the connection to the store at {self.address} was closed")
             if self._idle:
                 return self._idle.pop()
-            made = self._context.socket(zmq.DEALER)
-        configure_client(made, self._secret)
+            connection = self._context.socket(zmq.DEALER)
+        configure_client(connection, self._secret)
         for option, value in (
             (zmq.LINGER, 0),
             (zmq.IMMEDIATE, 1),
-            (zmq.MAXMSGSIZE, MAX_FRAME + CURVE_BYTES),
+            (zmq.MAXMSGSIZE, MAX_VALUE_BYTES + CURVE_BYTES),
             (zmq.RECONNECT_IVL, 20),
             (zmq.RECONNECT_IVL_MAX, 500),
             (zmq.CONNECT_TIMEOUT, 3000),
@@ -149,12 +148,12 @@ class StoreClient:
             (zmq.HEARTBEAT_TIMEOUT, 5000),
             (zmq.IPV6, 1),
         ):
-            made.setsockopt(option, value)
-        made.connect(f"tcp://{self.address}")
-        return made
+            connection.setsockopt(option, value)
+        connection.connect(f"tcp://{self.address}")
+        return connection
 
-    def _give_back(self, connection: Any, is_answered: bool) -> None:
-        with self._changing:
+    def _release_connection(self, connection: Any, is_answered: bool) -> None:
+        with self._lock:
             if is_answered and not self._is_closed:
                 self._idle.append(connection)
                 return
@@ -162,89 +161,88 @@ class StoreClient:
 
 
 class SharedStore(dist.Store):
-    """A store for torch.distributed whose every reader and writer has the run's secret.
+    """A `torch.distributed.Store` whose connections are encrypted and authenticated with the run's secret.
 
-    C++ code that was given the store calls these methods; keep a reference to the store for as long as it may, or torch
-    says "Not implemented".
+    Keep a Python reference to the store for as long as C++ code may use it. Otherwise torch raises "Not implemented".
     """
 
     timeout: timedelta
-    """The longest wait for an answer; torch keeps it."""
+    """The default timeout of a store operation, held by the base class."""
 
     def __init__(self, client: StoreClient, timeout_s: float = 300.0):
-        """`timeout_s` limits `get` and `wait`, unless `set_timeout` or the call says something else."""
+        """Wraps `client`. `timeout_s` is the default timeout of every store operation."""
         super().__init__()
         self.client = client
         self.set_timeout(timedelta(seconds=timeout_s))
 
     def set(self, key: str, value: str | bytes) -> None:
         """Sets the key's value."""
-        self._ask("set", key.encode(), _bytes(value))
+        self._request("set", key.encode(), _to_bytes(value))
 
     def get(self, key: str) -> bytes:
-        """The key's value, as soon as there is one."""
+        """Waits until `key` exists and returns its value."""
         return self.multi_get([key])[0]
 
     def multi_get(self, keys: list[str]) -> list[bytes]:
-        """The values of all keys, as soon as all exist."""
-        return self._ask_in_time("get", keys, self.timeout.total_seconds())
+        """Waits until all `keys` exist and returns their values."""
+        return self._wait_for_keys("get", keys, self.timeout.total_seconds())
 
     def multi_set(self, keys: list[str], values: Sequence[str | bytes]) -> None:
-        """Sets many values at once."""
+        """Sets the values of several keys in one request."""
         pairs = zip(keys, values, strict=True)
-        self._ask("set", *(part for key, value in pairs for part in (key.encode(), _bytes(value))))
+        self._request("set", *(field for key, value in pairs for field in (key.encode(), _to_bytes(value))))
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
         """Returns as soon as all keys exist. Raises TimeoutError."""
-        self._ask_in_time("wait", keys, (self.timeout if timeout is None else timeout).total_seconds())
+        self._wait_for_keys("wait", keys, (self.timeout if timeout is None else timeout).total_seconds())
 
     def check(self, keys: list[str]) -> bool:
-        """Whether all keys exist."""
-        return self._ask("check", *map(str.encode, keys)) == [b"1"]
+        """Returns whether all `keys` exist, without waiting for them."""
+        return self._request("check", *map(str.encode, keys)) == [b"1"]
 
     def add(self, key: str, value: int) -> int:
-        """Adds `value` to the number that the key holds, zero at first, and returns the sum."""
-        return int(self._ask("add", key.encode(), INT64.pack(value))[0])
+        """Adds `value` to the counter at `key`, which starts at zero, and returns the sum."""
+        return int(self._request("add", key.encode(), INT64.pack(value))[0])
 
     def append(self, key: str, value: str | bytes) -> None:
         """Adds bytes to the end of the key's value."""
-        self._ask("append", key.encode(), _bytes(value))
+        self._request("append", key.encode(), _to_bytes(value))
 
     def compare_set(self, key: str, expected_value: str | bytes, desired_value: str | bytes) -> bytes:
-        """Sets the desired value if the key has the expected one; if that is empty, also if there is no such key.
+        """Atomically sets `key` to `desired_value` if it holds `expected_value`, and returns the resulting value.
 
-        Returns the value that the key then has.
+        An empty `expected_value` also matches a missing key.
         """
-        return self._ask("compare_set", key.encode(), _bytes(expected_value), _bytes(desired_value))[0]
+        return self._request("compare_set", key.encode(), _to_bytes(expected_value), _to_bytes(desired_value))[0]
 
     def delete_key(self, key: str) -> bool:
-        """Forgets the key; returns whether there was one."""
-        return self._ask("delete", key.encode()) == [b"1"]
+        """Deletes `key` and returns whether it existed."""
+        return self._request("delete", key.encode()) == [b"1"]
 
     def num_keys(self) -> int:
-        """How many keys there are."""
-        return int(self._ask("count")[0])
+        """Returns the number of keys in the store."""
+        return int(self._request("count")[0])
 
     def clone(self) -> SharedStore:
-        """The same store, which any thread may use."""
+        """Returns this store itself. It is thread-safe, so no copy is needed."""
         return self
 
     def has_extended_api(self) -> bool:
-        """Gloo then sets and gets many values at once."""
+        """Returns True, so that Gloo uses `multi_get` and `multi_set`."""
         return True
 
     deleteKey, getNumKeys = delete_key, num_keys  # the names by which C++ calls them
 
-    def _ask(self, verb: str, *arguments: bytes) -> list[bytes]:
-        return self.client.request(verb, *arguments, timeout_s=self.timeout.total_seconds())
+    def _request(self, operation: str, *arguments: bytes) -> list[bytes]:
+        return self.client.request(operation, *arguments, timeout_s=self.timeout.total_seconds())
 
-    def _ask_in_time(self, verb: str, keys: list[str], timeout_s: float) -> list[bytes]:
+    def _wait_for_keys(self, operation: str, keys: list[str], timeout_s: float) -> list[bytes]:
         timeout_ms = b"%d" % int(1000 * timeout_s)
-        return self.client.request(verb, timeout_ms, *map(str.encode, keys), timeout_s=timeout_s)
+        return self.client.request(operation, timeout_ms, *map(str.encode, keys), timeout_s=timeout_s)
 
 
-def _end(context: Any, idle: list[Any]) -> None:
-    _close_all(idle)  # the context would wait for a connection that is collected together with it
+def _destroy_context(context: Any, idle: list[Any]) -> None:
+    _close_all(idle)  # otherwise the context waits for sockets that are garbage-collected together with it
     context.destroy(0)
 
 
@@ -253,9 +251,9 @@ def _close_all(idle: list[Any]) -> None:
         idle.pop().close(0)
 
 
-def _look_ms(left_s: float) -> int:
-    return max(1, min(POLL_INTERVAL_MS, int(1000 * left_s)))
+def _poll_timeout_ms(remaining_s: float) -> int:
+    return max(1, min(POLL_INTERVAL_MS, int(1000 * remaining_s)))
 
 
-def _bytes(value: str | bytes) -> bytes:
+def _to_bytes(value: str | bytes) -> bytes:
     return value.encode() if isinstance(value, str) else bytes(value)

@@ -1,8 +1,8 @@
-"""The server through which ranks find each other and tell each other things: keys and values, and further services.
+"""The authenticated ZeroMQ server that hosts the ranks' key-value store and other services, such as membership.
 
-A request has the frames HEAD, verb, arguments; its answer has the request's id, OK or NO, and results or a reason. An
-answer may be sent long after the request. Who loses the connection sends the request again, with the same id: the
-server then does nothing twice.
+A request consists of a header, an operation name and arguments. A reply consists of the request ID, a status, and the
+results or an error message. It may be sent long after the request. A client that loses its connection resends the
+request with the same ID, which the server uses to avoid executing it twice.
 """
 
 from __future__ import annotations
@@ -19,90 +19,91 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from lasgd.errors import ConfigurationError
-from lasgd.network import sockets as port
+from lasgd.network import sockets
 from lasgd.network.key_value_service import Answer, KeyValueService, Refused
 from lasgd.network.secret import Secret
 
 HEAD = struct.Struct("<16sI")
-"""The request's id, and the milliseconds after which nobody waits for its answer any more."""
-OK, NO = b"ok", b"no"
+"""The header of a request: its ID and the client's timeout in milliseconds."""
+OK, REJECTED = b"ok", b"no"
 
-MAX_FRAME = 2**24
-"""Bytes. ZeroMQ closes a connection that announces more, before it makes room for it."""
-MAX_FRAMES = 2**16
-"""Frames of one request."""
-MAX_UNANSWERED = 2**16
-"""Requests that are not answered yet."""
-MOST_REMEMBERED, LONGEST_REMEMBERED = 2**12, 2**10
-"""Answers that are kept for who asks again, and the bytes of the longest one that is kept."""
+MAX_VALUE_BYTES = 2**24
+"""Maximum size of one argument of a request."""
+MAX_FIELDS = 2**16
+"""Maximum number of fields (header, operation and arguments) in a request."""
+MAX_PENDING_REQUESTS = 2**16
+"""Maximum number of requests that are waiting for a reply."""
+MAX_CACHED_REPLIES, MAX_CACHED_REPLY_BYTES = 2**12, 2**10
+"""Limits of the cache that serves resent requests: the number of replies, and the size of one reply."""
 
 TICK_MS = 50
-LAZY_TICK_MS = 1000
-"""Interval of ticks if there are only keys and values."""
+SLOW_TICK_MS = 1000
+"""Interval between calls of `Service.tick` when the server hosts only the key-value store."""
 
 
 class Service(Protocol):
-    """Something that answers requests on the server's thread, and so must never wait."""
+    """A request handler hosted by a `StoreServer`. It runs on the server thread and must never block."""
 
     verbs: Collection[str]
-    """The requests that it answers; no two services of a server have a verb in common."""
+    """The names of the operations that the service handles. They must be unique within a server."""
 
-    def asked(self, verb: str, arguments: list[bytes], answer: Answer) -> None:
-        """Meets a request. `answer` is to be called once, here or later on the same thread.
+    def asked(self, operation: str, arguments: list[bytes], reply: Answer, /) -> None:
+        """Handles a request. The service must call `reply` once, either now or later on the server thread.
 
-        If this raises an error, whoever asked is told its text instead.
+        If this method raises an exception, the client receives its message instead.
         """
         ...
 
     def tick(self, now_s: float) -> None:
-        """Is called at least every 50 ms, with the seconds of time.monotonic()."""
+        """Performs periodic work such as expiring requests. Called at least every 50 ms with `time.monotonic()`."""
         ...
 
 
 @dataclass
-class _Unanswered:
+class _PendingRequest:
     route: bytes
-    until_s: float
+    deadline_s: float
 
 
 class StoreServer:
-    """Listens at one address for whoever has the secret, on a thread of its own, until it is closed."""
+    """Serves the key-value store and additional services to authenticated clients, on a background thread."""
 
     def __init__(
         self,
         host: str,
-        port_number: int,
+        port: int,
         secret: Secret,
         services: Sequence[Service] = (),
         listener: socket.socket | None = None,
     ):
-        """Listens on the one interface that has the address `host`; with port 0 the system chooses the port.
+        """Starts the server on the address `host` only. Port 0 selects a free port.
 
-        A `listener` listens there already, and is taken over. Raises ConfigurationError if the address cannot be used.
+        If `listener` is given, the server takes ownership of that socket instead of creating one. Raises
+        ConfigurationError if the address cannot be used.
         """
         import zmq
 
         from lasgd.network.authentication import CURVE_BYTES, CurveAuthenticator
 
         try:
-            listener = listener or port.listen(host, port_number)
+            listener = listener or sockets.listen(host, port)
         except OSError as error:
-            where, reason = port.in_words(host, port_number), error.strerror or error
-            raise ConfigurationError(f"the store cannot listen at {where}: {reason}") from error
-        self.address = port.in_words(*listener.getsockname()[:2])
-        """`host:port`, for StoreClient."""
+            address, reason = sockets.format_address(host, port), error.strerror or error
+            raise ConfigurationError(f"the store cannot listen at {address}: {reason}") from error
+        self.address = sockets.format_address(*listener.getsockname()[:2])
+        """The `host:port` that clients connect to."""
         self._services: list[Service] = [KeyValueService(), *services]
-        self._by_verb = {verb.encode(): service for service in self._services for verb in service.verbs}
-        self._tick_ms = TICK_MS if services else LAZY_TICK_MS
-        self._unanswered: dict[bytes, _Unanswered] = {}
-        self._remembered: OrderedDict[bytes, tuple[bytes, list[bytes] | None]] = OrderedDict()  # route and short answer
-        self._complaints = 0
+        self._handlers = {operation.encode(): service for service in self._services for operation in service.verbs}
+        self._tick_ms = TICK_MS if services else SLOW_TICK_MS
+        self._pending: dict[bytes, _PendingRequest] = {}
+        self._reply_cache: OrderedDict[bytes, tuple[bytes, list[bytes] | None]] = OrderedDict()  # route, small reply
+        self._error_count = 0
         self._context = zmq.Context(io_threads=1)
         self._authenticator = CurveAuthenticator(self._context, secret)
         self._router = self._context.socket(zmq.ROUTER)
         for option, value in (
             (zmq.LINGER, 200),
-            (zmq.MAXMSGSIZE, MAX_FRAME + CURVE_BYTES),
+            (zmq.MAXMSGSIZE, MAX_VALUE_BYTES + CURVE_BYTES),
             (zmq.RCVHWM, 100),
             (zmq.SNDHWM, 1000),
             (zmq.HEARTBEAT_IVL, 5000),
@@ -110,17 +111,17 @@ class StoreServer:
             (zmq.IPV6, 1),
         ):
             self._router.setsockopt(option, value)
-        self._authenticator.open(self._router, listener)
-        self._authenticator.begin()
-        self._bell, self._bell_rope = socket.socketpair()
+        self._authenticator.bind(self._router, listener)
+        self._authenticator.start()
+        self._wakeup_reader, self._wakeup_writer = socket.socketpair()
         self._thread = threading.Thread(target=self._serve, name="lasgd-store", daemon=True)
-        self._closing = threading.Lock()
+        self._close_lock = threading.Lock()
         self._thread.start()
 
     def close(self) -> None:
-        """Stops to listen, and waits until the thread has ended; a second call does nothing."""
-        with self._closing:
-            self._bell_rope.close()
+        """Stops the server and joins its thread. Calling it again has no effect."""
+        with self._close_lock:
+            self._wakeup_writer.close()
             self._thread.join()
 
     def __enter__(self) -> StoreServer:
@@ -133,81 +134,81 @@ class StoreServer:
         import zmq
 
         poller = zmq.Poller()
-        for polled in (self._router, self._bell):
-            poller.register(polled, zmq.POLLIN)
-        ticked_s = time.monotonic()
+        for source in (self._router, self._wakeup_reader):
+            poller.register(source, zmq.POLLIN)
+        last_tick_s = time.monotonic()
         while True:
             ready = dict(poller.poll(self._tick_ms))
-            if self._bell.fileno() in ready:
+            if self._wakeup_reader.fileno() in ready:
                 break
             if self._router in ready:
-                self._survive(self._take_request)
+                self._call_guarded(self._handle_request)
             now_s = time.monotonic()
-            if now_s - ticked_s >= self._tick_ms / 2000:
-                ticked_s = now_s
+            if now_s - last_tick_s >= self._tick_ms / 2000:
+                last_tick_s = now_s
                 self._tick(now_s)
-        self._bell.close()
+        self._wakeup_reader.close()
         self._router.close()
         self._context.term()
 
     def _tick(self, now_s: float) -> None:
         for service in self._services:
-            self._survive(lambda service=service: service.tick(now_s))
-        for number in [number for number, open_ in self._unanswered.items() if open_.until_s < now_s]:
-            del self._unanswered[number]
+            self._call_guarded(lambda service=service: service.tick(now_s))
+        for request_id in [request_id for request_id, request in self._pending.items() if request.deadline_s < now_s]:
+            del self._pending[request_id]
 
-    def _survive(self, action: Callable[[], None]) -> None:
-        """Shows an error that nobody expected, up to ten times, and goes on: other ranks need the server."""
+    def _call_guarded(self, action: Callable[[], None]) -> None:
+        """Calls `action` and suppresses exceptions to keep the server running. The first ten are printed."""
         try:
             action()
         except Exception:
-            self._complaints += 1
-            if self._complaints <= 10:
-                print(f"lasgd: the store's server goes on after an error:\n{traceback.format_exc()}", file=sys.stderr)
+            self._error_count += 1
+            if self._error_count <= 10:
+                print(f"lasgd: the store server continues after an error:\n{traceback.format_exc()}", file=sys.stderr)
 
-    def _take_request(self) -> None:
+    def _handle_request(self) -> None:
         import zmq
 
-        route, *frames = self._router.recv_multipart(zmq.NOBLOCK)
-        if not 2 <= len(frames) <= MAX_FRAMES or len(frames[0]) != HEAD.size:
-            return  # not from a StoreClient: there is no id to answer to
-        number, timeout_ms = HEAD.unpack(frames[0])
-        if number in self._unanswered:
-            self._unanswered[number].route = route  # asked again, over a new connection
+        route, *fields = self._router.recv_multipart(zmq.NOBLOCK)
+        if not 2 <= len(fields) <= MAX_FIELDS or len(fields[0]) != HEAD.size:
+            return  # malformed: there is no request ID to reply to
+        request_id, timeout_ms = HEAD.unpack(fields[0])
+        if request_id in self._pending:
+            self._pending[request_id].route = route  # resent, possibly over a new connection
             return
-        answered_by, frames_before = self._remembered.get(number, (b"", None))
-        if answered_by == route:
-            return  # a large answer is still on its way
-        if frames_before is not None:
-            self._send(route, number, frames_before)
+        cached_route, cached_reply = self._reply_cache.get(request_id, (b"", None))
+        if cached_route == route:
+            return  # the reply is still in flight on this connection
+        if cached_reply is not None:
+            self._send(route, request_id, cached_reply)
             return
-        if len(self._unanswered) >= MAX_UNANSWERED:
-            self._send(route, number, [NO, b"%d requests wait for answers already" % len(self._unanswered)])
+        if len(self._pending) >= MAX_PENDING_REQUESTS:
+            self._send(route, request_id, [REJECTED, b"%d requests are already pending" % len(self._pending)])
             return
-        self._unanswered[number] = _Unanswered(route, time.monotonic() + timeout_ms / 1000)
-        verb, arguments = frames[1], frames[2:]
-        service = self._by_verb.get(verb)
+        self._pending[request_id] = _PendingRequest(route, time.monotonic() + timeout_ms / 1000)
+        operation, arguments = fields[1], fields[2:]
+        service = self._handlers.get(operation)
         if service is None:
-            self._answer(number, [NO, b"nobody here knows the verb " + repr(verb[:40]).encode()])
+            self._reply(request_id, [REJECTED, b"unknown operation " + repr(operation[:40]).encode()])
             return
         try:
-            service.asked(verb.decode(), arguments, lambda results: self._answer(number, [OK, *results]))
-        except Refused as refusal:
-            self._answer(number, [NO, str(refusal).encode()])
-        except Exception as error:  # whatever has arrived, the others need the server
-            self._answer(number, [NO, f"{type(error).__name__}: {error}".encode()[:1000]])
+            service.asked(operation.decode(), arguments, lambda results: self._reply(request_id, [OK, *results]))
+        except Refused as error:
+            self._reply(request_id, [REJECTED, str(error).encode()])
+        except Exception as error:  # a malformed request must not stop the server
+            self._reply(request_id, [REJECTED, f"{type(error).__name__}: {error}".encode()[:1000]])
 
-    def _answer(self, number: bytes, frames: list[bytes]) -> None:
-        """Answers a request, unless it has been answered or nobody waits any more."""
-        asked = self._unanswered.pop(number, None)
-        if asked is None:
+    def _reply(self, request_id: bytes, fields: list[bytes]) -> None:
+        """Sends and caches the reply to a request, unless the request has expired or already has a reply."""
+        request = self._pending.pop(request_id, None)
+        if request is None:
             return
-        is_short = sum(map(len, frames)) <= LONGEST_REMEMBERED  # longer ones only tell values, and can be made again
-        self._remembered[number] = asked.route, frames if is_short else None
-        if len(self._remembered) > MOST_REMEMBERED:
-            self._remembered.popitem(last=False)
-        self._send(asked.route, number, frames)
+        is_small = sum(map(len, fields)) <= MAX_CACHED_REPLY_BYTES  # large replies are reads, safe to repeat
+        self._reply_cache[request_id] = request.route, fields if is_small else None
+        if len(self._reply_cache) > MAX_CACHED_REPLIES:
+            self._reply_cache.popitem(last=False)
+        self._send(request.route, request_id, fields)
 
-    def _send(self, route: bytes, number: bytes, frames: list[bytes]) -> None:
-        """Sends an answer. ZeroMQ drops it if the connection has ended, or if its reader is too slow."""
-        self._router.send_multipart([route, number, *frames])
+    def _send(self, route: bytes, request_id: bytes, fields: list[bytes]) -> None:
+        """Sends a reply to a client. ZeroMQ drops it if the client has disconnected or reads too slowly."""
+        self._router.send_multipart([route, request_id, *fields])

@@ -1,11 +1,12 @@
-"""Which ranks cannot connect to each other, though all reach the store. Asked before Gloo connects them.
+"""Checks that every pair of ranks can open a TCP connection, before Gloo tries to connect them.
 
-Gloo must not find out by itself: it takes long, and if a connection is made when nobody waits for it any more, the
-process crashes.
+Gloo itself takes a long time to detect an unreachable peer, and it crashes the process if a connection completes after
+the wait for it has timed out.
 """
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import json
 import selectors
@@ -13,47 +14,42 @@ import socket
 import time
 from collections.abc import Callable, Sequence
 
-CONNECT_S = 2.5
-"""Longest wait for a connection. The system sends what is lost again after a second."""
+CONNECT_TIMEOUT_S = 2.5
+"""Timeout of a connection attempt. It allows for the kernel's retransmission of a lost packet after one second."""
 
 
 def wait_unreachable_pairs(
     exchange: Callable[[str, bytes], list[bytes]], rank: int, address: str
 ) -> list[tuple[int, int]]:
-    """The pairs of ranks of which one cannot connect to the other; the same on all ranks, which all call this.
+    """Returns the pairs of ranks that cannot connect to each other. This is a collective call.
 
-    `exchange` takes a topic and a value, and returns every rank's value. The others reach this rank at `address`.
+    `exchange(topic, value)` all-gathers a value through the store. `address` is this rank's IP address.
     """
-    with socket.create_server((address, 0), family=_family(address), backlog=1024) as port:
-        places = exchange("open", f"{address} {port.getsockname()[1]}".encode())
-        told = exchange("unreached", json.dumps(_unreached(places, rank)).encode())
-    return sorted({(min(one, other), max(one, other)) for one, text in enumerate(told) for other in json.loads(text)})
+    with socket.create_server((address, 0), family=_family(address), backlog=1024) as listener:
+        endpoints = exchange("open", f"{address} {listener.getsockname()[1]}".encode())
+        reports = exchange("unreached", json.dumps(_probe_peers(endpoints, rank)).encode())
+    return sorted(
+        {(min(source, peer), max(source, peer)) for source, report in enumerate(reports) for peer in json.loads(report)}
+    )
 
 
-def _unreached(places: Sequence[bytes], rank: int) -> list[int]:
-    end_s, left = time.monotonic() + CONNECT_S, {other for other in range(len(places)) if other != rank}
-    with selectors.DefaultSelector() as selector:
-        for other in left:
-            host, port = places[other].decode().split()
-            visitor = socket.socket(_family(host), socket.SOCK_STREAM)
-            visitor.setblocking(False)
-            if visitor.connect_ex((host, int(port))) in (0, errno.EINPROGRESS):
-                selector.register(visitor, selectors.EVENT_WRITE, other)
-            else:  # there is no way to that host
-                visitor.close()
-        waiting = {key.data for key in selector.get_map().values()}
-        while waiting and (ready := selector.select(max(0.0, end_s - time.monotonic()))):
+def _probe_peers(endpoints: Sequence[bytes], rank: int) -> list[int]:
+    """Connects to all other ranks concurrently and returns those for which the attempt fails or times out."""
+    deadline_s, unreachable = time.monotonic() + CONNECT_TIMEOUT_S, set(range(len(endpoints))) - {rank}
+    with selectors.DefaultSelector() as selector, contextlib.ExitStack() as stack:
+        for peer in unreachable:
+            host, port = endpoints[peer].decode().split()
+            probe = stack.enter_context(socket.socket(_family(host), socket.SOCK_STREAM))
+            probe.setblocking(False)
+            if probe.connect_ex((host, int(port))) in (0, errno.EINPROGRESS):
+                selector.register(probe, selectors.EVENT_WRITE, (peer, probe))
+        while selector.get_map() and (ready := selector.select(max(0.0, deadline_s - time.monotonic()))):
             for key, _ in ready:
-                assert isinstance(key.fileobj, socket.socket)
-                waiting.remove(key.data)
-                if not key.fileobj.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
-                    left.remove(key.data)
-                selector.unregister(key.fileobj)
-                key.fileobj.close()
-        for key in list(selector.get_map().values()):
-            assert isinstance(key.fileobj, socket.socket)
-            key.fileobj.close()
-    return sorted(left)
+                peer, probe = key.data
+                selector.unregister(probe)
+                if not probe.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                    unreachable.remove(peer)
+    return sorted(unreachable)
 
 
 def _family(address: str) -> socket.AddressFamily:

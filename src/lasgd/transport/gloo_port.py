@@ -24,10 +24,10 @@ def listen(address: str | None, interfaces: list[str], each: int = 1) -> tuple[l
     There are `each` devices for the address, or for each interface.
     """
     with _making:  # or a port of another thread's device would be taken for one of these
-        before = port.listening()
+        before = port.find_listeners()
         places = [{"interface": name} for name in interfaces] if address is None else [{"hostname": address}]
         devices = [dist.ProcessGroupGloo.create_device(**place) for place in places for _ in range(each)]
-        made = port.listening().items() - before.items()
+        made = port.find_listeners().items() - before.items()
 
     def shut() -> None:
         if len(made) == len(devices):  # else somebody else has begun to listen meanwhile, and nobody knows who

@@ -1,4 +1,4 @@
-"""Groups for tests, all in one process: a collective ends when the test says so, and as the test says.
+"""An in-process fake transport for tests, in which the test controls when and how each collective completes.
 
     network = ScriptedNetwork(world_size=3)
     groups = [network.group(rank) for rank in range(3)]      one for each thread
@@ -25,7 +25,7 @@ from lasgd.transport.cost import pieces_bytes_sent, ring_bytes_sent
 
 
 class ScriptedNetwork:
-    """Connects `world_size` scripted groups."""
+    """A fake network between `world_size` threads, whose collectives a test completes or fails explicitly."""
 
     def __init__(self, world_size: int, deliver_at_once: bool = False):
         self.world_size = world_size
@@ -33,17 +33,17 @@ class ScriptedNetwork:
         self.collectives = 0
         """Number of finished collectives, failed ones included."""
         self.reasons: dict[int, str] = {}
-        """Why ranks have left, by rank."""
+        """The reason that each rank gave when it left the group."""
         self._changed = threading.Condition()
         self._joined: dict[int, Any] = {}
-        self._heard: set[int] = set()  # the ranks that joined the present collective, even if they gave up since
+        self._arrived: set[int] = set()  # ranks that joined the current collective, even if they timed out
         self._result: Any = None
         self._error: Exception | None = None
-        self._left: set[int] = set()
-        self._letters: dict[tuple[int, int], list[P2PMessage]] = {}  # by rank and box, in the order of sending
+        self._departed: set[int] = set()
+        self._queues: dict[tuple[int, int], list[P2PMessage]] = {}  # FIFO queues by rank and channel
 
     def group(self, rank: int) -> ScriptedTransport:
-        """The group of all ranks, as `rank` sees it."""
+        """Returns the transport through which `rank` uses this fake network."""
         return ScriptedTransport(self, rank)
 
     def wait_joined(self, timeout_s: float = 10.0) -> None:
@@ -59,7 +59,7 @@ class ScriptedNetwork:
             self._finish(None)
 
     def fail(self, error: Exception) -> None:
-        """Lets the present collective fail, on all ranks that have joined it."""
+        """Makes the current collective raise `error` on all ranks that have joined it."""
         with self._changed:
             self._finish(error)
 
@@ -69,77 +69,81 @@ class ScriptedNetwork:
             _, combine, _ = next(iter(self._joined.values()))
             self._result = combine({rank: value for rank, (_, _, value) in sorted(self._joined.items())})
         self._joined.clear()
-        self._heard.clear()
+        self._arrived.clear()
         self.collectives += 1
         self._changed.notify_all()
 
-    def _wait_collective(self, rank: int, what: str, combine: Callable, value: Any, timeout_s: float) -> Any:
+    def _wait_collective(self, rank: int, operation: str, combine: Callable, value: Any, timeout_s: float) -> Any:
         with self._changed:
-            number = self.collectives
-            others = {there for there, _, _ in self._joined.values()} - {what}
+            index = self.collectives
+            others = {name for name, _, _ in self._joined.values()} - {operation}
             if others:
-                raise PeerError(f"rank {rank} is in {what!r}, others are in {sorted(others)}: collectives out of order")
-            self._joined[rank] = (what, combine, value)
-            self._heard.add(rank)
+                raise PeerError(
+                    f"rank {rank} is in {operation!r}, others are in {sorted(others)}: collectives out of order"
+                )
+            self._joined[rank] = (operation, combine, value)
+            self._arrived.add(rank)
             self._changed.notify_all()
             if self.deliver_at_once and len(self._joined) == self.world_size:
                 self._finish(None)
             deadline_s = time.monotonic() + timeout_s
-            while self.collectives == number:
-                left = deadline_s - time.monotonic()
-                if left <= 0 or self._left:
-                    silent = sorted(set(range(self.world_size)) - self._heard)
+            while self.collectives == index:
+                remaining_s = deadline_s - time.monotonic()
+                if remaining_s <= 0 or self._departed:
+                    silent = sorted(set(range(self.world_size)) - self._arrived)
                     self._joined.pop(rank, None)
-                    why = "".join(f" Rank {r} left: {text}." for r, text in sorted(self.reasons.items()))
-                    raise PeerError(f"{what} not finished (scripted network). Silent: {silent}.{why}")
-                self._changed.wait(left)
+                    reasons = "".join(f" Rank {r} left: {text}." for r, text in sorted(self.reasons.items()))
+                    raise PeerError(f"{operation} not finished (scripted network). Silent: {silent}.{reasons}")
+                self._changed.wait(remaining_s)
             if self._error is not None:
                 raise self._error
             return self._result
 
     def _leave(self, rank: int, reason: str | None) -> None:
         with self._changed:
-            self._left.add(rank)
+            self._departed.add(rank)
             if reason:
                 self.reasons[rank] = reason
             self._changed.notify_all()
 
 
 class ScriptedP2PTransport:
-    """One rank's boxes in a ScriptedNetwork. Letters arrive at once."""
+    """A fake point-to-point transport for tests, which delivers messages immediately within one process."""
 
     def __init__(self, network: ScriptedNetwork, rank: int):
         self.bytes_sent = 0
-        self._rank, self._letters, self._changed = rank, network._letters, network._changed
+        self._rank, self._queues, self._changed = rank, network._queues, network._changed
 
-    def send(self, peer: int, box: int, values: Tensor | None, weight: float, note: int, due_s: float = 0.0) -> None:
-        """Puts a letter into the other rank's box."""
+    def send(
+        self, peer: int, channel: int, values: Tensor | None, weight: float, note: int, due_s: float = 0.0
+    ) -> None:
+        """Appends a message with a copy of `values` to the queue of rank `peer`."""
         if peer != self._rank and values is not None:
             self.bytes_sent += values.nbytes
         copy = None if values is None else values.clone()
         with self._changed:
-            self._letters.setdefault((peer, box), []).append(P2PMessage(self._rank, copy, weight, note, due_s))
+            self._queues.setdefault((peer, channel), []).append(P2PMessage(self._rank, copy, weight, note, due_s))
             self._changed.notify_all()
 
-    def wait_receive(self, box: int, peer: int | None, timeout_s: float) -> P2PMessage | None:
-        """Takes the next letter out of this rank's box; None after the time-out."""
+    def wait_receive(self, channel: int, peer: int | None, timeout_s: float) -> P2PMessage | None:
+        """Returns the next message on `channel` from rank `peer` (any rank if None), or None after the timeout."""
 
-        def found() -> P2PMessage | None:
-            letters = self._letters.get((self._rank, box), [])
-            first = next((letter for letter in letters if peer in (None, letter.source)), None)
+        def pop_message() -> P2PMessage | None:
+            queue = self._queues.get((self._rank, channel), [])
+            first = next((message for message in queue if peer in (None, message.source)), None)
             if first is not None:
-                letters.remove(first)
+                queue.remove(first)
             return first
 
         with self._changed:
-            return self._changed.wait_for(found, timeout_s)
+            return self._changed.wait_for(pop_message, timeout_s)
 
     def leave(self) -> None:
         """Does nothing, because there is no connection to close."""
 
 
 class ScriptedTransport:
-    """The group of all ranks in a ScriptedNetwork, seen from one of them."""
+    """One rank's fake transport for tests. Its collectives block until the `ScriptedNetwork` completes them."""
 
     def __init__(self, network: ScriptedNetwork, rank: int):
         self.rank = rank
@@ -151,11 +155,11 @@ class ScriptedTransport:
     def wait_all_reduce(self, header: Tensor, vector: Tensor, timeout_s: float) -> tuple[float, float]:
         """Sums header and vector over all ranks, in place and in the order of ranks."""
 
-        def totals(values: dict[int, tuple[Tensor, Tensor]]) -> list:
+        def sum_tensors(values: dict[int, tuple[Tensor, Tensor]]) -> list:
             return [sum(tensors) for tensors in zip(*values.values(), strict=True)]
 
-        what = f"all-reduce of {vector.numel()} elements"
-        sums = self._wait(what, totals, (header.clone(), vector.clone()), timeout_s)
+        operation = f"all-reduce of {vector.numel()} elements"
+        sums = self._wait(operation, sum_tensors, (header.clone(), vector.clone()), timeout_s)
         header.copy_(sums[0])
         vector.copy_(sums[1])
         self.bytes_sent += ring_bytes_sent(vector.nbytes + header.nbytes, self.world_size)
@@ -167,11 +171,11 @@ class ScriptedTransport:
     ) -> tuple[float, float]:
         """Sends one piece to each rank, receives one from each, and sums the header."""
 
-        def exchanged(values: dict[int, tuple[Tensor, Tensor]]) -> tuple:
+        def combine(values: dict[int, tuple[Tensor, Tensor]]) -> tuple:
             return sum(header for header, _ in values.values()), torch.stack([rows for _, rows in values.values()])
 
-        what = f"all-to-all of {pieces.numel()} bytes"
-        total, rows = self._wait(what, exchanged, (header.clone(), pieces.clone()), timeout_s)
+        operation = f"all-to-all of {pieces.numel()} bytes"
+        total, rows = self._wait(operation, combine, (header.clone(), pieces.clone()), timeout_s)
         header.copy_(total)
         received.copy_(rows[:, self.rank])
         self.bytes_sent += ring_bytes_sent(header.nbytes, self.world_size)
@@ -180,9 +184,11 @@ class ScriptedTransport:
         return now_s, now_s
 
     def wait_all_gather(self, piece: Tensor, received: Tensor, timeout_s: float) -> float:
-        """Brings every rank's piece to all ranks."""
-        what = f"all-gather of {received.numel()} bytes"
-        received.copy_(self._wait(what, lambda values: torch.stack(list(values.values())), piece.clone(), timeout_s))
+        """Gathers one tensor from every rank into `received` and returns the completion time."""
+        operation = f"all-gather of {received.numel()} bytes"
+        received.copy_(
+            self._wait(operation, lambda values: torch.stack(list(values.values())), piece.clone(), timeout_s)
+        )
         self.bytes_sent += pieces_bytes_sent(received.nbytes, self.world_size)
         return time.monotonic()
 
@@ -191,11 +197,11 @@ class ScriptedTransport:
         tensor.copy_(self._wait("broadcast", lambda values: values[source], tensor.clone(), timeout_s))
 
     def wait_exchange(self, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
-        """Tells every rank's value to all ranks."""
+        """All-gathers one byte string per rank and returns them in rank order."""
         return list(self._wait(topic, lambda values: values.values(), value, timeout_s))
 
     def wait_p2p(self, timeout_s: float) -> ScriptedP2PTransport:
-        """Opens this rank's boxes."""
+        """Returns this rank's point-to-point transport."""
         return ScriptedP2PTransport(self._network, self.rank)
 
     def publish(self, topic: str, value: bytes, timeout_s: float) -> NoReturn:
@@ -214,5 +220,5 @@ class ScriptedTransport:
         """Leaves the group, so that collectives without this rank fail."""
         self._network._leave(self.rank, reason)
 
-    def _wait(self, what: str, combine: Callable, value: Any, timeout_s: float) -> Any:
-        return self._network._wait_collective(self.rank, what, combine, value, timeout_s)
+    def _wait(self, operation: str, combine: Callable, value: Any, timeout_s: float) -> Any:
+        return self._network._wait_collective(self.rank, operation, combine, value, timeout_s)

@@ -1,9 +1,8 @@
-"""Letters between ranks over ZeroMQ: each box is a socket that all other ranks push into.
+"""Point-to-point messages between ranks over ZeroMQ. Each channel of a rank is a PULL socket that its peers push to.
 
-ZeroMQ connects the ranks, queues letters and takes turns among the senders. Whether a rank is still alive is for the
-group to find out, not for the mail. A letter has a head and the bytes of its values, in frames of a limited size, and
-nothing is unpickled. Each rank has a secret for its boxes, which it tells the others through the group's store. Whoever
-lacks it gets no letter in, and no byte of a letter can be changed on its way.
+ZeroMQ handles connecting, queueing and fairness between senders. This module does not detect failed ranks. A message
+consists of a fixed header and the raw tensor bytes in frames of limited size, so nothing is unpickled. Messages are
+encrypted and authenticated with a secret that the receiving rank generates and publishes through the group's store.
 """
 
 from __future__ import annotations
@@ -22,26 +21,26 @@ import zmq
 from torch import Tensor
 
 from lasgd.errors import PeerError
-from lasgd.network import sockets as port
+from lasgd.network import sockets
 from lasgd.network.authentication import CURVE_BYTES, CurveAuthenticator, configure_client
 from lasgd.network.secret import Secret
 from lasgd.transport.base import P2PMessage
 
-BOXES = 2
-"""Number of boxes of each rank."""
+NUM_CHANNELS = 2
+"""Number of independent receive queues of each rank."""
 
-FRAME_BYTES = 2**20
-"""Longest frame. ZeroMQ makes room for a frame when it is announced, also by somebody who has yet to prove anything."""
-MAX_LETTERS = 1000
-"""Letters that wait on the way to a box. Algorithms wait for answers, so only a letter or two should."""
+MAX_FRAME_BYTES = 2**20
+"""Maximum frame size. ZeroMQ allocates a frame when its size is announced, even by an unauthenticated client."""
+MAX_QUEUED_MESSAGES = 1000
+"""Maximum number of messages queued for a channel. Algorithms wait for replies, so one or two are typical."""
 
-_HEAD = struct.Struct("<iidqdq")  # source, dtype, weight, note, due_s, bytes of the values
+_HEADER = struct.Struct("<iidqdq")  # source, dtype, weight, note, due_s, bytes of the values
 _DTYPES = (None, torch.float32, torch.float64, torch.bfloat16, torch.float16)
 
 
 @dataclass(frozen=True)
-class _Entry:
-    """What others need to know to write to a rank."""
+class _PeerEndpoint:
+    """The address, ports and secret that are needed to send messages to a rank."""
 
     address: str
     ports: list[int]
@@ -49,129 +48,134 @@ class _Entry:
 
 
 class ZmqP2PTransport:
-    """The `P2PTransport` of a GlooTransport."""
+    """Sends and receives encrypted point-to-point tensor messages between ranks over ZeroMQ."""
 
     def __init__(self, rank: int, world_size: int, address: str, exchange: Callable[[bytes], Sequence[bytes]]):
-        """Listens on `address`. `exchange` takes this rank's value and returns every rank's.
+        """Listens on `address` and all-gathers the ranks' endpoints with `exchange`. This is a collective call.
 
-        Raises PeerError if it cannot listen there.
+        Raises PeerError if the address cannot be used.
         """
         self.bytes_sent = 0
         self._rank, secret = rank, Secret.generate()
         self._context = zmq.Context(io_threads=1)
         self._authenticator = CurveAuthenticator(self._context, secret)
-        self._boxes = [self._socket(zmq.PULL) for _ in range(BOXES)]
-        self._waiting: list[deque[P2PMessage]] = [deque() for _ in range(BOXES)]
-        self._outgoing: dict[tuple[int, int], zmq.Socket] = {}
-        self._sending = threading.Lock()
-        self._has_left = False
+        self._receivers = [self._create_socket(zmq.PULL) for _ in range(NUM_CHANNELS)]
+        self._deferred: list[deque[P2PMessage]] = [deque() for _ in range(NUM_CHANNELS)]
+        self._senders: dict[tuple[int, int], zmq.Socket] = {}
+        self._send_lock = threading.Lock()
+        self._is_closed = False
         try:
-            ports = [self._listen(box, socket, address) for box, socket in enumerate(self._boxes)]
-            self._authenticator.begin()
-            own = json.dumps({"address": address, "ports": ports, "secret": secret.environment()["LASGD_SECRET"]})
-            self._directory = [_Entry(**json.loads(text)) for text in exchange(own.encode())]
+            ports = [self._listen(channel, socket, address) for channel, socket in enumerate(self._receivers)]
+            self._authenticator.start()
+            endpoint = json.dumps({"address": address, "ports": ports, "secret": secret.environment()["LASGD_SECRET"]})
+            self._endpoints = [_PeerEndpoint(**json.loads(text)) for text in exchange(endpoint.encode())]
         except BaseException:
             self.leave()
             raise
-        if len(self._directory) != world_size:
-            raise PeerError(f"rank {rank} of {world_size}: only {len(self._directory)} ranks have sent their addresses")
+        if len(self._endpoints) != world_size:
+            raise PeerError(f"rank {rank} of {world_size}: only {len(self._endpoints)} ranks have sent their addresses")
 
-    def _socket(self, kind: int) -> zmq.Socket:
-        made = self._context.socket(kind)
-        made.setsockopt(zmq.LINGER, 0)
-        made.setsockopt(zmq.IPV6, 1)
-        made.setsockopt(zmq.MAXMSGSIZE, FRAME_BYTES + CURVE_BYTES)
-        made.set_hwm(MAX_LETTERS)
-        return made
+    def _create_socket(self, kind: int) -> zmq.Socket:
+        socket = self._context.socket(kind)
+        socket.setsockopt(zmq.LINGER, 0)
+        socket.setsockopt(zmq.IPV6, 1)
+        socket.setsockopt(zmq.MAXMSGSIZE, MAX_FRAME_BYTES + CURVE_BYTES)
+        socket.set_hwm(MAX_QUEUED_MESSAGES)
+        return socket
 
-    def _listen(self, box: int, socket: zmq.Socket, address: str) -> int:
+    def _listen(self, channel: int, socket: zmq.Socket, address: str) -> int:
         try:
-            listener = port.listen(address, 0)
+            listener = sockets.listen(address, 0)
         except OSError as error:
             raise PeerError(
                 f"rank {self._rank}: cannot listen on {address} for other ranks' messages: {error}. "
                 "GLOO_SOCKET_IFNAME names the interface to use"
             ) from error
-        number = listener.getsockname()[1]
-        self._authenticator.open(socket, listener)
-        socket.bind(f"inproc://box-{box}")  # for letters of this rank to itself
-        return number
+        port = listener.getsockname()[1]
+        self._authenticator.bind(socket, listener)
+        socket.bind(f"inproc://channel-{channel}")  # for messages that this rank sends to itself
+        return port
 
-    def send(self, peer: int, box: int, values: Tensor | None, weight: float, note: int, due_s: float = 0.0) -> None:
-        """Copies the values into ZeroMQ's queue and returns at once. Raises PeerError if the peer reads nothing."""
-        dtype = 0 if values is None else _DTYPES.index(values.dtype)
+    def send(
+        self, peer: int, channel: int, values: Tensor | None, weight: float, note: int, due_s: float = 0.0
+    ) -> None:
+        """Queues a copy of `values` for rank `peer` without blocking. Raises PeerError if the send queue is full."""
+        dtype_index = 0 if values is None else _DTYPES.index(values.dtype)
         content = memoryview(b"") if values is None else values.contiguous().view(torch.uint8).numpy().data
-        head = _HEAD.pack(self._rank, dtype, weight, note, due_s, len(content))
-        frames = [head, *(content[begin : begin + FRAME_BYTES] for begin in range(0, len(content), FRAME_BYTES))]
-        with self._sending:
-            if self._has_left:
+        header = _HEADER.pack(self._rank, dtype_index, weight, note, due_s, len(content))
+        frames = [
+            header,
+            *(content[offset : offset + MAX_FRAME_BYTES] for offset in range(0, len(content), MAX_FRAME_BYTES)),
+        ]
+        with self._send_lock:
+            if self._is_closed:
                 return
             if peer != self._rank:
-                self.bytes_sent += len(head) + len(content)
+                self.bytes_sent += len(header) + len(content)
             try:
-                self._socket_to(peer, box).send_multipart(frames, zmq.NOBLOCK, copy=True)
+                self._socket_to(peer, channel).send_multipart(frames, zmq.NOBLOCK, copy=True)
             except zmq.Again as error:
                 raise PeerError(
-                    f"rank {self._rank}: rank {peer} has not read the last {MAX_LETTERS} messages that it was sent"
+                    f"rank {self._rank}: rank {peer} has not read the last {MAX_QUEUED_MESSAGES} messages that it was sent"
                 ) from error
 
-    def _socket_to(self, peer: int, box: int) -> zmq.Socket:
-        if (peer, box) not in self._outgoing:
-            made = self._outgoing[peer, box] = self._socket(zmq.PUSH)
-            there = self._directory[peer]
+    def _socket_to(self, peer: int, channel: int) -> zmq.Socket:
+        if (peer, channel) not in self._senders:
+            socket = self._senders[peer, channel] = self._create_socket(zmq.PUSH)
+            endpoint = self._endpoints[peer]
             if peer == self._rank:
-                made.connect(f"inproc://box-{box}")
+                socket.connect(f"inproc://channel-{channel}")
             else:
-                configure_client(made, Secret(there.secret))
-                made.connect(f"tcp://{port.in_words(there.address, there.ports[box])}")
-        return self._outgoing[peer, box]
+                configure_client(socket, Secret(endpoint.secret))
+                socket.connect(f"tcp://{sockets.format_address(endpoint.address, endpoint.ports[channel])}")
+        return self._senders[peer, channel]
 
-    def wait_receive(self, box: int, peer: int | None, timeout_s: float) -> P2PMessage | None:
-        """Takes the next letter out of this rank's box; None after the time-out."""
-        waiting, socket = self._waiting[box], self._boxes[box]
-        for index, letter in enumerate(waiting):
-            if peer in (None, letter.source):
-                del waiting[index]
-                return letter
+    def wait_receive(self, channel: int, peer: int | None, timeout_s: float) -> P2PMessage | None:
+        """Returns the next message on `channel` from rank `peer` (any rank if None), or None after the timeout."""
+        deferred, socket = self._deferred[channel], self._receivers[channel]
+        for index, message in enumerate(deferred):
+            if peer in (None, message.source):
+                del deferred[index]
+                return message
         deadline_s = time.monotonic() + timeout_s
         while socket.poll(max(0, round((deadline_s - time.monotonic()) * 1000))):
-            letter = self._opened(socket.recv_multipart(copy=False))
-            if letter is None:
+            message = self._decode(socket.recv_multipart(copy=False))
+            if message is None:
                 continue
-            if peer in (None, letter.source):
-                return letter
-            if len(waiting) < MAX_LETTERS:
-                waiting.append(letter)
+            if peer in (None, message.source):
+                return message
+            if len(deferred) < MAX_QUEUED_MESSAGES:
+                deferred.append(message)
         return None
 
-    def _opened(self, frames: Sequence[zmq.Frame]) -> P2PMessage | None:
-        """The letter in the frames; None if they are none."""
-        if len(frames[0].buffer) != _HEAD.size:
+    def _decode(self, frames: Sequence[zmq.Frame]) -> P2PMessage | None:
+        """Decodes a message from its ZeroMQ frames. Returns None if it is malformed."""
+        if len(frames[0].buffer) != _HEADER.size:
             return None
-        source, dtype, weight, note, due_s, n_bytes = _HEAD.unpack(frames[0].buffer)
-        is_known = 0 <= source < len(self._directory) and 0 <= dtype < len(_DTYPES) and math.isfinite(weight)
-        if not is_known or sum(len(frame.buffer) for frame in frames[1:]) != n_bytes:
+        source, dtype_index, weight, note, due_s, n_bytes = _HEADER.unpack(frames[0].buffer)
+        is_valid = 0 <= source < len(self._endpoints) and 0 <= dtype_index < len(_DTYPES) and math.isfinite(weight)
+        if not is_valid or sum(len(frame.buffer) for frame in frames[1:]) != n_bytes:
             return None
-        kind = _DTYPES[dtype]
-        if kind is None:
+        dtype = _DTYPES[dtype_index]
+        if dtype is None:
             return None if n_bytes else P2PMessage(source, None, weight, note, due_s)
-        if n_bytes % kind.itemsize:
+        if n_bytes % dtype.itemsize:
             return None
         values = torch.empty(n_bytes, dtype=torch.uint8)
-        filled = values.numpy().data
-        begin = 0
+        buffer = values.numpy().data
+        offset = 0
         for frame in frames[1:]:
-            filled[begin : begin + len(frame.buffer)] = frame.buffer
-            begin += len(frame.buffer)
-        return P2PMessage(source, values.view(kind), weight, note, due_s)
+            buffer[offset : offset + len(frame.buffer)] = frame.buffer
+            offset += len(frame.buffer)
+        return P2PMessage(source, values.view(dtype), weight, note, due_s)
 
     def leave(self) -> None:
         """Closes all sockets; a second call does nothing."""
-        with self._sending:
-            if self._has_left:
+        with self._send_lock:
+            if self._is_closed:
                 return
-            self._has_left = True
-            for made in (*self._boxes, *self._outgoing.values()):
-                made.close()
+            self._is_closed = True
+            for socket in (*self._receivers, *self._senders.values()):
+                socket.close()
         self._authenticator.close()
         self._context.term()

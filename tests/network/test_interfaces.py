@@ -68,7 +68,7 @@ def test_ranks_on_one_machine_use_its_loopback_which_nobody_else_can_reach():
 
 
 def test_what_is_not_an_address_is_refused():
-    with pytest.raises(PeerError, match="'evil', which is no address"):
+    with pytest.raises(PeerError, match="'evil', which is not an IP address"):
         advertised_address("127.0.0.1", ["127.0.0.1", "evil"])
 
 

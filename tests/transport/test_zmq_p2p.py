@@ -12,20 +12,20 @@ from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.errors import PeerError
 from lasgd.network.authentication import configure_client
 from lasgd.network.secret import Secret
-from lasgd.transport import zmq_p2p as zmq_mail
+from lasgd.transport import zmq_p2p
 from lasgd.transport.scripted import ScriptedNetwork
-from lasgd.transport.zmq_p2p import _HEAD, ZmqP2PTransport
+from lasgd.transport.zmq_p2p import _HEADER, ZmqP2PTransport
 from mail_contract import SHORT_S, MailContract
 
 
-def zmq_mails(world_size: int) -> list[ZmqP2PTransport]:
-    told: dict[int, bytes] = {}
-    all_told = threading.Barrier(world_size)
+def zmq_transports(world_size: int) -> list[ZmqP2PTransport]:
+    endpoints: dict[int, bytes] = {}
+    barrier = threading.Barrier(world_size)
 
     def exchange(rank: int, own: bytes) -> list[bytes]:
-        told[rank] = own
-        all_told.wait(LIMIT_S)
-        return [told[r] for r in range(world_size)]
+        endpoints[rank] = own
+        barrier.wait(LIMIT_S)
+        return [endpoints[r] for r in range(world_size)]
 
     return raise_any(
         wait_all(
@@ -45,23 +45,23 @@ class TestScripted(MailContract):
 
 class TestZmq(MailContract):
     def make(self, world_size):
-        return list(zmq_mails(world_size))
+        return list(zmq_transports(world_size))
 
 
 def test_a_stranger_who_does_not_know_the_secret_is_not_heard():
-    first, second = zmq_mails(2)
-    there = second._directory[1]
-    letter = [_HEAD.pack(0, 1, 1.0, 0, 0.0, 16), torch.ones(4).numpy().tobytes()]
+    first, second = zmq_transports(2)
+    endpoint = second._endpoints[1]
+    message = [_HEADER.pack(0, 1, 1.0, 0, 0.0, 16), torch.ones(4).numpy().tobytes()]
     with zmq.Context() as context, context.socket(zmq.PUSH) as plain, context.socket(zmq.PUSH) as guessing:
         configure_client(guessing, Secret("a guess that is long enough"))
-        for stranger in (plain, guessing):
-            stranger.setsockopt(zmq.LINGER, 0)
-            stranger.connect(f"tcp://127.0.0.1:{there.ports[0]}")
-            stranger.send_multipart(letter)
+        for attacker in (plain, guessing):
+            attacker.setsockopt(zmq.LINGER, 0)
+            attacker.connect(f"tcp://127.0.0.1:{endpoint.ports[0]}")
+            attacker.send_multipart(message)
         assert second.wait_receive(0, None, 4 * SHORT_S) is None
         first.send(1, 0, None, 1.0, 1)
-        heard = second.wait_receive(0, None, LIMIT_S)
-        assert heard is not None and heard.note == 1
+        received = second.wait_receive(0, None, LIMIT_S)
+        assert received is not None and received.note == 1
     for p2p in (first, second):
         p2p.leave()
 
@@ -71,30 +71,30 @@ def test_a_stranger_who_does_not_know_the_secret_is_not_heard():
     [
         [b""],
         [b"nonsense"],
-        [_HEAD.pack(7, 1, 1.0, 0, 0.0, 4), bytes(4)],  # from a rank that does not exist
-        [_HEAD.pack(0, 9, 1.0, 0, 0.0, 4), bytes(4)],  # of no known type
-        [_HEAD.pack(0, 1, 1.0, 0, 0.0, 8), bytes(4)],  # shorter than it says
-        [_HEAD.pack(0, 1, 1.0, 0, 0.0, 2**62), bytes(4)],
-        [_HEAD.pack(0, 1, 1.0, 0, 0.0, 3), bytes(3)],  # three quarters of a number
-        [_HEAD.pack(0, 0, 1.0, 0, 0.0, 4), bytes(4)],  # values that are none
-        [_HEAD.pack(0, 1, float("nan"), 0, 0.0, 4), bytes(4)],
+        [_HEADER.pack(7, 1, 1.0, 0, 0.0, 4), bytes(4)],  # from a rank that does not exist
+        [_HEADER.pack(0, 9, 1.0, 0, 0.0, 4), bytes(4)],  # of no known type
+        [_HEADER.pack(0, 1, 1.0, 0, 0.0, 8), bytes(4)],  # shorter than it says
+        [_HEADER.pack(0, 1, 1.0, 0, 0.0, 2**62), bytes(4)],
+        [_HEADER.pack(0, 1, 1.0, 0, 0.0, 3), bytes(3)],  # three quarters of a number
+        [_HEADER.pack(0, 0, 1.0, 0, 0.0, 4), bytes(4)],  # values that are none
+        [_HEADER.pack(0, 1, float("nan"), 0, 0.0, 4), bytes(4)],
     ],
     ids=range(9),
 )
 def test_what_is_no_letter_is_dropped_also_if_it_comes_from_a_rank(frames):
-    first, second = zmq_mails(2)
+    first, second = zmq_transports(2)
     first.send(1, 0, None, 1.0, 1)
     first._socket_to(1, 0).send_multipart(frames)
     first.send(1, 0, None, 1.0, 2)
-    heard = [second.wait_receive(0, None, LIMIT_S) for _ in range(2)]
-    assert [letter.note for letter in heard if letter] == [1, 2]
+    received = [second.wait_receive(0, None, LIMIT_S) for _ in range(2)]
+    assert [message.note for message in received if message] == [1, 2]
     for p2p in (first, second):
         p2p.leave()
 
 
 def test_letters_that_nobody_reads_are_an_error_before_they_fill_the_memory(monkeypatch):
-    monkeypatch.setattr(zmq_mail, "MAX_LETTERS", 2)
-    first, second = zmq_mails(2)
+    monkeypatch.setattr(zmq_p2p, "MAX_QUEUED_MESSAGES", 2)
+    first, second = zmq_transports(2)
     with pytest.raises(PeerError, match="rank 0: rank 1 has not read the last 2 messages"):
         for number in range(2000):
             first.send(1, 0, torch.zeros(100_000), 1.0, number)
