@@ -93,6 +93,16 @@ def test_a_value_that_never_comes_ends_in_a_time_out_and_is_forgotten(store, ser
     assert (keys._waiters, keys._waiters_by_key) == ({}, {})
 
 
+def test_an_established_connection_is_reused_after_a_timeout_and_late_replies_are_skipped(store, client):
+    store.set("other", "2")
+    [connection] = client._idle
+    with pytest.raises(TimeoutError):
+        store.wait(["never"], timedelta(seconds=0.02))
+    assert client._idle == [connection]
+    connection.send_multipart([HEAD.pack(b"1" * 16, 1000), b"count"])  # its reply precedes the next one
+    assert store.get("other") == b"2"
+
+
 def test_gloo_meets_over_it(server):
     clients = [StoreClient(server.address, SECRET) for _ in range(3)]
     stores = [SharedStore(client, LIMIT_S) for client in clients]

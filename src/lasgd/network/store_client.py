@@ -59,17 +59,23 @@ class StoreClient:
         Raises TimeoutError if there is no reply in time, ConnectionError if the server is down and `waits_for_restart`
         is False, and StoreRequestError if the server rejects the request.
         """
+        import zmq
+
         if (longest := max(map(len, arguments), default=0)) > MAX_VALUE_BYTES:
             raise StoreRequestError(
                 f"{operation}: a value has {longest:,} bytes; the store's limit is {MAX_VALUE_BYTES:,}"
             )
         connection = self._acquire_connection()
-        is_answered = False
+        is_reusable = False
         try:
             status, *results = self._wait_reply(connection, operation, arguments, timeout_s)
-            is_answered = True
+            is_reusable = True
+        except TimeoutError:
+            # An established connection is kept, because the server blocks new ones during a connection flood.
+            is_reusable = bool(connection.poll(0, zmq.POLLOUT))
+            raise
         finally:
-            self._release_connection(connection, is_answered)
+            self._release_connection(connection, is_reusable)
         if status != OK:
             raise StoreRequestError(
                 f"the store at {self.address} rejected {operation!r}: {results[0].decode(errors='replace')}"
@@ -152,9 +158,9 @@ class StoreClient:
         connection.connect(f"tcp://{self.address}")
         return connection
 
-    def _release_connection(self, connection: Any, is_answered: bool) -> None:
+    def _release_connection(self, connection: Any, is_reusable: bool) -> None:
         with self._lock:
-            if is_answered and not self._is_closed:
+            if is_reusable and not self._is_closed:
                 self._idle.append(connection)
                 return
         connection.close()
