@@ -1,7 +1,8 @@
-"""Who may connect to ZeroMQ sockets that listen: whoever has the run's secret, and nobody else.
+"""Restricts listening ZeroMQ sockets to clients that know the run's secret, and limits connection floods.
 
-Strangers can still stand before the door: each holds a connection until its time is up. Many of them would use up the
-files of the process, which a rank needs for its checkpoints. So the door is shut while there is a crowd.
+An unauthenticated client holds a file descriptor until its handshake times out, so a flood could exhaust the
+descriptors that a rank needs for checkpoints. New connections are therefore dropped while too many handshakes are
+pending: those from the flooding address first, and all of them if several addresses flood at once.
 """
 
 from __future__ import annotations
@@ -11,131 +12,124 @@ import secrets
 import socket
 import threading
 import time
+from collections import Counter
 
 import zmq
 from zmq.utils import z85
 from zmq.utils.monitor import parse_monitor_message
 
-from lasgd.network import sockets as port
+from lasgd.network import sockets
 from lasgd.network.secret import Secret
 
-HANDSHAKE_S = 5.0
-"""Time in which whoever connects has to prove that it has the secret."""
-MAX_PENDING_HANDSHAKES = 64
-"""Connections without that proof at which the door is shut."""
-POLL_INTERVAL_MS = 500
+HANDSHAKE_TIMEOUT_S = 5.0
+MAX_PENDING_PER_SOURCE = 64
+"""Number of pending handshakes from one IP address at which new connections from that address are dropped."""
+MAX_PENDING_HANDSHAKES = 256
+"""Number of pending handshakes from all addresses at which all new connections are dropped."""
+POLL_INTERVAL_S = 0.5
 CURVE_BYTES = 64
-"""More than what encryption adds to a frame."""
-
-_FAILED = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+"""An upper bound on the bytes that CURVE encryption adds to a ZeroMQ frame."""
 
 
-class _Door:
-    """One listening socket. ZeroMQ tells what happens to its connections."""
+class _HandshakeLimiter:
+    """Counts the pending handshakes of listening sockets by source address, and blocks sources that have too many."""
 
-    def __init__(self, guarded: zmq.Socket, listener: socket.socket):
-        self.listener = listener
-        self.events = guarded.get_monitor_socket(
-            zmq.EVENT_ACCEPTED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED | _FAILED
-        )
-        self._waiting = 0
-        self._has_failed = False
-        self._shut_s: float | None = None
+    def __init__(self) -> None:
+        self.listeners: dict[zmq.Socket, socket.socket] = {}  # by the monitor socket that reports their events
+        self._pending: dict[int, tuple[str, float]] = {}  # source address and accept time, by file descriptor
+        self._blocked: set[str] | None = set()  # None: all sources
 
-    def look(self) -> None:
-        """Takes in what has happened, and shuts or opens the door."""
-        with contextlib.suppress(zmq.Again):
-            while True:
-                self._take(parse_monitor_message(self.events.recv_multipart(zmq.NOBLOCK))["event"])
-        now_s = time.monotonic()
-        if self._shut_s is None and self._waiting >= MAX_PENDING_HANDSHAKES:
-            self._shut_s = now_s
-            port.shut(self.listener)
-        elif self._shut_s is not None and (
-            self._waiting <= MAX_PENDING_HANDSHAKES // 2 or now_s - self._shut_s > HANDSHAKE_S + 1
-        ):
-            self._shut_s, self._waiting = (
-                None,
-                min(self._waiting, MAX_PENDING_HANDSHAKES // 2),
-            )  # the time of all who waited is up
-            port.reopen(self.listener)
-
-    def _take(self, event: int) -> None:
-        if event == zmq.EVENT_ACCEPTED:
-            self._waiting += 1
-        elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-            self._waiting -= 1
-        elif event & _FAILED:
-            self._has_failed = True
-        elif self._has_failed:  # the end of a connection that has failed; others have been in
-            self._waiting, self._has_failed = self._waiting - 1, False
+    def update(self, authenticated_source: str | None) -> None:
+        """Updates the blocked addresses from new connection events and the address of a just authenticated client."""
+        for monitor in self.listeners:
+            while monitor.poll(0):
+                event = parse_monitor_message(monitor.recv_multipart())
+                descriptor = int(event["value"])
+                self._pending.pop(descriptor, None)
+                if event["event"] == zmq.EVENT_ACCEPTED:
+                    with contextlib.suppress(OSError), sockets.borrow(descriptor) as connection:  # may be closed by now
+                        if connection.family != socket.AF_UNIX:
+                            self._pending[descriptor] = connection.getpeername()[0], time.monotonic()
+        # ZeroMQ reports the address of an authenticated client, but not its descriptor. The newest connection from
+        # that address is assumed. If that is wrong, the entry left behind expires.
+        for descriptor, (source, accepted_s) in reversed(list(self._pending.items())):
+            if source == authenticated_source:
+                del self._pending[descriptor]
+                authenticated_source = None
+            elif time.monotonic() - accepted_s > HANDSHAKE_TIMEOUT_S + 1:
+                del self._pending[descriptor]
+        counts = Counter(source for source, _ in self._pending.values())
+        blocked = {source for source, count in counts.items() if count >= MAX_PENDING_PER_SOURCE}
+        # A burst can overshoot the limit before the filter is attached. One source still must not block all others.
+        if sum(min(count, MAX_PENDING_PER_SOURCE) for count in counts.values()) >= MAX_PENDING_HANDSHAKES:
+            blocked = None
+        if blocked != self._blocked:
+            self._blocked = blocked
+            for listener in self.listeners.values():
+                sockets.block_connections(listener, blocked)
 
 
 class CurveAuthenticator:
-    """Guards the sockets of one ZeroMQ context, on a thread of its own that ends with the context."""
+    """Authenticates the clients of a ZeroMQ context's listening sockets, on a thread that ends with the context."""
 
     def __init__(self, context: zmq.Context, secret: Secret):
         self._secret = secret
-        self._questions = context.socket(zmq.REP)  # ZeroMQ asks about every key (ZAP, https://rfc.zeromq.org/spec/27)
-        self._questions.setsockopt(zmq.LINGER, 0)
-        self._questions.bind("inproc://zeromq.zap.01")
-        self._doors: list[_Door] = []
-        self._thread = threading.Thread(target=self._keep, name="lasgd-doorkeeper", daemon=True)
+        self._zap = context.socket(zmq.REP)  # receives authentication requests: https://rfc.zeromq.org/spec/27
+        self._zap.setsockopt(zmq.LINGER, 0)
+        self._zap.bind("inproc://zeromq.zap.01")
+        self._limiter = _HandshakeLimiter()
+        self._thread = threading.Thread(target=self._run, name="lasgd-authenticator", daemon=True)
 
-    def bind(self, guarded: zmq.Socket, listener: socket.socket) -> None:
-        """Has the ZeroMQ socket listen in the place of `listener`, which it takes over, and ask for the secret."""
+    def bind(self, server: zmq.Socket, listener: socket.socket) -> None:
+        """Binds the ZeroMQ socket `server` with authentication required. It takes ownership of the TCP `listener`."""
         for option, value in (
             (zmq.CURVE_SERVER, 1),
             (zmq.CURVE_SECRETKEY, self._secret.server_keys.private),
             (zmq.CURVE_PUBLICKEY, self._secret.server_keys.public),
             (zmq.ZAP_DOMAIN, b"lasgd"),
-            (zmq.ZAP_ENFORCE_DOMAIN, 1),  # without a doorkeeper nobody comes in
-            (zmq.HANDSHAKE_IVL, int(1000 * HANDSHAKE_S)),
+            (zmq.ZAP_ENFORCE_DOMAIN, 1),  # rejects all clients if no authenticator is running
+            (zmq.HANDSHAKE_IVL, int(1000 * HANDSHAKE_TIMEOUT_S)),
             (zmq.USE_FD, listener.fileno()),
         ):
-            guarded.setsockopt(option, value)
-        self._doors.append(_Door(guarded, port.twin(listener.fileno())))
-        guarded.bind(f"tcp://{port.format_address(*listener.getsockname()[:2])}")
+            server.setsockopt(option, value)
+        monitor = server.get_monitor_socket(zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED)
+        self._limiter.listeners[monitor] = listener.dup()
+        server.bind(f"tcp://{sockets.format_address(*listener.getsockname()[:2])}")
         listener.detach()  # ZeroMQ closes it
 
     def start(self) -> None:
-        """Lets the first ones in, when all doors are open."""
+        """Starts the authentication thread. Call it after binding all sockets."""
         self._thread.start()
 
     def close(self) -> None:
-        """Is to be called before the context is terminated, which ends the thread."""
+        """Closes the authenticator's sockets if its thread never started. Call it before terminating the context."""
         if self._thread.ident is None:
-            self._go()
+            self._close_sockets()
 
-    def _keep(self) -> None:
-        poller = zmq.Poller()
-        for one in (self._questions, *(door.events for door in self._doors)):
-            poller.register(one, zmq.POLLIN)
+    def _run(self) -> None:
         with contextlib.suppress(zmq.ContextTerminated):
             while True:
-                poller.poll(POLL_INTERVAL_MS)
-                self._answer()
-                for door in self._doors:
-                    door.look()
-        self._go()
+                ready, _, _ = zmq.select([self._zap, *self._limiter.listeners], [], [], POLL_INTERVAL_S)
+                self._limiter.update(self._authenticate() if self._zap in ready else None)
+        self._close_sockets()
 
-    def _go(self) -> None:
-        self._questions.close(0)
-        for door in self._doors:
-            door.events.close(0)
-            door.listener.close()
+    def _close_sockets(self) -> None:
+        self._zap.close(0)
+        for monitor, listener in self._limiter.listeners.items():
+            monitor.close(0)
+            listener.close()
 
-    def _answer(self) -> None:
-        with contextlib.suppress(zmq.Again):
-            version, number, *_, mechanism, key = self._questions.recv_multipart(zmq.NOBLOCK)
-            known = z85.decode(self._secret.client_keys.public)
-            is_welcome = mechanism == b"CURVE" and secrets.compare_digest(key, known)
-            verdict = (b"200", b"OK") if is_welcome else (b"400", b"not the key of this run")
-            self._questions.send_multipart([version, number, *verdict, b"", b""])
+    def _authenticate(self) -> str | None:
+        """Handles one authentication request. Returns the client's IP address if its key is valid, otherwise None."""
+        version, request_id, _domain, source, *_, mechanism, key = self._zap.recv_multipart(zmq.NOBLOCK)
+        is_valid = mechanism == b"CURVE" and secrets.compare_digest(key, z85.decode(self._secret.client_keys.public))
+        status = (b"200", b"OK") if is_valid else (b"400", b"not the key of this run")
+        self._zap.send_multipart([version, request_id, *status, b"", b""])
+        return source.decode() if is_valid else None
 
 
 def configure_client(client: zmq.Socket, secret: Secret) -> None:
-    """Has `guest`, which is yet to be connected, show the secret's keys, and talk to nobody who lacks them."""
+    """Enables encryption and mutual authentication with `secret` on a ZeroMQ socket. Call it before connecting."""
     client.setsockopt(zmq.CURVE_SERVERKEY, secret.server_keys.public)
     client.setsockopt(zmq.CURVE_PUBLICKEY, secret.client_keys.public)
     client.setsockopt(zmq.CURVE_SECRETKEY, secret.client_keys.private)

@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import ipaddress
 import os
 import socket
-import stat
 import struct
 import sys
+from collections.abc import Iterable, Iterator
 
-_ATTACH_FILTER, _DETACH_FILTER = 26, 27  # Linux socket options that Python's socket module does not define
-_DROP = struct.pack("HBBI", 0x06, 0, 0, 0)  # one instruction of BPF: return 0 bytes of the packet
+# Constants from <asm/socket.h> and <linux/filter.h>, which Python's socket module does not define.
+_SO_ATTACH_FILTER = 26
+_BPF_LOAD_WORD, _BPF_JUMP_IF_EQUAL, _BPF_RETURN = 0x20, 0x15, 0x06
+_IP_HEADER_OFFSET = 0xFFF00000
 
 
 def parse_address(address: str) -> tuple[str, int]:
@@ -35,19 +38,27 @@ def listen(host: str, port: int) -> socket.socket:
         raise OSError(str(error)) from error
 
 
-def shut(listener: socket.socket) -> None:
-    """Drops whoever wants to connect from now on."""
-    if sys.platform == "linux":
-        program = ctypes.create_string_buffer(_DROP)
-        with contextlib.suppress(OSError):
-            listener.setsockopt(socket.SOL_SOCKET, _ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(program)))
+def block_connections(listener: socket.socket, sources: Iterable[str] | None = None) -> None:
+    """Makes `listener` drop new connections from the IP addresses `sources`, or from all addresses if None.
 
-
-def reopen(listener: socket.socket) -> None:
-    """Lets others connect again."""
-    if sys.platform == "linux":
-        with contextlib.suppress(OSError):
-            listener.setsockopt(socket.SOL_SOCKET, _DETACH_FILTER, 0)
+    Each call replaces the previous filter. Has no effect outside Linux.
+    """
+    if sys.platform != "linux":
+        return
+    program = []  # (opcode, instructions to skip if true, if false, operand); returns how many bytes to keep
+    for source in map(ipaddress.ip_address, sources or ()):
+        offset = _IP_HEADER_OFFSET + (12 if source.version == 4 else 8)
+        words = struct.unpack(f"!{len(source.packed) // 4}I", source.packed)
+        for index, word in enumerate(words):
+            to_next_source = 2 * (len(words) - index) - 1
+            program += [(_BPF_LOAD_WORD, 0, 0, offset + 4 * index), (_BPF_JUMP_IF_EQUAL, 0, to_next_source, word)]
+        program.append((_BPF_RETURN, 0, 0, 0))
+    program.append((_BPF_RETURN, 0, 0, 0 if sources is None else 0xFFFFFFFF))
+    code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *instruction) for instruction in program))
+    with contextlib.suppress(OSError):
+        listener.setsockopt(
+            socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(program), ctypes.addressof(code))
+        )
 
 
 def find_listeners() -> dict[int, tuple]:
@@ -55,23 +66,21 @@ def find_listeners() -> dict[int, tuple]:
     listeners = {}
     with contextlib.suppress(OSError):
         for descriptor in map(int, os.listdir("/proc/self/fd")):
-            with contextlib.suppress(OSError):
-                if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
-                    continue  # closing a file's twin would end all locks that this process has on the file
-                with twin(descriptor) as candidate:
-                    if candidate.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
-                        listeners[descriptor] = candidate.getsockname()
+            with contextlib.suppress(OSError), borrow(descriptor) as candidate:
+                if candidate.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                    listeners[descriptor] = candidate.getsockname()
     return listeners
 
 
-def twin(descriptor: int) -> socket.socket:
-    """The socket that has this number of a file, by a number of its own. Raises OSError if there is none."""
-    own = os.dup(descriptor)
+@contextlib.contextmanager
+def borrow(descriptor: int) -> Iterator[socket.socket]:
+    """Wraps a file descriptor in a socket object without taking ownership. Raises OSError if it is not a socket."""
+    # Not os.dup: closing a duplicate of a regular file would release this process's POSIX locks on that file.
+    wrapper = socket.socket(fileno=descriptor)
     try:
-        return socket.socket(fileno=own)
-    except OSError:
-        os.close(own)
-        raise
+        yield wrapper
+    finally:
+        wrapper.detach()
 
 
 def format_address(host: str, port: int) -> str:

@@ -38,6 +38,6 @@ def listen(address: str | None, interfaces: list[str], each: int = 1) -> tuple[l
 
 
 def _shut(number: int, place: tuple) -> None:
-    with contextlib.suppress(OSError), port.twin(number) as listener:
+    with contextlib.suppress(OSError), port.borrow(number) as listener:
         if listener.getsockname() == place:
-            port.shut(listener)
+            port.block_connections(listener)
