@@ -68,6 +68,14 @@ def test_authenticated_connections_do_not_count_towards_the_limit(server):
             stack.enter_context(connect(server))
 
 
+def test_an_error_on_the_authentication_thread_is_logged_once_and_clients_can_still_connect(
+    server, monkeypatch, caplog
+):
+    monkeypatch.setattr(authentication, "parse_monitor_message", lambda frames: 1 / 0)
+    with connect(server), connect(server):
+        assert caplog.text.count("the authentication thread continues after an error") == 1
+
+
 def test_ipv6_sources_are_matched_by_their_full_address():
     try:
         listener = sockets.listen("::1", 0)

@@ -8,6 +8,7 @@ pending: those from the flooding address first, and all of them if several addre
 from __future__ import annotations
 
 import contextlib
+import logging
 import secrets
 import socket
 import threading
@@ -107,10 +108,18 @@ class CurveAuthenticator:
             self._close_sockets()
 
     def _run(self) -> None:
-        with contextlib.suppress(zmq.ContextTerminated):
-            while True:
+        has_logged = False
+        while True:
+            try:
                 ready, _, _ = zmq.select([self._zap, *self._limiter.listeners], [], [], POLL_INTERVAL_S)
                 self._limiter.update(self._authenticate() if self._zap in ready else None)
+            except zmq.ContextTerminated:
+                break
+            except Exception:  # without this thread no rank can connect, and terminating the context hangs
+                if not has_logged:
+                    logging.getLogger("lasgd").exception("the authentication thread continues after an error")
+                has_logged = True
+                time.sleep(0.01)  # a persistent error must not become a busy loop
         self._close_sockets()
 
     def _close_sockets(self) -> None:

@@ -41,7 +41,7 @@ def listen(host: str, port: int) -> socket.socket:
 def block_connections(listener: socket.socket, sources: Iterable[str] | None = None) -> None:
     """Makes `listener` drop new connections from the IP addresses `sources`, or from all addresses if None.
 
-    Each call replaces the previous filter. Has no effect outside Linux.
+    Each call replaces the previous filter. Has no effect outside Linux. Raises OSError if the kernel rejects it.
     """
     if sys.platform != "linux":
         return
@@ -55,10 +55,7 @@ def block_connections(listener: socket.socket, sources: Iterable[str] | None = N
         program.append((_BPF_RETURN, 0, 0, 0))
     program.append((_BPF_RETURN, 0, 0, 0 if sources is None else 0xFFFFFFFF))
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *instruction) for instruction in program))
-    with contextlib.suppress(OSError):
-        listener.setsockopt(
-            socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(program), ctypes.addressof(code))
-        )
+    listener.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(program), ctypes.addressof(code)))
 
 
 def find_listeners() -> dict[int, tuple]:
