@@ -13,8 +13,9 @@ import torch.distributed as dist
 
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.errors import PeerError
-from lasgd.network import sockets as port
-from lasgd.transport import gloo_port, gloo_transport
+from lasgd.transport import gloo_port
+from lasgd.transport import gloo_transport
+from lasgd.network import sockets
 from lasgd.transport.gloo_process_group import GlooProcessGroup
 from lasgd.transport.gloo_transport import GlooTransport
 
@@ -41,22 +42,42 @@ def sums(members: list[GlooTransport]) -> list[float]:
 @pytest.fixture
 def ports(monkeypatch) -> list[int]:
     """Where the ranks' Gloo devices listen."""
-    found: list[int] = []
-    shut = gloo_port._shut
+    blocked: list[int] = []
+    block = sockets.block_connections
 
-    def noted(number, place):
-        found.append(place[1])
-        shut(number, place)
+    def record(listener):
+        blocked.append(listener.getsockname()[1])
+        block(listener)
 
-    monkeypatch.setattr(gloo_port, "_shut", noted)
-    return found
+    monkeypatch.setattr(sockets, "block_connections", record)
+    return blocked
+
+
+@pytest.mark.parametrize(("collisions", "is_blocked"), [(1, True), (99, False)])
+def test_a_port_opened_by_another_thread_causes_a_retry_and_finally_a_warning(
+    ports, monkeypatch, caplog, collisions, is_blocked
+):
+    create_device, unrelated = dist.ProcessGroupGloo.create_device, []
+
+    def create_with_collision(**binding):
+        if len(unrelated) < collisions:
+            unrelated.append(sockets.listen("127.0.0.1", 0))
+        return create_device(**binding)
+
+    monkeypatch.setattr(dist.ProcessGroupGloo, "create_device", create_with_collision)
+    _, block_ports = gloo_port.listen("127.0.0.1", [])
+    block_ports()
+    for listener in unrelated:
+        with listener:
+            assert listener.getsockname()[1] not in ports
+    assert (len(ports) == 1, "ports stay open" not in caplog.text) == (is_blocked, is_blocked)
 
 
 def test_looking_for_ports_leaves_the_locks_on_files_alone(tmp_path):
     file = tmp_path / "locked"
     with open(file, "w") as mine:
         fcntl.lockf(mine, fcntl.LOCK_EX)
-        assert isinstance(port.find_listeners(), dict)
+        assert isinstance(sockets.find_listeners(), dict)
         script = f"import fcntl; fcntl.lockf(open({str(file)!r}, 'w'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
         assert subprocess.run([sys.executable, "-c", script], capture_output=True).returncode, (
             "somebody else has it now"
@@ -76,10 +97,10 @@ def test_nobody_can_connect_once_the_ranks_have_met(ports):
 def test_who_does_not_know_the_ranks_keys_is_found_out():
     members = raise_any(groups())
     keys = members[0]._keys
-    stranger = [keys[0], bytes(16)]
+    wrong_keys = [keys[0], bytes(16)]
     found = [
         lambda m=m, k=k: m._process_group.authenticate_peers(k, m.rank, LIMIT_S)
-        for m, k in zip(members, (keys, stranger), strict=True)
+        for m, k in zip(members, (keys, wrong_keys), strict=True)
     ]
     assert wait_all(found) == [True, False]
     found = [lambda m=m: m._process_group.authenticate_peers(keys, m.rank, LIMIT_S) for m in members]

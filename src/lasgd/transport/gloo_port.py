@@ -1,43 +1,48 @@
-"""The port at which Gloo listens, and how it is shut once all ranks have connected.
+"""Creates Gloo devices and blocks their listening ports once all ranks have connected (Linux only).
 
-Gloo lets everybody connect, for as long as its group exists, and keeps every connection: a few hundred of them take all
-of a process's files, and then Gloo ends the process.
+Gloo accepts and keeps unauthenticated connections for as long as its process group exists. A few hundred of them
+exhaust the file descriptors, and Gloo then aborts the process.
 """
 
 from __future__ import annotations
 
-import contextlib
+import logging
+import sys
 import threading
 from collections.abc import Callable
 from typing import Any
 
 import torch.distributed as dist
 
-from lasgd.network import sockets as port
+from lasgd.network import sockets
 
-_making = threading.Lock()
+_creation_lock = threading.Lock()
 
 
-def listen(address: str | None, interfaces: list[str], each: int = 1) -> tuple[list[Any], Callable[[], None]]:
-    """Gloo's devices, which listen at the address or else on the interfaces, and a function that shuts their ports.
+def listen(
+    address: str | None, interfaces: list[str], count: int = 1, retries: int = 3
+) -> tuple[list[Any], Callable[[], None]]:
+    """Creates `count` Gloo devices on `address` or, if it is None, on each of the network `interfaces`.
 
-    There are `each` devices for the address, or for each interface.
+    Returns the devices and a function that blocks new connections to their ports, or logs a warning if it cannot.
     """
-    with _making:  # or a port of another thread's device would be taken for one of these
-        before = port.find_listeners()
-        places = [{"interface": name} for name in interfaces] if address is None else [{"hostname": address}]
-        devices = [dist.ProcessGroupGloo.create_device(**place) for place in places for _ in range(each)]
-        made = port.find_listeners().items() - before.items()
+    # Gloo does not expose its sockets, so they are identified as the listeners that appear during this block.
+    with _creation_lock:
+        existing = sockets.find_listeners()
+        bindings = [{"interface": name} for name in interfaces] if address is None else [{"hostname": address}]
+        devices = [dist.ProcessGroupGloo.create_device(**binding) for binding in bindings for _ in range(count)]
+        listeners = sockets.find_listeners().items() - existing.items()
+    if len(listeners) > len(devices) and retries:  # another thread has opened a port at the same time
+        return listen(address, interfaces, count, retries - 1)
 
-    def shut() -> None:
-        if len(made) == len(devices):  # else somebody else has begun to listen meanwhile, and nobody knows who
-            for number, place in made:
-                _shut(number, place)
+    def block_ports() -> None:
+        try:
+            if len(listeners) != len(devices) and sys.platform == "linux":
+                raise OSError(f"found {len(listeners)} new listening sockets, expected {len(devices)}")
+            for descriptor, _ in listeners:
+                with sockets.borrow(descriptor) as listener:
+                    sockets.block_connections(listener)
+        except OSError as error:
+            logging.getLogger("lasgd").warning(f"Gloo's ports stay open to any client ({error}); use a firewall")
 
-    return devices, shut
-
-
-def _shut(number: int, place: tuple) -> None:
-    with contextlib.suppress(OSError), port.borrow(number) as listener:
-        if listener.getsockname() == place:
-            port.block_connections(listener)
+    return devices, block_ports
