@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import tempfile
 
 import pytest
@@ -48,6 +49,14 @@ def test_one_that_cannot_be_used_is_refused(environment, message):
     with pytest.raises(ConfigurationError, match=message) as refused:
         Secret.from_environment(environment)
     assert "password" not in str(refused.value)
+
+
+def test_a_passphrase_is_stretched_once_and_a_generated_secret_is_not(monkeypatch):
+    memory_bytes = []
+    monkeypatch.setattr(hashlib, "scrypt", lambda text, n, r, **_: memory_bytes.append(128 * n * r) or bytes(64))
+    for secret in (Secret("correct horse battery staple"), Secret.generate()):
+        assert secret.server_keys != secret.client_keys
+        assert memory_bytes == [32 * 2**20]
 
 
 def test_it_does_not_show_and_gives_other_keys_for_every_purpose():

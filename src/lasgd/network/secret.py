@@ -10,6 +10,7 @@ import contextlib
 import functools
 import hashlib
 import os
+import re
 import secrets
 import tempfile
 from collections.abc import Mapping
@@ -96,8 +97,7 @@ class Secret:
 
     def derive_key(self, purpose: str) -> bytes:
         """Derives a 32-byte key from the secret. Different values of `purpose` give independent keys."""
-        key = hashlib.blake2b(self._text.encode(), digest_size=64, person=b"lasgd secret").digest()
-        return hashlib.blake2b(purpose.encode(), key=key, digest_size=32).digest()
+        return hashlib.blake2b(purpose.encode(), key=self._master_key, digest_size=32).digest()
 
     @functools.cached_property
     def server_keys(self) -> KeyPair:
@@ -108,6 +108,14 @@ class Secret:
     def client_keys(self) -> KeyPair:
         """The CURVE key pair of connecting sockets, which all ranks share."""
         return self._derive_key_pair("curve client")
+
+    @functools.cached_property
+    def _master_key(self) -> bytes:
+        """The key from which all others are derived. A passphrase is stretched with scrypt to slow down guessing."""
+        if re.fullmatch("[0-9a-f]{64}", self._text):  # a generated secret already is a 256-bit key
+            return bytes.fromhex(self._text)
+        # The salt is fixed, because ranks share nothing but the secret before they connect.
+        return hashlib.scrypt(self._text.encode(), salt=b"lasgd secret", n=2**15, r=8, p=1, maxmem=2**26)
 
     def _derive_key_pair(self, purpose: str) -> KeyPair:
         import zmq
@@ -120,7 +128,7 @@ class Secret:
         return isinstance(other, Secret) and secrets.compare_digest(self._text.encode(), other._text.encode())
 
     def __hash__(self) -> int:
-        return hash(self.derive_key("hash"))
+        return hash(self._text)
 
     def __repr__(self) -> str:
         return "Secret(...)"
