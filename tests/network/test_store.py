@@ -18,8 +18,8 @@ import zmq
 
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.errors import ConfigurationError
+from lasgd.network import authentication, store_server
 from lasgd.network import key_value_service as key_values
-from lasgd.network import store_server
 from lasgd.network.secret import Secret
 from lasgd.network.store_client import SharedStore, StoreClient, StoreRequestError
 from lasgd.network.store_server import HEAD, MAX_VALUE_BYTES, StoreServer
@@ -150,7 +150,7 @@ def test_who_asks_again_over_the_same_connection_is_answered_once(server, store,
     [connection] = client._idle
     for number in (b"1", b"1", b"2"):  # as if the first answer took long
         connection.send_multipart([HEAD.pack(number * 16, 1000), b"get", b"1000", b"long"])
-    answers = [connection.recv_multipart() for _ in range(2)]
+    answers = [store_server.join_frames(connection.recv_multipart()) for _ in range(2)]
     assert [(number[:1], len(value)) for number, _, value in answers] == [(b"1", length), (b"2", length)]
     client.close()
 
@@ -255,6 +255,23 @@ def test_what_is_too_large_is_refused_on_either_side(client, monkeypatch):
     monkeypatch.setattr(store_server, "MAX_PENDING_REQUESTS", 0)
     with pytest.raises(StoreRequestError, match="0 requests are already pending"):
         client.request("count", timeout_s=LIMIT_S)
+
+
+def test_an_unauthenticated_client_that_announces_a_large_frame_is_disconnected_at_once(monkeypatch):
+    monkeypatch.setattr(authentication, "HANDSHAKE_TIMEOUT_S", 600.0)
+    with (
+        StoreServer("127.0.0.1", 0, SECRET) as server,
+        socket.create_connection(server.address.split(":"), LIMIT_S) as attacker,
+    ):
+        attacker.sendall(b"\xff" + bytes(8) + b"\x7f\x03\x00CURVE" + bytes(47) + b"\x06" + struct.pack(">Q", 2**17))
+        while attacker.recv(1000):  # times out if the server waits for the frame
+            pass
+
+
+def test_values_around_the_frame_size_arrive_unchanged(store):
+    values = [os.urandom(size) for size in (0, 2**16 - 1, 2**16, 0, 2**16 + 1, 2**17)]
+    store.multi_set(list("abcdef"), values)
+    assert store.multi_get(list("abcdef")) == values
 
 
 class Echo:

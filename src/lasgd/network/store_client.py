@@ -17,7 +17,7 @@ from lasgd.errors import PeerError
 from lasgd.network.key_value_service import INT64
 from lasgd.network.secret import Secret
 from lasgd.network.sockets import parse_address
-from lasgd.network.store_server import HEAD, MAX_VALUE_BYTES, OK
+from lasgd.network.store_server import HEAD, MAX_FRAME_BYTES, MAX_VALUE_BYTES, OK, join_frames, split_frames
 
 RESEND_INTERVAL_S = 1.0
 """Interval at which a request without a reply is sent again, in case its connection was lost."""
@@ -101,13 +101,13 @@ class StoreClient:
                 continue
             was_connected = True
             header = HEAD.pack(request_id, min(int(1000 * remaining_s), 2**32 - 1))
-            connection.send_multipart([header, operation.encode(), *arguments])
+            connection.send_multipart(split_frames([header, operation.encode(), *arguments]))
             resend_at_s = time.monotonic() + RESEND_INTERVAL_S
             while (remaining_s := min(deadline_s, resend_at_s) - time.monotonic()) > 0 and not self._is_closed:
                 if connection.poll(_poll_timeout_ms(remaining_s)):
                     reply_id, *frames = connection.recv_multipart()
                     if reply_id == request_id and frames:  # skips late replies to earlier requests
-                        return frames
+                        return join_frames(frames)
                 elif not connection.get(zmq.EVENTS) & zmq.POLLOUT:
                     break  # the connection is lost
         raise TimeoutError(f"{operation}: {self._explain_timeout(was_connected)} within {timeout_s:g} s")
@@ -145,7 +145,7 @@ class StoreClient:
         for option, value in (
             (zmq.LINGER, 0),
             (zmq.IMMEDIATE, 1),
-            (zmq.MAXMSGSIZE, MAX_VALUE_BYTES + CURVE_BYTES),
+            (zmq.MAXMSGSIZE, MAX_FRAME_BYTES + CURVE_BYTES),
             (zmq.RECONNECT_IVL, 20),
             (zmq.RECONNECT_IVL_MAX, 500),
             (zmq.CONNECT_TIMEOUT, 3000),

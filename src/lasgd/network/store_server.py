@@ -16,6 +16,7 @@ import traceback
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Protocol
 
 from lasgd.errors import ConfigurationError
@@ -27,6 +28,8 @@ HEAD = struct.Struct("<16sI")
 """The header of a request: its ID and the client's timeout in milliseconds."""
 OK, REJECTED = b"ok", b"no"
 
+MAX_FRAME_BYTES = 2**16
+"""Maximum size of a ZeroMQ frame, and thus of the buffer that an unauthenticated client can make ZeroMQ allocate."""
 MAX_VALUE_BYTES = 2**24
 """Maximum size of one argument of a request."""
 MAX_FIELDS = 2**16
@@ -39,6 +42,18 @@ MAX_CACHED_REPLIES, MAX_CACHED_REPLY_BYTES = 2**12, 2**10
 TICK_MS = 50
 SLOW_TICK_MS = 1000
 """Interval between calls of `Service.tick` when the server hosts only the key-value store."""
+
+
+def split_frames(fields: Sequence[bytes]) -> list[bytes]:
+    """Splits the fields of a message into ZeroMQ frames. A frame below the maximum size, even empty, ends a field."""
+    size = MAX_FRAME_BYTES
+    return [field[offset : offset + size] for field in fields for offset in range(0, len(field) + 1, size)]
+
+
+def join_frames(frames: Sequence[bytes]) -> list[bytes]:
+    """Reassembles the fields of a message from the ZeroMQ frames that `split_frames` produced."""
+    ends = [end for end, frame in enumerate(frames, start=1) if len(frame) < MAX_FRAME_BYTES]
+    return [b"".join(frames[start:end]) for start, end in pairwise([0, *ends])]
 
 
 class Service(Protocol):
@@ -103,7 +118,7 @@ class StoreServer:
         self._router = self._context.socket(zmq.ROUTER)
         for option, value in (
             (zmq.LINGER, 200),
-            (zmq.MAXMSGSIZE, MAX_VALUE_BYTES + CURVE_BYTES),
+            (zmq.MAXMSGSIZE, MAX_FRAME_BYTES + CURVE_BYTES),
             (zmq.RCVHWM, 100),
             (zmq.SNDHWM, 1000),
             (zmq.HEARTBEAT_IVL, 5000),
@@ -169,7 +184,7 @@ class StoreServer:
     def _handle_request(self) -> None:
         import zmq
 
-        route, *fields = self._router.recv_multipart(zmq.NOBLOCK)
+        route, *fields = join_frames(self._router.recv_multipart(zmq.NOBLOCK))
         if not 2 <= len(fields) <= MAX_FIELDS or len(fields[0]) != HEAD.size:
             return  # malformed: there is no request ID to reply to
         request_id, timeout_ms = HEAD.unpack(fields[0])
@@ -211,4 +226,4 @@ class StoreServer:
 
     def _send(self, route: bytes, request_id: bytes, fields: list[bytes]) -> None:
         """Sends a reply to a client. ZeroMQ drops it if the client has disconnected or reads too slowly."""
-        self._router.send_multipart([route, request_id, *fields])
+        self._router.send_multipart(split_frames([route, request_id, *fields]))
