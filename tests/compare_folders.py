@@ -8,10 +8,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from lasgd.lab.compare.entry import ComparisonEntry
-from lasgd.lab.compare.figures import ENDED, LOG
-from lasgd.lab.compare.plan import ComparisonPlan, PlannedRun, store
-from lasgd.lab.compare.results import FILE, RunOutputCache, results
+from lasgd.lab.compare.plan import ComparisonEntry, ComparisonPlan, PlannedRun, save_plan
+from lasgd.lab.compare.results import EXIT_FILE, LOG_FILE, RESULTS_FILE, RunOutputCache, compute_results
 from lasgd.recipe.settings import Settings
 from lasgd.run_folder.records import append_metrics, write_json_atomically
 from lasgd.run_folder.timeline import Timeline, write_chrome_trace
@@ -34,7 +32,7 @@ def plan(labels: str = "lasgd,sync_sgd", **changes: Any) -> ComparisonPlan:
 
 def write_run_folder(
     folder: Path,
-    cell: PlannedRun,
+    planned: PlannedRun,
     *,
     status: str = "finished",
     wall_s: float = 10.0,
@@ -48,18 +46,18 @@ def write_run_folder(
     **changes: Any,
 ) -> None:
     """A run folder whose evaluations lie at equal distances in seconds and in samples."""
-    (folder / LOG).parent.mkdir(parents=True, exist_ok=True)
-    (folder / LOG).write_text("training\n")
-    write_json_atomically(folder / ENDED, {"code": 0 if status == "finished" else 1, "took_s": wall_s + 3})
-    settings = cell.entry.settings(SHARED, cell.condition, cell.seed, cell.lr)
+    (folder / LOG_FILE).parent.mkdir(parents=True, exist_ok=True)
+    (folder / LOG_FILE).write_text("training\n")
+    write_json_atomically(folder / EXIT_FILE, {"code": 0 if status == "finished" else 1, "took_s": wall_s + 3})
+    settings = planned.entry.settings(SHARED, planned.condition, planned.seed, planned.lr)
     staleness: dict[str, Any] = {"mean": 1.5, "max": 4.0}
     if histogram is not None:
         staleness["histogram"] = dict(histogram)
     rank = {"local_steps": 50, "samples": 500, "rounds": 40, "compute_s": wall_s, "waited_s": waited_s}
     run = {
         "status": status,
-        "algorithm": cell.entry.algorithm,
-        "condition": cell.condition,
+        "algorithm": planned.entry.algorithm,
+        "condition": planned.condition,
         "settings": settings.model_dump(mode="json"),
         "environment": {},
         "world_size": 2,
@@ -77,11 +75,11 @@ def write_run_folder(
     if status != "finished":
         return
     for number, value in enumerate(top1, start=1):
-        share = number / len(top1)
+        fraction = number / len(top1)
         append_metrics(
             folder / "metrics.jsonl",
-            wall_s=wall_s * share,
-            samples=int(1000 * share),
+            wall_s=wall_s * fraction,
+            samples=int(1000 * fraction),
             top1=value,
             loss=loss or math.nan,
         )
@@ -111,14 +109,14 @@ def _timeline(rank: int, wall_s: float, waited_s: float) -> Timeline:
 
 
 def write_comparison(
-    out: Path, asked: ComparisonPlan, runs: Mapping[PlannedRun, Mapping[str, Any] | None]
+    out: Path, comparison: ComparisonPlan, runs: Mapping[PlannedRun, Mapping[str, Any] | None]
 ) -> Mapping[str, Any]:
     """Writes the folder of a comparison; `runs` says how each cell ended, None: not run. Returns results.json."""
     out.mkdir(parents=True, exist_ok=True)
-    for cell, how in runs.items():
-        if how is not None:
-            write_run_folder(out / cell.folder, cell, **how)
-    store(asked, out)
-    found = results(asked, RunOutputCache(out))
-    write_json_atomically(out / FILE, found)
-    return json.loads((out / FILE).read_text())
+    for planned, outcome in runs.items():
+        if outcome is not None:
+            write_run_folder(out / planned.folder, planned, **outcome)
+    save_plan(comparison, out)
+    found = compute_results(comparison, RunOutputCache(out))
+    write_json_atomically(out / RESULTS_FILE, found)
+    return json.loads((out / RESULTS_FILE).read_text())

@@ -33,12 +33,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.cli.algorithm_specs import parse_entries
 from lasgd.errors import ConfigurationError
-from lasgd.lab.compare.entry import ComparisonEntry, options
-from lasgd.lab.compare.figures import read_run_output
-from lasgd.lab.compare.plan import ComparisonPlan, condition_slug
+from lasgd.lab.compare.plan import ComparisonEntry, ComparisonPlan, slugify, to_cli_options
 from lasgd.lab.compare.progress import ComparisonProgress
+from lasgd.lab.compare.results import read_run_output
 from lasgd.lab.compare.runner import ComparisonRunner
-from lasgd.lab.report.writer import write
+from lasgd.lab.report.writer import write_report
 from lasgd.recipe.settings import Settings
 from peers import registry
 from shared.comparison_runs import (
@@ -157,7 +156,7 @@ def peer_entry(text: str) -> ComparisonEntry:
 
         names = settings.model_fields_set & set(SHARED)
         values = settings.model_dump(include=names)
-        shared = options(Settings.model_validate(values))
+        shared = to_cli_options(Settings.model_validate(values))
         return [
             *(sys.executable, str(FOLDER / "peers" / "run.py"), name, *shared),
             *(f"--{word}" for word in words),
@@ -383,10 +382,10 @@ def _measure(arguments: argparse.Namespace, study: Study, folder: Path) -> int:
             tuning_seed=seeds[0],
             command=report.card["command"],
         )
-        budget_folder = folder / condition_slug(text)
+        budget_folder = folder / slugify(text)
         budget_folder.mkdir(parents=True, exist_ok=True)
         outcome = ComparisonRunner(plan, budget_folder, ComparisonProgress(Console())).run()
-        write([budget_folder], budget_folder)
+        write_report([budget_folder], budget_folder)
         runs = merge_runs(runs, stored_runs(outcome.results, budget_folder, report.card, text))
         trials = merge_trials(trials, outcome.results["grid"]["tried"], text)
         if outcome.interrupted:

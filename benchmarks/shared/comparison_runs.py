@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from lasgd.lab.compare.figures import crossing
 from lasgd.lab.compare.plan import TARGET_FRACTION
+from lasgd.lab.compare.results import first_crossing
 
 REFERENCE = "sync_sgd"
 DDP = "peer:torch_ddp"
@@ -49,7 +49,7 @@ class EntryRuns:
     def _mean_at(self, target: float, over: str) -> float | None:
         names = ("wall_s", "samples", "top1")
         curves = [[dict(zip(names, point, strict=False)) for point in run["curve"]] for run in self.finished]
-        valid_values = [value for curve in curves if (value := crossing(curve, target, over)) is not None]
+        valid_values = [value for curve in curves if (value := first_crossing(curve, target, over)) is not None]
         return statistics.fmean(valid_values) if valid_values and len(valid_values) == len(self.runs) else None
 
 

@@ -14,8 +14,7 @@ from lasgd.cli.algorithm_specs import parse_entries
 from lasgd.cli.app import main
 from lasgd.cli.compare import ComparisonOptions, _describe_plan, build_plan
 from lasgd.errors import ConfigurationError
-from lasgd.lab.compare.entry import ComparisonEntry
-from lasgd.lab.compare.plan import PlannedRun
+from lasgd.lab.compare.plan import ComparisonEntry, PlannedRun
 from lasgd.recipe.settings import Settings
 from lasgd.run_folder.records import read_json
 

@@ -1,4 +1,4 @@
-"""Where a run's secret comes from, and that it does not show."""
+"""Loading the shared secret, keeping it out of messages, and deriving keys from it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_it_comes_from_the_environment_or_from_a_file_or_from_nowhere(tmp_path):
     assert Secret.from_environment(fresh.environment()) == fresh != Secret.generate()
 
 
-def test_a_users_secret_is_only_taken_from_a_file_that_nobody_else_can_read(tmp_path, monkeypatch):
+def test_a_users_secret_is_only_taken_from_a_file_that_no_other_user_can_read(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(tempfile, "gettempdir", lambda: str(tmp_path))
     first = Secret.from_user_file()

@@ -1,4 +1,4 @@
-"""The store that asks for the run's secret: what it does for ranks, and what a stranger gets from it."""
+"""The authenticated store: its operations, its limits, and its handling of unauthenticated clients."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_it_does_what_torchs_own_store_does(store):
         assert (one.delete_key("x"), one.delete_key("x"), one.check(["x"])) == (True, False, False)
 
 
-def test_all_keys_that_begin_alike_are_deleted_at_once(store):
+def test_all_keys_that_share_a_prefix_are_deleted_at_once(store):
     store.multi_set(["generation/1/a", "generation/1/b", "generation/10/a"], ["1", "2", "3"])
     store.client.request("delete_all", b"generation/1/", timeout_s=LIMIT_S)
     assert store.num_keys() == 1 and store.get("generation/10/a") == b"3"
@@ -84,7 +84,7 @@ def test_a_value_is_waited_for_and_others_are_served_meanwhile(store):
     assert got == [[b"1", b"2"]]
 
 
-def test_a_value_that_never_comes_ends_in_a_time_out_and_is_forgotten(store, server):
+def test_a_value_that_never_comes_ends_in_a_timeout_and_is_forgotten(store, server):
     assert not store.check(["never"])  # it is connected
     with pytest.raises(TimeoutError, match=r"wait: the store at 127.0.0.1:\d+ did not answer within 0.05 s"):
         store.wait(["never"], timedelta(seconds=0.05))
@@ -103,7 +103,7 @@ def test_an_established_connection_is_reused_after_a_timeout_and_late_replies_ar
     assert store.get("other") == b"2"
 
 
-def test_gloo_meets_over_it(server):
+def test_gloo_can_use_it_for_rendezvous(server):
     clients = [StoreClient(server.address, SECRET) for _ in range(3)]
     stores = [SharedStore(client, LIMIT_S) for client in clients]
 
@@ -143,7 +143,7 @@ def test_a_request_that_is_sent_again_over_another_connection_is_done_once(serve
 
 
 @pytest.mark.parametrize("length", [1, 100_000])
-def test_who_asks_again_over_the_same_connection_is_answered_once(server, store, length):
+def test_a_request_resent_over_the_same_connection_is_answered_once(server, store, length):
     store.set("long", b"x" * length)
     client = StoreClient(server.address, SECRET)
     client.request("check", b"long", timeout_s=LIMIT_S)
@@ -155,7 +155,7 @@ def test_who_asks_again_over_the_same_connection_is_answered_once(server, store,
     client.close()
 
 
-def test_who_has_another_secret_is_told_so_and_gets_nothing(server, store):
+def test_a_wrong_secret_is_rejected_and_diagnosed(server, store):
     attacker = StoreClient(server.address, Secret("another secret, as long"))
     with pytest.raises(TimeoutError, match=r"does not have this run's secret.*LASGD_SECRET should be the same"):
         attacker.request("set", b"a", b"stranger", timeout_s=SHORT_S)
@@ -163,7 +163,7 @@ def test_who_has_another_secret_is_told_so_and_gets_nothing(server, store):
     assert not store.check(["a"])
 
 
-def test_where_nobody_listens_the_address_is_named():
+def test_without_a_server_the_address_is_named():
     with socket.create_server(("127.0.0.1", 0)) as found:
         address = f"127.0.0.1:{found.getsockname()[1]}"
     client = StoreClient(address, SECRET)
@@ -197,7 +197,7 @@ def test_knowing_the_servers_public_key_is_not_enough(server, store):
     ],
     ids=["http", "no curve", "huge", "empty hello"],
 )
-def test_strange_bytes_end_the_connection_and_nothing_else(server, store, sent):
+def test_malformed_bytes_end_the_connection_and_nothing_else(server, store, sent):
     with socket.create_connection(server.address.split(":"), timeout=LIMIT_S) as attacker:
         attacker.sendall(sent)
         received = b""
@@ -316,7 +316,7 @@ def test_an_address_that_is_taken_or_elsewhere_is_named(server):
         StoreServer("203.0.113.7", 0, SECRET)
 
 
-def test_a_client_that_nobody_closes_ends_when_it_is_collected(server):
+def test_a_client_that_is_not_closed_ends_when_it_is_collected(server):
     def ask() -> None:
         client = StoreClient(server.address, SECRET)
         client.request("count", timeout_s=LIMIT_S)
@@ -326,7 +326,7 @@ def test_a_client_that_nobody_closes_ends_when_it_is_collected(server):
     assert wait_all([gc.collect]) != [None]
 
 
-def test_closing_twice_is_harmless_and_ends_who_waits(server, store):
+def test_closing_twice_is_harmless_and_aborts_pending_requests(server, store):
     errors = []
 
     def wait() -> None:

@@ -1,4 +1,4 @@
-"""Which ranks cannot connect to each other, though all can tell each other something."""
+"""Detection of rank pairs that reach the store but cannot connect to each other."""
 
 from __future__ import annotations
 
@@ -36,20 +36,20 @@ def probe():
     return ask
 
 
-def test_ranks_that_reach_each_other_name_nobody(probe):
+def test_ranks_that_reach_each_other_report_no_pairs(probe):
     assert probe(5) == [[]] * 5
 
 
-def test_all_hear_who_cannot_connect_to_whom(probe):
+def test_all_ranks_get_the_unreachable_pairs(probe):
     assert probe(3, unreachable=(1,)) == [[(0, 1), (1, 2)]] * 3
 
 
-def test_a_host_to_which_no_way_leads_is_not_reached(probe, monkeypatch):
+def test_a_host_without_a_route_is_not_reached(probe, monkeypatch):
     monkeypatch.setattr(socket.socket, "connect_ex", lambda *_: errno.ENETUNREACH)
     assert probe(2) == [[(0, 1)]] * 2
 
 
-def test_a_connection_that_nobody_answers_is_given_up_in_time(probe, monkeypatch):
+def test_a_connection_without_a_response_times_out(probe, monkeypatch):
     monkeypatch.setattr(connectivity, "CONNECT_TIMEOUT_S", 0.0)
     monkeypatch.setattr(connectivity.selectors.DefaultSelector, "select", lambda *_: [])
     assert probe(2) == [[(0, 1)]] * 2

@@ -1,4 +1,4 @@
-"""What a stranger can do to Gloo's connections: nothing once the ranks have met, and no harm before."""
+"""Gloo's ports are blocked after the rendezvous, and unauthenticated clients before that are detected."""
 
 from __future__ import annotations
 
@@ -13,9 +13,8 @@ import torch.distributed as dist
 
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.errors import PeerError
-from lasgd.transport import gloo_port
-from lasgd.transport import gloo_transport
 from lasgd.network import sockets
+from lasgd.transport import gloo_port, gloo_transport
 from lasgd.transport.gloo_process_group import GlooProcessGroup
 from lasgd.transport.gloo_transport import GlooTransport
 
@@ -84,7 +83,7 @@ def test_looking_for_ports_leaves_the_locks_on_files_alone(tmp_path):
         )
 
 
-def test_nobody_can_connect_once_the_ranks_have_met(ports):
+def test_ports_are_blocked_after_the_rendezvous(ports):
     members = raise_any(groups())
     assert len(ports) == 2
     for number in ports:
@@ -94,7 +93,7 @@ def test_nobody_can_connect_once_the_ranks_have_met(ports):
     wait_all([member.leave for member in members])
 
 
-def test_who_does_not_know_the_ranks_keys_is_found_out():
+def test_a_peer_without_the_keys_is_detected():
     members = raise_any(groups())
     keys = members[0]._keys
     wrong_keys = [keys[0], bytes(16)]
@@ -109,7 +108,7 @@ def test_who_does_not_know_the_ranks_keys_is_found_out():
 
 
 @pytest.mark.parametrize("times", [1, 9])
-def test_ranks_connect_again_if_a_stranger_took_the_place_of_one_and_say_so_in_the_end(monkeypatch, times):
+def test_ranks_connect_again_if_an_attacker_replaced_one_and_finally_raise(monkeypatch, times):
     authenticate_peers, finds = GlooProcessGroup.authenticate_peers, []
 
     def found(self, keys, rank, timeout_s):
@@ -127,4 +126,4 @@ def test_ranks_connect_again_if_a_stranger_took_the_place_of_one_and_say_so_in_t
         wait_all([member.leave for member in members])
     else:
         for error in members:
-            assert isinstance(error, PeerError) and "somebody without this run's secret" in str(error)
+            assert isinstance(error, PeerError) and "a client without this run's secret" in str(error)

@@ -1,4 +1,4 @@
-"""The mail's contract, over the scripted network and over ZeroMQ; and what ZeroMQ's mail refuses."""
+"""The point-to-point contract for the scripted and ZeroMQ transports, and the messages that ZeroMQ's rejects."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class TestZmq(MailContract):
         return list(zmq_transports(world_size))
 
 
-def test_a_stranger_who_does_not_know_the_secret_is_not_heard():
+def test_messages_from_an_unauthenticated_client_are_dropped():
     first, second = zmq_transports(2)
     endpoint = second._endpoints[1]
     message = [_HEADER.pack(0, 1, 1.0, 0, 0.0, 16), torch.ones(4).numpy().tobytes()]
@@ -81,7 +81,7 @@ def test_a_stranger_who_does_not_know_the_secret_is_not_heard():
     ],
     ids=range(9),
 )
-def test_what_is_no_letter_is_dropped_also_if_it_comes_from_a_rank(frames):
+def test_a_malformed_message_is_dropped_also_if_it_comes_from_a_rank(frames):
     first, second = zmq_transports(2)
     first.send(1, 0, None, 1.0, 1)
     first._socket_to(1, 0).send_multipart(frames)
@@ -92,7 +92,7 @@ def test_what_is_no_letter_is_dropped_also_if_it_comes_from_a_rank(frames):
         p2p.leave()
 
 
-def test_letters_that_nobody_reads_are_an_error_before_they_fill_the_memory(monkeypatch):
+def test_unread_messages_are_an_error_before_they_fill_the_memory(monkeypatch):
     monkeypatch.setattr(zmq_p2p, "MAX_QUEUED_MESSAGES", 2)
     first, second = zmq_transports(2)
     with pytest.raises(PeerError, match="rank 0: rank 1 has not read the last 2 messages"):
@@ -102,6 +102,6 @@ def test_letters_that_nobody_reads_are_an_error_before_they_fill_the_memory(monk
         p2p.leave()
 
 
-def test_an_address_of_nobody_is_named():
+def test_an_unusable_address_is_named():
     with pytest.raises(PeerError, match=r"rank 3: cannot listen on 203\.0\.113\.7 .*GLOO_SOCKET_IFNAME"):
         ZmqP2PTransport(3, 4, "203.0.113.7", lambda own: [own])

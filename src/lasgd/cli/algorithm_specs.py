@@ -17,7 +17,7 @@ from pydantic import ValidationError
 
 from lasgd.cli.config import check_keys, format_validation_error
 from lasgd.errors import ConfigurationError, unknown
-from lasgd.lab.compare.entry import ComparisonEntry
+from lasgd.lab.compare.plan import ComparisonEntry
 from lasgd.recipe.settings import Settings
 
 SHARED_FIELDS = frozenset(

@@ -17,9 +17,8 @@ from lasgd.errors import ConfigurationError, counted, unknown
 from lasgd.lab.cluster.faults import KINDS, FaultKind, FaultPlan
 from lasgd.lab.cluster.random_faults import draw_fault_plan
 from lasgd.lab.cluster.spec import parse_condition
-from lasgd.lab.compare.chaos import FILE, ChaosResult, run_chaos_test
-from lasgd.lab.compare.runner import prepare
-from lasgd.lab.compare.verdict import ChaosLimits
+from lasgd.lab.compare.chaos import CHAOS_FILE, ChaosLimits, ChaosResult, run_chaos_test
+from lasgd.lab.compare.runner import prepare_output_folder
 from lasgd.processes.console import EscapingConsole
 from lasgd.processes.output import print_line
 from lasgd.processes.rank_process import INTERRUPTED
@@ -83,7 +82,7 @@ def chaos(
     out = out or new_run_path("chaos")
     if out.exists() and any(out.iterdir()):
         raise ConfigurationError(f"--out: {out} is not empty. Choose another folder or remove it.")
-    prepare(out)
+    prepare_output_folder(out)
     print_line(
         f"{counted(len(resolved.faults.planned), 'fault')} in {resolved.seconds:g} s of {resolved.model} on "
         f"{counted(resolved.world_size, 'rank')}, then a baseline run; results go to {out}"
@@ -130,4 +129,4 @@ def _print_result(result: ChaosResult, out: Path) -> None:
     for row in result.checks:
         table.add_row(row.claim, row.found, row.expected, "passed" if row.holds else "[red]failed[/red]")
     EscapingConsole().print(table)
-    print_line(f"{'all checks passed' if result.holds else 'some checks failed'}; see {out / FILE}")
+    print_line(f"{'all checks passed' if result.holds else 'some checks failed'}; see {out / CHAOS_FILE}")

@@ -6,6 +6,7 @@ import math
 import os
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -22,9 +23,16 @@ from lasgd.cli.option_groups import FLATTEN, CommonPath, ConfigFile, PresetName
 from lasgd.cli.unexpected_errors import report_unexpected_errors
 from lasgd.errors import ConfigurationError, unknown
 from lasgd.lab.cluster.spec import ClusterSpec, parse_condition
-from lasgd.lab.compare.entry import ComparisonEntry, options
-from lasgd.lab.compare.plan import FILE, TARGET_FRACTION, ComparisonPlan, TuningMode, read_stored
-from lasgd.lab.compare.progress import ComparisonProgress, table
+from lasgd.lab.compare.plan import (
+    PLAN_FILE,
+    TARGET_FRACTION,
+    ComparisonEntry,
+    ComparisonPlan,
+    TuningMode,
+    read_plan_file,
+    to_cli_options,
+)
+from lasgd.lab.compare.progress import ComparisonProgress, build_runs_table
 from lasgd.lab.compare.runner import ComparisonResult, ComparisonRunner
 from lasgd.processes.console import EscapingConsole
 from lasgd.processes.output import fail_safe_output, print_error
@@ -150,7 +158,7 @@ def build_plan(
     for name in plan.conditions:
         for entry in plan.entries:
             check_settings(entry.settings(shared, name, seeds[0]))
-    return plan.typed_as(_format_command(plan, out))
+    return replace(plan, command=_format_command(plan, out))
 
 
 def _shared_settings(settings: Settings | None, config: Path | None, preset: str | None) -> Settings:
@@ -225,7 +233,7 @@ def _check_target(target: float | None) -> float | None:
 def _choose_reference(requested: str | None, entries: Sequence[ComparisonEntry], out: Path) -> str:
     """Returns the label of the reference algorithm, chosen from `entries` and those already stored in `out`."""
     labels = [entry.label for entry in entries]
-    stored: Mapping[str, Any] = read_stored(out) if (out / FILE).exists() else {}
+    stored: Mapping[str, Any] = read_plan_file(out) if (out / PLAN_FILE).exists() else {}
     known = labels + [entry["label"] for call in stored.get("asked", ()) for entry in call["entries"]]
     if requested is not None and requested not in known:
         raise unknown("--reference: entry", requested, known)
@@ -244,7 +252,7 @@ def _format_command(plan: ComparisonPlan, out: Path) -> str:
         tokens += ["--lr-grid", ",".join(f"{lr:.12g}" for lr in plan.lr_grid), "--tune", plan.tune]
     if plan.target is not None:
         tokens += ["--target", f"{plan.target:g}"]
-    return shlex.join([*tokens, "--reference", plan.reference, *options(plan.shared), "--out", str(out)])
+    return shlex.join([*tokens, "--reference", plan.reference, *to_cli_options(plan.shared), "--out", str(out)])
 
 
 def _describe_plan(plan: ComparisonPlan, out: Path) -> str:
@@ -261,13 +269,13 @@ def _describe_plan(plan: ComparisonPlan, out: Path) -> str:
 
 def _report_results(result: ComparisonResult, plan: ComparisonPlan, out: Path, console: Console) -> int:
     """Writes the report, prints the results table and any failures, and returns the exit code."""
-    from lasgd.lab.report.writer import write  # requires the `compare` extra
+    from lasgd.lab.report.writer import write_report  # requires the `compare` extra
 
     runs = result.results["runs"]
     if any(run["status"] == "finished" for run in runs):
         console.print()
-        console.print(table([run for run in runs if run["status"] != "missing"]))
-    paths = write([out], out)
+        console.print(build_runs_table([run for run in runs if run["status"] != "missing"]))
+    paths = write_report([out], out)
     console.print(Text(f"report: {', '.join(map(str, paths))}"), soft_wrap=True)
     if result.interrupted:
         print_error(f"interrupted; resume with: {plan.command}")

@@ -116,7 +116,7 @@ class ZmqP2PTransport:
                 self._socket_to(peer, channel).send_multipart(frames, zmq.NOBLOCK, copy=True)
             except zmq.Again as error:
                 raise PeerError(
-                    f"rank {self._rank}: rank {peer} has not read the last {MAX_QUEUED_MESSAGES} messages that it was sent"
+                    f"rank {self._rank}: rank {peer} has not read the last {MAX_QUEUED_MESSAGES} messages sent to it"
                 ) from error
 
     def _socket_to(self, peer: int, channel: int) -> zmq.Socket:

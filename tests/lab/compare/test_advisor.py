@@ -1,4 +1,4 @@
-"""What the advisor says of clusters that can be reckoned by hand."""
+"""The advisor's predictions for clusters whose throughput can be computed by hand."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from lasgd.lab.cluster.compute_models import (
     StepTimesWithStragglers,
 )
 from lasgd.lab.cluster.network_model import NetworkModel, NodeTopology
-from lasgd.lab.compare import throughput_estimator as estimates
+from lasgd.lab.compare import throughput_estimator
 from lasgd.lab.compare.advisor import (
-    ABOUT_EQUAL,
-    MAX_WRITING_RANKS,
-    SAME_TIME,
-    Advice,
+    MAX_P2P_RANKS,
+    SAME_THROUGHPUT,
+    THROUGHPUT_TOLERANCE,
+    ThroughputEstimate,
     advice_table,
     advise,
-    ranked,
-    rounds_to_hear_of_all,
+    mixing_rounds,
+    rank_estimates,
 )
 from lasgd.lab.compare.cluster_profile import ClusterProfile
-from lasgd.lab.compare.throughput_estimator import CachedStepTimes, Estimator
+from lasgd.lab.compare.throughput_estimator import CachedStepTimes, ThroughputEstimator
 from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster, simulate
 from lasgd.lab.simulator.timing_replica import VectorSize
 
@@ -44,22 +44,22 @@ HEADER_BYTES = 8 * 8 * len(Column)  # of eight ranks
 THREE = ("lasgd", "local_sgd", "sync_sgd")
 
 
-def advices(
+def run_advisor(
     compute=STEP, bytes_per_s=SLOW_LINK, ranks=8, vector=MODEL, network=None, algorithms=THREE, **more
-) -> list[Advice]:
+) -> list[ThroughputEstimate]:
     cluster = ClusterProfile(ranks, compute, network or NetworkModel(ranks, bytes_per_s), vector, batch_size=32)
     return advise(cluster, algorithms=algorithms, **more)
 
 
-def of(found: list[Advice], algorithm: str, setting: str = "") -> Advice:
-    [advice] = [a for a in found if a.algorithm == algorithm and a.setting == setting]
+def select(estimates: list[ThroughputEstimate], algorithm: str, setting: str = "") -> ThroughputEstimate:
+    [advice] = [a for a in estimates if a.algorithm == algorithm and a.setting == setting]
     return advice
 
 
-def printed(found: list[Advice], width: int = 80, ranks: int = 8) -> str:
+def printed(estimates: list[ThroughputEstimate], width: int = 80, ranks: int = 8) -> str:
     console = Console(width=width, force_terminal=False)
     with console.capture() as capture:
-        console.print(advice_table(found, ranks), crop=False)
+        console.print(advice_table(estimates, ranks), crop=False)
     return capture.get()
 
 
@@ -67,78 +67,83 @@ def printed(found: list[Advice], width: int = 80, ranks: int = 8) -> str:
 
 
 def test_on_a_fast_lan_synchronous_sgd_comes_first_because_nothing_is_stale():
-    found = advices(bytes_per_s=FAST_LAN)
-    assert found[0].algorithm == "sync_sgd"
-    assert found[0].retention > 1 - ABOUT_EQUAL
-    assert found[0].samples_per_s == pytest.approx(8 * 32 / 0.2, rel=ABOUT_EQUAL)
-    assert found[0].staleness_steps == found[0].age_steps == 0
+    estimates = run_advisor(bytes_per_s=FAST_LAN)
+    assert estimates[0].algorithm == "sync_sgd"
+    assert estimates[0].retention > 1 - THROUGHPUT_TOLERANCE
+    assert estimates[0].samples_per_s == pytest.approx(8 * 32 / 0.2, rel=THROUGHPUT_TOLERANCE)
+    assert estimates[0].staleness_steps == estimates[0].age_steps == 0
 
 
 @pytest.mark.parametrize("bytes_per_s", [math.inf, FAST_LAN])
-def test_lasgd_is_cut_as_a_training_would_cut_it_with_its_momentum_of_the_mean(bytes_per_s):
-    assert of(advices(bytes_per_s=bytes_per_s), "lasgd").fragments == MIN_FRAGMENTS
+def test_lasgd_is_cut_as_a_training_would_cut_it_with_its_outer_momentum(bytes_per_s):
+    assert select(run_advisor(bytes_per_s=bytes_per_s), "lasgd").fragments == MIN_FRAGMENTS
 
 
 def test_a_network_that_costs_nothing_makes_all_equally_fast():
-    found = advices(bytes_per_s=math.inf, algorithms=None)
-    assert [advice.retention for advice in found] == pytest.approx([1.0] * len(found))
-    assert [(found[0].algorithm, found[0].age_steps), found[1].setting] == [("sync_sgd", 0), "steps-per-round=1"]
+    estimates = run_advisor(bytes_per_s=math.inf, algorithms=None)
+    assert [advice.retention for advice in estimates] == pytest.approx([1.0] * len(estimates))
+    assert [(estimates[0].algorithm, estimates[0].age_steps), estimates[1].setting] == [
+        ("sync_sgd", 0),
+        "steps-per-round=1",
+    ]
 
 
 def test_on_a_slow_link_what_never_waits_comes_first_and_the_others_pay_what_the_link_takes():
-    found = advices()
-    assert found[0].algorithm == "lasgd"
-    assert found[0].retention == 1 and found[0].waited_share == 0
+    estimates = run_advisor()
+    assert estimates[0].algorithm == "lasgd"
+    assert estimates[0].retention == 1 and estimates[0].wait_fraction == 0
     whole_s = 2 * 7 / 8 * (MODEL.nbytes + HEADER_BYTES) / SLOW_LINK  # 6.3 s
     for steps in (1, 4, 16, 64):
-        local = of(found, "local_sgd", f"steps-per-round={steps}")
+        local = select(estimates, "local_sgd", f"steps-per-round={steps}")
         assert local.retention == pytest.approx(steps * 0.2 / (steps * 0.2 + whole_s), rel=1e-6)
         assert local.steps_between_averages == steps
     # Gradients overlap with the backward pass from the first full bucket on.
     overlapped_s = 2 / 3 * 0.2 * (1 - 2**20 / MODEL.nbytes)
-    assert of(found, "sync_sgd").s_per_sample == pytest.approx((0.2 + whole_s - overlapped_s) / (8 * 32), rel=1e-3)
-    assert "waits 6.17 s for the network" in of(found, "sync_sgd").reason
+    assert 1 / select(estimates, "sync_sgd").samples_per_s == pytest.approx(
+        (0.2 + whole_s - overlapped_s) / (8 * 32), rel=1e-3
+    )
+    assert "waits 6.17 s for the network" in select(estimates, "sync_sgd").reason
 
 
 def test_the_smallest_number_of_steps_that_hides_the_network_is_found():
-    found = advices(bytes_per_s=1.25e8)
-    [enough] = [advice for advice in found if "fewer steps than" in advice.reason]
+    estimates = run_advisor(bytes_per_s=1.25e8)
+    [enough] = [advice for advice in estimates if "fewer steps than" in advice.reason]
     steps = int(enough.setting.split("=")[-1])
     network_s = 2 * 7 / 8 * (MODEL.nbytes + HEADER_BYTES) / 1.25e8
-    assert network_s / (steps * 0.2 + network_s) <= ABOUT_EQUAL < network_s / ((steps - 1) * 0.2 + network_s)
+    assert network_s / (steps * 0.2 + network_s) <= THROUGHPUT_TOLERANCE < network_s / ((steps - 1) * 0.2 + network_s)
 
 
-def test_a_number_of_steps_that_nobody_would_use_is_not_proposed():
-    assert not [advice for advice in advices(bytes_per_s=1e6) if "fewer steps than" in advice.reason]
+def test_a_number_of_steps_that_is_impractical_is_not_proposed():
+    assert not [advice for advice in run_advisor(bytes_per_s=1e6) if "fewer steps than" in advice.reason]
 
 
-def test_a_straggler_holds_up_only_those_who_wait_and_is_named():
-    found = advices(StepTimesWithStragglers(STEP, {3: 4.0}), bytes_per_s=FAST_LAN)
-    assert found[0].algorithm == "lasgd" and found[0].retention == 1
-    assert found[0].samples_per_s == pytest.approx(32 * (7 / 0.2 + 1 / 0.8))
+def test_a_straggler_holds_up_only_blocking_algorithms_and_is_named():
+    estimates = run_advisor(StepTimesWithStragglers(STEP, {3: 4.0}), bytes_per_s=FAST_LAN)
+    assert estimates[0].algorithm == "lasgd" and estimates[0].retention == 1
+    assert estimates[0].samples_per_s == pytest.approx(32 * (7 / 0.2 + 1 / 0.8))
     # Everybody at 0.8 s a step: 10 steps a second where 36.25 are possible.
-    assert of(found, "sync_sgd").retention == pytest.approx(10 / 36.25, rel=0.01)
-    assert "up to 600 ms for rank 3" in of(found, "sync_sgd").reason
-    assert "up to 2.4 s for rank 3" in of(found, "local_sgd", "steps-per-round=4").reason
+    assert select(estimates, "sync_sgd").retention == pytest.approx(10 / 36.25, rel=0.01)
+    assert "up to 600 ms for rank 3" in select(estimates, "sync_sgd").reason
+    assert "up to 2.4 s for rank 3" in select(estimates, "local_sgd", "steps-per-round=4").reason
 
 
-def test_stalls_hold_up_those_who_wait_the_less_the_more_steps_are_in_a_round():
-    found = advices(
+def test_stalls_hold_up_blocking_algorithms_the_less_the_more_steps_are_in_a_round():
+    estimates = run_advisor(
         StepTimesWithStalls(ConstantStepTime(0.055), 1.0, 0.01, seed=0),
         bytes_per_s=FAST_LAN,
         vector=VectorSize(391_466),
     )
-    assert found[0].algorithm == "lasgd" and found[0].retention == 1
-    sync = of(found, "sync_sgd")
+    assert estimates[0].algorithm == "lasgd" and estimates[0].retention == 1
+    sync = select(estimates, "sync_sgd")
     # A step takes 1.055 s where any of 8 ranks stalls: 55 ms + (1 - 0.99^8) s, of which a rank's own are 65 ms.
     assert sync.retention == pytest.approx(0.065 / (0.055 + 1 - 0.99**8), rel=0.1)
     assert "for whichever rank is last" in sync.reason
-    shares = [of(found, "local_sgd", f"steps-per-round={steps}").retention for steps in (1, 4, 16, 64)]
+    shares = [select(estimates, "local_sgd", f"steps-per-round={steps}").retention for steps in (1, 4, 16, 64)]
     assert shares == sorted(shares)
 
 
-def test_late_means_are_as_late_as_a_round_takes():
-    lasgd = of(advices(), "lasgd")
+def test_averages_are_as_stale_as_a_round_takes():
+    lasgd = select(run_advisor(), "lasgd")
     assert lasgd.fragments == 8 and "the whole vector as int8 takes 8 steps, one of 8 fragments" in lasgd.reason
     coded_bytes = 8 * chunk_bytes(wire("int8"), MODEL.elements // 8, 8)  # the wire format that averages so late choose
     part_steps = 2 * 7 / 8 * (coded_bytes + HEADER_BYTES) / SLOW_LINK / 0.2
@@ -147,18 +152,18 @@ def test_late_means_are_as_late_as_a_round_takes():
     assert lasgd.bytes_per_s == pytest.approx(SLOW_LINK, rel=0.02)  # back to back, the link is always busy
 
 
-def test_one_rank_has_nobody_to_wait_for():
-    found = advices(ranks=1, algorithms=None)
-    assert all(advice.retention == pytest.approx(1) for advice in found)
-    assert found[0].algorithm == "sync_sgd"
+def test_one_rank_never_waits():
+    estimates = run_advisor(ranks=1, algorithms=None)
+    assert all(advice.retention == pytest.approx(1) for advice in estimates)
+    assert estimates[0].algorithm == "sync_sgd"
 
 
 def test_a_thousand_ranks_are_simulated_in_seconds():
-    found = advices(
+    estimates = run_advisor(
         StepTimesWithStragglers(STEP, {999: 4.0}), ranks=1000, network=NetworkModel(1000, SLOW_LINK, latency_s=1e-4)
     )
-    assert found[0].algorithm == "lasgd"
-    assert "rank 999" in of(found, "sync_sgd").reason
+    assert estimates[0].algorithm == "lasgd"
+    assert "rank 999" in select(estimates, "sync_sgd").reason
 
 
 def test_few_headers_pass_while_the_first_local_step_waits_for_messages(monkeypatch):
@@ -168,39 +173,39 @@ def test_few_headers_pass_while_the_first_local_step_waits_for_messages(monkeypa
         clusters.append(build_cluster(*arguments, **options))
         return clusters[-1]
 
-    monkeypatch.setattr(estimates, "build_cluster", noted)
-    advices(bytes_per_s=2.5e5, vector=VectorSize(2 * 10**7), algorithms=["d_psgd"])  # each message takes 320 s
+    monkeypatch.setattr(throughput_estimator, "build_cluster", noted)
+    run_advisor(bytes_per_s=2.5e5, vector=VectorSize(2 * 10**7), algorithms=["d_psgd"])  # each message takes 320 s
     assert sum(cluster.rounds for cluster, _ in clusters) < 2000
 
 
 def test_nodes_and_other_all_reduces_are_taken_into_account():
     network = NetworkModel(8, 1.25e9, latency_s=1e-4, nodes=NodeTopology(4, 1.25e7))
     ring, hierarchical = (
-        of(advices(network=network, all_reduce=method), "sync_sgd") for method in ("ring", "hierarchical")
+        select(run_advisor(network=network, all_reduce=method), "sync_sgd") for method in ("ring", "hierarchical")
     )
     assert ring.retention != hierarchical.retention
     with pytest.raises(ConfigurationError, match="needs a network with nodes"):
-        advices(all_reduce="hierarchical")
+        run_advisor(all_reduce="hierarchical")
 
 
 # How
 
 
-def test_a_narrow_terminal_wraps_lines_and_cuts_no_figure():
-    wide, narrow = (printed(advices(), width).split("\n\n")[0] for width in (80, 40))
+def test_a_narrow_terminal_wraps_lines_and_cuts_no_value():
+    wide, narrow = (printed(run_advisor(), width).split("\n\n")[0] for width in (80, 40))
     assert narrow == wide
     assert "…" not in narrow
 
 
-def test_every_algorithm_that_agrees_is_advised_on_and_progress_says_so():
+def test_every_algorithm_that_communicates_is_advised_on_and_progress_reports_so():
     lines: list[str] = []
-    found = advices(bytes_per_s=FAST_LAN, algorithms=None, progress=lines.append)
-    tried = {name for name in registry.names() if registry.find(name).shares_run_state} - set(SAME_TIME)
-    assert {advice.algorithm for advice in found} == tried
+    estimates = run_advisor(bytes_per_s=FAST_LAN, algorithms=None, progress=lines.append)
+    tried = {name for name in registry.names() if registry.find(name).shares_run_state} - set(SAME_THROUGHPUT)
+    assert {advice.algorithm for advice in estimates} == tried
     assert [line for line in lines if "," not in line] == [f"simulating {n}" for n in registry.names() if n in tried]
     assert (
         "diloco takes the same time as local_sgd. post_local_sgd takes the same time as local_sgd:steps-per-round=1, "
-        "then as local_sgd." in " ".join(printed(found).split())
+        "then as local_sgd." in " ".join(printed(estimates).split())
     )
 
 
@@ -218,29 +223,29 @@ def test_what_is_not_tried_takes_the_time_of_what_is(name, other):
     assert runs[0].samples_per_s == pytest.approx(runs[1].samples_per_s)
 
 
-def test_where_too_many_ranks_would_write_to_each_other_those_algorithms_are_left_out_and_named():
-    found = advices(ranks=MAX_WRITING_RANKS + 1, bytes_per_s=math.inf, algorithms=None)
-    assert {a.algorithm for a in found} == {"lasgd", "local_sgd", "sync_sgd", "overlap_local_sgd", "cocod_sgd"}
-    said = " ".join(printed(found, ranks=MAX_WRITING_RANKS + 1).split())
-    assert "Not simulated, because messages between more than 128 ranks take too long: d_psgd, sgp, osgp," in said
+def test_where_too_many_ranks_would_exchange_messages_those_algorithms_are_left_out_and_named():
+    estimates = run_advisor(ranks=MAX_P2P_RANKS + 1, bytes_per_s=math.inf, algorithms=None)
+    assert {a.algorithm for a in estimates} == {"lasgd", "local_sgd", "sync_sgd", "overlap_local_sgd", "cocod_sgd"}
+    text = " ".join(printed(estimates, ranks=MAX_P2P_RANKS + 1).split())
+    assert "Not simulated, because messages between more than 128 ranks take too long: d_psgd, sgp, osgp," in text
 
 
 def test_a_server_is_as_slow_as_its_link_that_all_share():
-    found = advices(ranks=16, bytes_per_s=1.25e8, algorithms=("parameter_server", "osgp"))
-    server = of(found, "parameter_server", "steps-per-round=64")
+    estimates = run_advisor(ranks=16, bytes_per_s=1.25e8, algorithms=("parameter_server", "osgp"))
+    server = select(estimates, "parameter_server", "steps-per-round=64")
     # Fifteen workers' vectors cross the server's link both ways, at once: 5.4 s for 64 steps of 0.2 s.
     assert server.samples_per_s < 16 * 32 * 64 / (64 * 0.2 + 15 * MODEL.nbytes / 1.25e8) * 1.15
     assert "for messages" in server.reason
-    assert of(found, "osgp").retention == pytest.approx(1)
+    assert select(estimates, "osgp").retention == pytest.approx(1)
 
 
 @pytest.mark.parametrize(
     ("name", "settings", "rounds"),
     [("d_psgd", {}, 4), ("sgp", {}, 3), ("ad_psgd", {}, 3), ("d_psgd", {"topology": "complete"}, 1), ("lasgd", {}, 1)],
 )
-def test_a_rank_hears_of_all_after_as_many_exchanges_as_the_topology_takes(name, settings, rounds):
-    assert rounds_to_hear_of_all(registry.find(name, settings), 8) == rounds
-    assert rounds_to_hear_of_all(registry.find(name, settings), 1) == 1
+def test_an_update_reaches_all_ranks_after_as_many_exchanges_as_the_topology_takes(name, settings, rounds):
+    assert mixing_rounds(registry.find(name, settings), 8) == rounds
+    assert mixing_rounds(registry.find(name, settings), 1) == 1
 
 
 def test_the_limit_is_what_independent_reaches():
@@ -248,7 +253,7 @@ def test_the_limit_is_what_independent_reaches():
     simulation = SimulationConfig(
         registry.find("independent"), 8, compute, NetworkModel(8, 1e6), MODEL, samples=8 * 32 * 50
     )
-    first = advices(compute)[0]
+    first = run_advisor(compute)[0]
     assert first.samples_per_s / first.retention == pytest.approx(simulate(simulation).samples_per_s)
 
 
@@ -257,23 +262,24 @@ def test_the_number_of_fragments_is_the_one_that_auto_comes_to(bytes_per_s, late
     network = NetworkModel(8, bytes_per_s, latency_s=latency_s)
     default = registry.find("lasgd", {"outer_momentum": 0.8})
     simulation = SimulationConfig(default, 8, STEP, network, MODEL, samples=8 * 32 * 2000, wire="auto")
-    found = of(advices(network=network), "lasgd").fragments
-    assert found == pytest.approx(simulate(simulation).fragments, abs=1)
+    estimates = select(run_advisor(network=network), "lasgd").fragments
+    assert estimates == pytest.approx(simulate(simulation).fragments, abs=1)
 
 
-def test_steps_joined_into_one_change_little_of_what_a_long_round_shows():
+def test_steps_grouped_into_one_change_little_of_what_a_long_round_shows():
     cluster = ClusterProfile(8, STEP, NetworkModel(8, 1.25e5), MODEL, batch_size=32)  # a fragment takes 160 steps
-    estimator = Estimator.of(cluster, "ring")
+    estimator = ThroughputEstimator(cluster, "ring")
     algorithm = registry.find("lasgd")
-    alone, joined = (
-        estimator._simulated(algorithm, 1, steps=6000 // joined, joined=joined, fragments=20) for joined in (1, 6)
+    alone, grouped = (
+        estimator._simulate(algorithm, 1, steps=6000 // grouped, group_size=grouped, fragments=20) for grouped in (1, 6)
     )
-    assert joined.staleness_steps == pytest.approx(alone.staleness_steps, abs=6)  # one simulated step
-    assert joined.steps_per_round == pytest.approx(alone.steps_per_round, rel=0.03)
+    assert grouped.staleness_steps == pytest.approx(alone.staleness_steps, abs=6)  # one simulated step
+    assert grouped.steps_per_round == pytest.approx(alone.steps_per_round, rel=0.03)
     local = registry.find("local_sgd")
-    alone, joined = (estimator._simulated(local, 16, steps=160 // joined, joined=joined) for joined in (1, 16))
-    assert joined.retention == pytest.approx(alone.retention)
-    assert (joined.steps_per_round, joined.waits.rounds) == (alone.steps_per_round, alone.waits.rounds)
+    alone, grouped = (estimator._simulate(local, 16, steps=160 // grouped, group_size=grouped) for grouped in (1, 16))
+    assert grouped.retention == pytest.approx(alone.retention)
+    assert grouped.steps_per_round == alone.steps_per_round
+    assert (grouped.round_s, grouped.network_wait_s) == pytest.approx((alone.round_s, alone.network_wait_s))
 
 
 def test_step_times_that_are_kept_are_those_of_the_model():
@@ -287,17 +293,21 @@ def test_step_times_that_are_kept_are_those_of_the_model():
 # Ranking and words
 
 
-def advice(name: str, s_per_sample: float, staleness: float = 0.0, apart: float = 0.0) -> Advice:
-    return Advice(name, "", 1 / s_per_sample, 1.0, staleness, 0.0, 0.0, 1, "because", apart)
+def advice(name: str, s_per_sample: float, staleness: float = 0.0, apart: float = 0.0) -> ThroughputEstimate:
+    return ThroughputEstimate(
+        name, 1 / s_per_sample, 1.0, staleness, 0.0, 0.0, 1, "fp32", 1.0, 1.0, 0.0, [], "", "because", apart
+    )
 
 
 def test_about_equal_times_are_ordered_by_age_and_others_by_time():
-    found = ranked([advice("slow", 1.2), advice("stale", 1.0, 3.0), advice("fresh", 1.04), advice("rare", 1.01, 0, 9)])
-    assert [a.algorithm for a in found] == ["fresh", "stale", "rare", "slow"]
+    estimates = rank_estimates(
+        [advice("slow", 1.2), advice("stale", 1.0, 3.0), advice("fresh", 1.04), advice("rare", 1.01, 0, 9)]
+    )
+    assert [a.algorithm for a in estimates] == ["fresh", "stale", "rare", "slow"]
 
 
-def test_the_table_fits_eighty_columns_and_says_what_to_try_first():
-    text = printed(advices(StepTimesWithStragglers(STEP, {7: 4.0})))
+def test_the_table_fits_eighty_columns_and_reports_what_to_try_first():
+    text = printed(run_advisor(StepTimesWithStragglers(STEP, {7: 4.0})))
     assert max(map(len, text.splitlines())) <= 80
     assert "..." not in text and "…" not in text
     assert "Try first: lasgd." in text
@@ -306,18 +316,18 @@ def test_the_table_fits_eighty_columns_and_says_what_to_try_first():
 
 
 def test_where_the_first_is_fresh_no_second_is_named():
-    text = printed(advices(bytes_per_s=FAST_LAN))
+    text = printed(run_advisor(bytes_per_s=FAST_LAN))
     assert "Try first: sync_sgd." in text
-    assert "If it learns too little" not in text
+    assert "If accuracy is too low" not in text
 
 
 def test_what_is_hardly_faster_and_learns_less_is_not_what_to_try_first():
-    synchronous = replace(advice("sync_sgd", 1.1), worth=1.0)
-    text = " ".join(printed([replace(advice("lasgd", 1.0, 2.0), worth=0.7), synchronous]).split())
+    synchronous = replace(advice("sync_sgd", 1.1), sample_efficiency=1.0)
+    text = " ".join(printed([replace(advice("lasgd", 1.0, 2.0), sample_efficiency=0.7), synchronous]).split())
     assert "Try first: sync_sgd. lasgd takes less time per sample, but needs about 1.4 times the samples" in text
-    text = " ".join(printed([replace(advice("lasgd", 0.1, 2.0), worth=0.7), synchronous]).split())
+    text = " ".join(printed([replace(advice("lasgd", 0.1, 2.0), sample_efficiency=0.7), synchronous]).split())
     assert "Try first: lasgd. lasgd needs about 1.4 times the samples of sync_sgd" in text
-    assert "So it should be there about 7.7 times sooner." in text
+    assert "It should reach it about 7.7 times sooner." in text
 
 
 def test_where_nothing_was_measured_old_averages_are_a_warning():

@@ -1,4 +1,4 @@
-"""Which runs of a trial can be judged."""
+"""Which failed runs a chaos test can still check."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from lasgd.recipe.settings import Settings
 def test_a_run_in_which_a_fault_did_not_happen_is_judged_and_one_without_results_is_not(tmp_path, monkeypatch):
     monkeypatch.setattr(chaos, "run_child", lambda *_, **__: 1)
 
-    def came_of(name, **run):
+    def train_with(name, **run):
         (tmp_path / name).mkdir()
         (tmp_path / name / "run.json").write_text(json.dumps({"status": "failed", "error": "lost"} | run))
-        return chaos._run(Settings(), tmp_path / name, InterruptCounter(), 1.0)
+        return chaos._train(Settings(), tmp_path / name, InterruptCounter(), 1.0)
 
     late = [{"fault": "kill=1@9s", "happened_s": None}]
-    assert came_of("late", final={"top1": 0.9}, faults=late)["faults"] == late
+    assert train_with("late", final={"top1": 0.9}, faults=late)["faults"] == late
     for name, run in (("lost", {"final": None, "faults": late}), ("wrong", {"final": {"top1": 0.9}, "faults": []})):
         with pytest.raises(LasgdError, match="has failed"):
-            came_of(name, **run)
+            train_with(name, **run)

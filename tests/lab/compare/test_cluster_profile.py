@@ -1,4 +1,4 @@
-"""What a run folder tells of machines, network and model, read back from folders made for it."""
+"""Step times, network speed and model size derived from synthetic run folders."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def round_s(fragments: int, **link: float) -> float:
 
 
 @dataclass
-class RunOutput:
+class RunFolderBuilder:
     """A run folder, with what is asked for in it."""
 
     path: Path
@@ -101,28 +101,28 @@ class RunOutput:
 
 
 @pytest.fixture
-def folder(tmp_path) -> RunOutput:
-    return RunOutput(tmp_path)
+def folder(tmp_path) -> RunFolderBuilder:
+    return RunFolderBuilder(tmp_path)
 
 
-def links(measured: ClusterProfile) -> tuple[float, float]:
-    network = measured.network
+def links(profile: ClusterProfile) -> tuple[float, float]:
+    network = profile.network
     assert isinstance(network.up_bytes_per_s, float) and isinstance(network.latency_s, float)
     return network.up_bytes_per_s, network.latency_s
 
 
 def test_step_times_are_those_of_the_timeline_without_each_ranks_first(folder):
-    measured = read_cluster_profile(folder.write())
-    assert measured.ranks == RANKS and measured.batch_size == 16
-    assert list(islice(measured.compute.durations(0), 40)) == pytest.approx([0.1] * 40)
-    assert next(measured.compute.durations(3)) == pytest.approx(0.4)
-    assert "76 local steps of 4 ranks" in measured.notes[0]
-    assert "median 100 ms on the quickest and 400 ms on rank 3, the slowest" in measured.notes[0]
+    profile = read_cluster_profile(folder.write())
+    assert profile.ranks == RANKS and profile.batch_size == 16
+    assert list(islice(profile.compute.durations(0), 40)) == pytest.approx([0.1] * 40)
+    assert next(profile.compute.durations(3)) == pytest.approx(0.4)
+    assert "76 local steps of 4 ranks" in profile.notes[0]
+    assert "median 100 ms on the fastest rank and 400 ms on rank 3, the slowest" in profile.notes[0]
 
 
 def test_what_follows_a_wait_within_a_step_is_of_that_step(folder):
-    measured = read_cluster_profile(folder.write(updates_s=0.02))
-    assert next(measured.compute.durations(0)) == pytest.approx(0.12)
+    profile = read_cluster_profile(folder.write(updates_s=0.02))
+    assert next(profile.compute.durations(0)) == pytest.approx(0.12)
 
 
 def test_the_vector_is_all_that_the_model_holds_in_floating_point(folder):
@@ -130,65 +130,67 @@ def test_the_vector_is_all_that_the_model_holds_in_floating_point(folder):
     assert (vector.elements, vector.nbytes) == (ELEMENTS, 4 * ELEMENTS)
 
 
-def test_without_a_model_the_bytes_of_uncut_rounds_tell_its_length(folder):
+def test_without_a_model_the_bytes_of_uncut_rounds_give_its_length(folder):
     path = folder.write(with_model=False, fragments=1, settings={"fragments": 1})
     assert read_cluster_profile(path).vector.elements == pytest.approx(ELEMENTS, abs=1)
     path = folder.write(with_model=False)
-    with pytest.raises(ConfigurationError, match=r"model\.safetensors does not exist.*cut, coded or never sent"):
+    with pytest.raises(
+        ConfigurationError, match=r"model\.safetensors does not exist.*fragmented, quantized or never sent"
+    ):
         read_cluster_profile(path)
 
 
-def test_two_sizes_of_rounds_tell_latency_from_bandwidth(folder):
-    measured = read_cluster_profile(folder.write())
-    assert links(measured) == pytest.approx((LINK["bandwidth_bytes_per_s"], LINK["latency_s"]), rel=1e-3)
-    assert "an estimate, 20 Mbit/s and 2 ms latency" in measured.notes[2]
+def test_two_sizes_of_rounds_separate_latency_from_bandwidth(folder):
+    profile = read_cluster_profile(folder.write())
+    assert links(profile) == pytest.approx((LINK["bandwidth_bytes_per_s"], LINK["latency_s"]), rel=1e-3)
+    assert "an estimate, 20 Mbit/s and 2 ms latency" in profile.notes[2]
 
 
-def test_a_run_whose_mean_had_no_momentum_began_with_the_whole_vector(folder):
+def test_a_run_without_outer_momentum_began_with_the_whole_vector(folder):
     rounds = [round_s(1)] * 4 + [round_s(5)] * 30
     for settings in ({"momentum": 0.0}, {"outer_momentum": 0.0}, {"algorithm_settings": {"outer_momentum": 0.0}}):
-        measured = read_cluster_profile(folder.write(rounds=rounds, fragments=5, settings=settings))
-        assert links(measured) == pytest.approx((LINK["bandwidth_bytes_per_s"], LINK["latency_s"]), rel=1e-3)
+        profile = read_cluster_profile(folder.write(rounds=rounds, fragments=5, settings=settings))
+        assert links(profile) == pytest.approx((LINK["bandwidth_bytes_per_s"], LINK["latency_s"]), rel=1e-3)
 
 
-def test_a_run_that_chose_a_coarse_wire_format_began_in_fp32(folder):
-    coded_bytes = RANKS * chunk_bytes(wire("int8"), ELEMENTS // 4, RANKS)
-    rounds = [round_s(4)] * 4 + [ring_all_reduce_s(coded_bytes + HEADER_BYTES, RANKS, **LINK)] * 40
-    measured = read_cluster_profile(folder.write(rounds=rounds, fragments=4, wire="int8", settings={"wire": "auto"}))
-    assert links(measured) == pytest.approx((LINK["bandwidth_bytes_per_s"], LINK["latency_s"]), rel=1e-3)
+def test_a_run_that_chose_a_quantized_wire_format_began_in_fp32(folder):
+    quantized_bytes = RANKS * chunk_bytes(wire("int8"), ELEMENTS // 4, RANKS)
+    rounds = [round_s(4)] * 4 + [ring_all_reduce_s(quantized_bytes + HEADER_BYTES, RANKS, **LINK)] * 40
+    profile = read_cluster_profile(folder.write(rounds=rounds, fragments=4, wire="int8", settings={"wire": "auto"}))
+    assert links(profile) == pytest.approx((LINK["bandwidth_bytes_per_s"], LINK["latency_s"]), rel=1e-3)
 
 
-def test_two_cuts_that_hardly_differ_do_not_tell_latency_from_bandwidth(folder):
+def test_two_fragment_counts_that_hardly_differ_do_not_separate_latency_from_bandwidth(folder):
     rounds = [1.5 * round_s(4)] * 4 + [round_s(5)] * 30
-    measured = read_cluster_profile(folder.write(rounds=rounds, fragments=5))
-    assert measured.network.all_reduce_s(4 * ELEMENTS / 5 + HEADER_BYTES, range(RANKS)) == pytest.approx(round_s(5))
-    assert "do not show the latency" in measured.notes[2]
+    profile = read_cluster_profile(folder.write(rounds=rounds, fragments=5))
+    assert profile.network.all_reduce_s(4 * ELEMENTS / 5 + HEADER_BYTES, range(RANKS)) == pytest.approx(round_s(5))
+    assert "do not show the latency" in profile.notes[2]
 
 
 def test_one_size_of_rounds_is_all_taken_for_bandwidth(folder):
     rounds = [round_s(1, latency_s=0.0)] * 20
-    measured = read_cluster_profile(folder.write(rounds=rounds, fragments=1, algorithm="local_sgd"))
-    assert links(measured) == pytest.approx((LINK["bandwidth_bytes_per_s"], 0.0), rel=1e-3)
-    assert "do not show the latency" in measured.notes[2]
+    profile = read_cluster_profile(folder.write(rounds=rounds, fragments=1, algorithm="local_sgd"))
+    assert links(profile) == pytest.approx((LINK["bandwidth_bytes_per_s"], 0.0), rel=1e-3)
+    assert "do not show the latency" in profile.notes[2]
 
 
-def test_parts_that_take_as_long_as_the_whole_give_no_bandwidth_below_zero(folder):
-    measured = read_cluster_profile(folder.write(rounds=[0.05] * 40))
-    bandwidth, latency_s = links(measured)
+def test_fragments_that_take_as_long_as_the_whole_give_no_bandwidth_below_zero(folder):
+    profile = read_cluster_profile(folder.write(rounds=[0.05] * 40))
+    bandwidth, latency_s = links(profile)
     assert bandwidth > 0 and latency_s == 0
 
 
 def test_the_estimate_gives_back_the_rounds_it_was_made_from(folder):
-    measured = read_cluster_profile(folder.write())
-    found_s = measured.network.all_reduce_s(4 * ELEMENTS / 16 + HEADER_BYTES, range(RANKS))
+    profile = read_cluster_profile(folder.write())
+    found_s = profile.network.all_reduce_s(4 * ELEMENTS / 16 + HEADER_BYTES, range(RANKS))
     assert found_s == pytest.approx(round_s(16), rel=1e-3)
 
 
 def test_a_link_that_was_emulated_is_believed_and_a_round_too(folder):
     condition = "link=100mbit,latency=20ms+round=1s"
-    measured = read_cluster_profile(folder.write(condition=condition, link_emulation="namespaces"))
-    assert measured.network == NetworkModel(RANKS, 1.25e7 * 8948 / 9014, latency_s=0.02, round_s=1.0)
-    assert condition in measured.notes[2]
+    profile = read_cluster_profile(folder.write(condition=condition, link_emulation="namespaces"))
+    assert profile.network == NetworkModel(RANKS, 1.25e7 * 8948 / 9014, latency_s=0.02, round_s=1.0)
+    assert condition in profile.notes[2]
     ran_without = read_cluster_profile(folder.write(condition="link=100mbit"))
     assert "an estimate, 20 Mbit/s" in ran_without.notes[2]
 
@@ -202,27 +204,27 @@ def test_more_ranks_repeat_the_measured_ones_from_other_moments_on(folder):
         if event["name"] == "compute":
             event["dur"] = next(times) * 1000.0
     timeline.write_bytes(gzip.compress(json.dumps(events).encode()))
-    measured = read_cluster_profile(path, ranks=9)
-    one, five, nine = (list(islice(measured.compute.durations(rank), 19)) for rank in (0, 4, 8))
+    profile = read_cluster_profile(path, ranks=9)
+    one, five, nine = (list(islice(profile.compute.durations(rank), 19)) for rank in (0, 4, 8))
     assert one != five != nine != one
     assert sorted(one) == sorted(five) == sorted(nine)
-    assert measured.network.world_size == measured.ranks == 9
-    assert "9, of which 4 were measured" in measured.notes[-1]
+    assert profile.network.world_size == profile.ranks == 9
+    assert "9, of which 4 were measured" in profile.notes[-1]
 
 
 def test_fewer_ranks_are_the_first_ones(folder):
-    measured = read_cluster_profile(folder.write(), ranks=2)
-    assert measured.network.world_size == 2
-    assert measured.notes[-1] == "ranks: 2, the first of 4 that were measured"
+    profile = read_cluster_profile(folder.write(), ranks=2)
+    assert profile.network.world_size == 2
+    assert profile.notes[-1] == "ranks: 2, the first of 4 that were measured"
 
 
 def test_steps_that_outlasted_their_padding_are_pointed_out(folder):
-    measured = read_cluster_profile(folder.write(padding_overrun=0.1))
-    assert any("10.0% of the steps took longer" in line for line in measured.notes)
+    profile = read_cluster_profile(folder.write(padding_overrun=0.1))
+    assert any("10.0% of the steps took longer" in line for line in profile.notes)
 
 
 def test_a_run_that_has_not_finished_is_refused(folder):
-    with pytest.raises(ConfigurationError, match=r"interrupted.*no checkpoint to go on from"):
+    with pytest.raises(ConfigurationError, match=r"interrupted.*no checkpoint to resume from"):
         read_cluster_profile(folder.write(status="interrupted"))
     cut = folder.path / "checkpoints" / "000001"
     cut.mkdir(parents=True)
@@ -239,7 +241,7 @@ def test_a_folder_that_is_no_run_is_refused(tmp_path):
         read_cluster_profile(tmp_path)
 
 
-def test_a_run_without_rounds_says_nothing_of_the_network_but_its_condition_may(folder):
+def test_a_run_without_rounds_reports_nothing_of_the_network_but_its_condition_may(folder):
     with pytest.raises(ConfigurationError, match=r"had no rounds.*Give the network yourself"):
         read_cluster_profile(folder.write(rounds=[], algorithm="independent"))
     path = folder.write(rounds=[], algorithm="independent", condition="link=20mbit", link_emulation="user space")
@@ -247,14 +249,14 @@ def test_a_run_without_rounds_says_nothing_of_the_network_but_its_condition_may(
 
 
 @pytest.mark.parametrize(("algorithm", "why"), [("sync_sgd", "in several buckets"), ("sgp", "as messages")])
-def test_rounds_that_do_not_carry_the_vector_say_nothing_of_the_network(folder, algorithm, why):
+def test_rounds_that_do_not_carry_the_vector_report_nothing_of_the_network(folder, algorithm, why):
     with pytest.raises(ConfigurationError, match=rf"{why}.*Give the network yourself"):
         read_cluster_profile(folder.write(algorithm=algorithm, fragments=1))
     path = folder.write(algorithm=algorithm, fragments=1, condition="link=20mbit", link_emulation="user space")
     assert read_cluster_profile(path).network == NetworkModel(RANKS, 2.5e6)
 
 
-def test_one_rank_says_nothing_of_the_network(folder):
+def test_one_rank_reports_nothing_of_the_network(folder):
     with pytest.raises(ConfigurationError, match="had one rank"):
         read_cluster_profile(folder.write(step_s=(0.1,)))
 

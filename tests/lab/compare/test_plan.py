@@ -13,81 +13,93 @@ from lasgd.cli.algorithm_specs import parse_entries
 from lasgd.cli.app import app
 from lasgd.errors import ConfigurationError
 from lasgd.lab.cluster.spec import parse_condition
-from lasgd.lab.compare.entry import ComparisonEntry, options, simulate, train, yardstick
-from lasgd.lab.compare.plan import FILE, PlannedRun, resume_plan, store
+from lasgd.lab.compare.plan import (
+    BASELINE,
+    PLAN_FILE,
+    ComparisonEntry,
+    PlannedRun,
+    resume_plan,
+    save_plan,
+    simulate_command,
+    to_cli_options,
+    train_command,
+)
 from lasgd.recipe.settings import Settings
 
 
-def names(cells) -> list[str]:
-    return [cell.entry.label for cell in cells]
+def names(runs) -> list[str]:
+    return [run.entry.label for run in runs]
 
 
 def test_an_entry_with_faults_of_its_own_can_be_stored_and_read_again():
     [entry] = parse_entries(["lasgd:faults=nan=1@9s"], SHARED)
-    found = json.loads(json.dumps(entry.described()))
+    found = json.loads(json.dumps(entry.to_dict()))
     again = ComparisonEntry(found["label"], found["algorithm"], found["own"])
     assert again.settings(SHARED, "fast", 0) == entry.settings(SHARED, "fast", 0)
     assert found["own"] == {"faults": "nan=1@9s"}
 
 
 def test_each_seed_begins_with_another_entry():
-    asked = plan("a,b,c", seeds=(0, 1, 2))
-    assert names(asked.cells(0, "fast")) == ["a", "b", "c", "independent"]
-    assert names(asked.cells(1, "fast")) == ["b", "c", "independent", "a"]
-    assert names(asked.cells(2, "fast")) == ["c", "independent", "a", "b"]
+    comparison = plan("a,b,c", seeds=(0, 1, 2))
+    assert names(comparison.runs(0, "fast")) == ["a", "b", "c", "independent"]
+    assert names(comparison.runs(1, "fast")) == ["b", "c", "independent", "a"]
+    assert names(comparison.runs(2, "fast")) == ["c", "independent", "a", "b"]
 
 
-def test_the_yardstick_runs_once_where_it_is_an_entry():
-    asked = plan("independent,a")
-    assert names(asked.cells(0, "fast")) == ["independent", "a"]
+def test_the_baseline_runs_once_where_it_is_an_entry():
+    comparison = plan("independent,a")
+    assert names(comparison.runs(0, "fast")) == ["independent", "a"]
 
 
-def test_a_yardstick_with_settings_of_its_own_is_none():
+def test_a_baseline_with_settings_of_its_own_is_none():
     own = ComparisonEntry("independent:momentum=0", "independent", {"momentum": 0.0})
-    asked = replace(plan("a"), entries=(own,))
-    assert names(asked.cells(0, "fast")) == ["independent:momentum=0", "independent"]
+    comparison = replace(plan("a"), entries=(own,))
+    assert names(comparison.runs(0, "fast")) == ["independent:momentum=0", "independent"]
 
 
 def test_the_grid_is_tried_value_by_value_and_entries_take_turns():
-    asked = plan("a,b", lr_grid=(0.1, 0.2))
-    tried = [(cell.entry.label, cell.lr) for cell in asked.tries("fast")]
+    comparison = plan("a,b", lr_grid=(0.1, 0.2))
+    tried = [(run.entry.label, run.lr) for run in comparison.tuning_runs("fast")]
     assert tried == [("a", 0.1), ("b", 0.1), ("independent", None), ("b", 0.2), ("a", 0.2)]
 
 
 def test_an_entry_that_fixes_its_learning_rate_is_not_tuned():
-    asked = replace(plan("a", lr_grid=(0.1, 0.2)), entries=(ComparisonEntry("a:lr=0.3", "a", {"lr": 0.3}),))
-    assert [(cell.entry.label, cell.lr) for cell in asked.tries("fast")] == [("a:lr=0.3", None), ("independent", None)]
+    comparison = replace(plan("a", lr_grid=(0.1, 0.2)), entries=(ComparisonEntry("a:lr=0.3", "a", {"lr": 0.3}),))
+    assert [(run.entry.label, run.lr) for run in comparison.tuning_runs("fast")] == [
+        ("a:lr=0.3", None),
+        ("independent", None),
+    ]
 
 
 def test_nothing_is_tried_again_once_the_rate_is_chosen():
-    asked = plan("a,b", lr_grid=(0.1, 0.2)).with_choice("fast", "a", 0.2)
-    assert {cell.entry.label for cell in asked.tries("fast") if cell.lr} == {"b"}
-    [first, *_] = asked.cells(0, "fast")
+    comparison = plan("a,b", lr_grid=(0.1, 0.2)).with_chosen_lr("fast", "a", 0.2)
+    assert {run.entry.label for run in comparison.tuning_runs("fast") if run.lr} == {"b"}
+    [first, *_] = comparison.runs(0, "fast")
     assert (first.entry.label, first.lr) == ("a", 0.2)
 
 
 def test_the_trial_with_the_chosen_rate_is_the_first_seeds_run():
-    asked = plan("a", lr_grid=(0.1, 0.2)).with_choice("fast", "a", 0.2)
-    tried = [cell.folder for cell in plan("a", lr_grid=(0.1, 0.2)).tries("fast")]
-    assert next(iter(asked.cells(0, "fast"))).folder in tried
+    comparison = plan("a", lr_grid=(0.1, 0.2)).with_chosen_lr("fast", "a", 0.2)
+    tried = [run.folder for run in plan("a", lr_grid=(0.1, 0.2)).tuning_runs("fast")]
+    assert next(iter(comparison.runs(0, "fast"))).folder in tried
 
 
 def test_virtual_trials_lie_apart_and_are_no_runs():
-    [tried, *_] = plan("a", lr_grid=(0.1, 0.2), tune="virtual").tries("fast")
+    [tried, *_] = plan("a", lr_grid=(0.1, 0.2), tune="virtual").tuning_runs("fast")
     assert tried.is_virtual and tried.folder.parts[0] == "tuning"
 
 
 def test_what_cannot_be_simulated_is_tuned_in_real_runs():
     peer = ComparisonEntry("peer", "peer", can_be_simulated=False)
-    asked = replace(plan("a", lr_grid=(0.1, 0.2), tune="virtual"), entries=(peer,))
-    assert [cell.is_virtual for cell in asked.tries("fast")] == [False, False]
+    comparison = replace(plan("a", lr_grid=(0.1, 0.2), tune="virtual"), entries=(peer,))
+    assert [run.is_virtual for run in comparison.tuning_runs("fast")] == [False, False]
 
 
-def test_folders_say_condition_entry_seed_and_rate():
-    cell = PlannedRun(
+def test_folders_report_condition_entry_seed_and_rate():
+    run = PlannedRun(
         ComparisonEntry("local_sgd:steps-per-round=5 (2)", "local_sgd"), "straggler=last:4x+stall=1s@1%", 3, 0.05
     )
-    assert cell.folder.as_posix() == ("runs/straggler=last-4x+stall=1s-1-/local_sgd-steps-per-round=5-2/seed-3-lr-0.05")
+    assert run.folder.as_posix() == ("runs/straggler=last-4x+stall=1s-1-/local_sgd-steps-per-round=5-2/seed-3-lr-0.05")
 
 
 def test_entries_that_would_share_a_folder_are_refused():
@@ -113,20 +125,20 @@ def test_settings_that_do_not_go_together_are_refused():
         ComparisonEntry("a", "a", {"epochs": 2.0}).settings(SHARED, "fast", 0)
 
 
-def test_options_say_what_was_given_and_nothing_else():
-    assert options(Settings(lr=0.2, samples=10, image_size=None)) == ["--samples", "10", "--lr", "0.2"]
+def test_options_report_what_was_given_and_nothing_else():
+    assert to_cli_options(Settings(lr=0.2, samples=10, image_size=None)) == ["--samples", "10", "--lr", "0.2"]
 
 
-def test_a_switch_that_is_off_is_said_too():
+def test_a_switch_that_is_off_is_reported_too():
     settings = Settings(staleness_aware=False)
-    assert options(settings) == ["--staleness-aware=false"]
-    _, bound, _ = app.parse_args(["train", *options(settings)], exit_on_error=False, print_error=False)
+    assert to_cli_options(settings) == ["--staleness-aware=false"]
+    _, bound, _ = app.parse_args(["train", *to_cli_options(settings)], exit_on_error=False, print_error=False)
     assert bound.kwargs["settings"] == settings
-    assert options(Settings(staleness_aware=True)) == ["--staleness-aware"]
+    assert to_cli_options(Settings(staleness_aware=True)) == ["--staleness-aware"]
 
 
 def test_the_command_is_lasgd_train_with_the_run_folder(tmp_path):
-    argv = train(ComparisonEntry("a", "a").settings(SHARED, "slow", 1), tmp_path)
+    argv = train_command(ComparisonEntry("a", "a").settings(SHARED, "slow", 1), tmp_path)
     assert argv[1:5] == ["-P", "-m", "lasgd", "train"]
     assert argv[-2:] == ["--out", str(tmp_path)]
     assert argv[argv.index("--condition") + 1] == "slow"
@@ -134,12 +146,12 @@ def test_the_command_is_lasgd_train_with_the_run_folder(tmp_path):
 
 def test_a_condition_without_a_step_time_is_simulated_with_a_measured_one(tmp_path):
     entry = ComparisonEntry("lasgd", "lasgd")
-    assert "measured" in simulate(entry.settings(SHARED, "fast", 0), tmp_path)
-    assert "measured" not in simulate(entry.settings(SHARED, "slow", 0), tmp_path)
+    assert "measured" in simulate_command(entry.settings(SHARED, "fast", 0), tmp_path)
+    assert "measured" not in simulate_command(entry.settings(SHARED, "slow", 0), tmp_path)
 
 
-def test_the_yardstick_is_not_evaluated_on_the_way():
-    assert yardstick().settings(SHARED, "fast", 0).evaluations == 0
+def test_the_baseline_is_not_evaluated_on_the_way():
+    assert BASELINE.settings(SHARED, "fast", 0).evaluations == 0
 
 
 # Going on in a folder
@@ -150,48 +162,48 @@ def test_a_new_folder_changes_nothing(tmp_path):
 
 
 def test_other_shared_settings_are_refused_and_named(tmp_path):
-    store(plan(lr_grid=(0.1,)), tmp_path)
+    save_plan(plan(lr_grid=(0.1,)), tmp_path)
     other = plan(shared=SHARED.model_copy(update={"samples": 2000, "image_size": 16}), lr_grid=(0.1, 0.2))
     with pytest.raises(ConfigurationError) as refused:
         resume_plan(other, tmp_path)
-    said = str(refused.value)
-    assert "--samples: 1,000 in the folder, 2,000 now" in said
-    assert "--image-size: not given in the folder, 16 now" in said
-    assert "--lr-grid: 0.1 in the folder, 0.1,0.2 now" in said
-    assert "--batch-size" not in said
+    message = str(refused.value)
+    assert "--samples: 1,000 in the folder, 2,000 now" in message
+    assert "--image-size: not given in the folder, 16 now" in message
+    assert "--lr-grid: 0.1 in the folder, 0.1,0.2 now" in message
+    assert "--batch-size" not in message
 
 
-def test_time_outs_may_change(tmp_path):
-    store(plan(), tmp_path)
+def test_timeouts_may_change(tmp_path):
+    save_plan(plan(), tmp_path)
     resume_plan(plan(shared=SHARED.model_copy(update={"timeout_s": 5.0})), tmp_path)
 
 
 def test_a_setting_that_the_stored_plan_did_not_know_counts_as_its_default(tmp_path):
-    store(plan(), tmp_path)
-    stored = json.loads((tmp_path / FILE).read_text())
+    save_plan(plan(), tmp_path)
+    stored = json.loads((tmp_path / PLAN_FILE).read_text())
     del stored["shared"]["norm"]
-    (tmp_path / FILE).write_text(json.dumps(stored))
+    (tmp_path / PLAN_FILE).write_text(json.dumps(stored))
     resume_plan(plan(), tmp_path)
     with pytest.raises(ConfigurationError, match="--norm: group in the folder, batch now"):
         resume_plan(plan(shared=SHARED.model_copy(update={"norm": "batch"})), tmp_path)
 
 
 def test_an_entry_of_the_same_name_with_other_settings_is_refused(tmp_path):
-    store(replace(plan("a"), entries=(ComparisonEntry("peer", "peer", {"lr": 0.1}),)), tmp_path)
+    save_plan(replace(plan("a"), entries=(ComparisonEntry("peer", "peer", {"lr": 0.1}),)), tmp_path)
     with pytest.raises(ConfigurationError, match="'peer' has other settings"):
         resume_plan(replace(plan("a"), entries=(ComparisonEntry("peer", "peer", {"lr": 0.2}),)), tmp_path)
 
 
 def test_choices_and_the_tuning_seed_are_kept_and_earlier_calls_remembered(tmp_path):
-    store(plan("a", lr_grid=(0.1, 0.2)).with_choice("fast", "a", 0.2), tmp_path)
+    save_plan(plan("a", lr_grid=(0.1, 0.2)).with_chosen_lr("fast", "a", 0.2), tmp_path)
     later = resume_plan(plan("a,b", lr_grid=(0.1, 0.2), seeds=(1,), tuning_seed=1), tmp_path)
-    assert later.lr_of(later.entries[0], "fast") == 0.2
+    assert later.chosen_lr(later.entries[0], "fast") == 0.2
     assert later.tuning_seed == 0
-    assert [call["seeds"] for call in later.earlier] == [[0]]
+    assert [call["seeds"] for call in later.earlier_invocations] == [[0]]
 
 
 def test_a_file_that_is_no_plan_is_refused(tmp_path):
-    (tmp_path / FILE).write_text("[]")
+    (tmp_path / PLAN_FILE).write_text("[]")
     with pytest.raises(ConfigurationError, match="not the plan of a comparison"):
         resume_plan(plan(), tmp_path)
 
@@ -204,23 +216,23 @@ def tuned(name: str, **changes) -> ComparisonEntry:
 
 
 def test_what_does_not_depend_on_the_condition_is_tuned_under_the_first():
-    asked = replace(plan("b", lr_grid=(0.1, 0.2)), entries=(tuned("a", is_tuned_once=True), tuned("b")))
-    asked = asked.with_choice("fast", "a", 0.2).with_choice("fast", "b", 0.1)
-    assert {cell.entry.label for cell in asked.tries("slow") if cell.lr} == {"b"}
-    assert asked.borrowed_lr(asked.entries[0], "slow") == 0.2
-    assert asked.borrowed_lr(asked.entries[1], "slow") is None
+    comparison = replace(plan("b", lr_grid=(0.1, 0.2)), entries=(tuned("a", is_tuned_once=True), tuned("b")))
+    comparison = comparison.with_chosen_lr("fast", "a", 0.2).with_chosen_lr("fast", "b", 0.1)
+    assert {run.entry.label for run in comparison.tuning_runs("slow") if run.lr} == {"b"}
+    assert comparison.inherited_lr(comparison.entries[0], "slow") == 0.2
+    assert comparison.inherited_lr(comparison.entries[1], "slow") is None
 
 
 def test_an_entry_takes_the_rate_of_the_one_that_computes_the_same_and_waits_for_it():
     same, own = tuned("same", tuned_as="own"), tuned("own")
-    asked = replace(plan("own", lr_grid=(0.1, 0.2)), entries=(same, own))
-    assert {cell.entry.label for cell in asked.tries("fast") if cell.lr} == {"own"}
-    assert asked.with_choice("fast", "own", 0.1).borrowed_lr(same, "fast") == 0.1
+    comparison = replace(plan("own", lr_grid=(0.1, 0.2)), entries=(same, own))
+    assert {run.entry.label for run in comparison.tuning_runs("fast") if run.lr} == {"own"}
+    assert comparison.with_chosen_lr("fast", "own", 0.1).inherited_lr(same, "fast") == 0.1
 
 
 def test_it_tries_the_grid_itself_where_the_other_is_not_compared():
-    asked = replace(plan("a", lr_grid=(0.1, 0.2)), entries=(tuned("same", tuned_as="own"),))
-    assert [cell.lr for cell in asked.tries("fast") if cell.entry.label == "same"] == [0.1, 0.2]
+    comparison = replace(plan("a", lr_grid=(0.1, 0.2)), entries=(tuned("same", tuned_as="own"),))
+    assert [run.lr for run in comparison.tuning_runs("fast") if run.entry.label == "same"] == [0.1, 0.2]
 
 
 @pytest.mark.parametrize(("budget", "once"), [({"samples": 100}, True), ({"seconds": 5.0}, False)])

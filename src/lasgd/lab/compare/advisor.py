@@ -1,15 +1,7 @@
-"""Recommends which algorithm to try first on given machines, links and model, by simulating them without gradients.
+"""Recommends an algorithm for a given cluster and model, based on timing-only simulations (`lasgd simulate --advise`).
 
-    cluster = Measured(ranks=8, compute=Stragglers(Constant(0.2), {7: 4.0}), network=Network(8, 12.5e6),
-                       vector=Vector(11_250_000), batch_size=32)
-    Console().print(advice_table(advise(cluster)), crop=False)
-
-The simulation predicts the time per sample, not the time to an accuracy: late or rare averages teach less per sample.
-How much less is known for `lasgd` only (`worth.py`). So among algorithms that are about equally fast, the one with the
-freshest averages comes first.
-
-Some algorithms are left out: those that take the same time as another one (`SAME_TIME`) and, on very many ranks, those
-whose ranks send messages to each other, because single messages take long to simulate.
+The simulation predicts throughput, not time to accuracy: stale or infrequent averages lower the sample efficiency. That
+effect has been measured only for `lasgd`, so among about equally fast algorithms the least stale one is ranked first.
 """
 
 from __future__ import annotations
@@ -17,74 +9,47 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import replace
 from typing import Any
 
+import numpy as np
 from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
 from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
-from lasgd.lab.compare.cluster_profile import ClusterProfile, with_unit
-from lasgd.lab.compare.figures import n_bytes
-from lasgd.lab.compare.throughput_estimator import ABOUT_EQUAL, Estimate, Estimator, Waits
-from lasgd.lab.compare.worth import worth_of_a_sample
+from lasgd.errors import format_ranks
+from lasgd.lab.compare.cluster_profile import ClusterProfile
+from lasgd.lab.compare.formatting import format_bytes, format_short_time
+from lasgd.lab.compare.throughput_estimator import THROUGHPUT_TOLERANCE, ThroughputEstimate, ThroughputEstimator
 from lasgd.recipe.display.live import widen_table
 
-STEPS_PER_ROUND = (1, 4, 16, 64)
-"""Steps per round that are tried where the user chooses them, besides the fewest that hide the network."""
+SAMPLE_EFFICIENCY: dict[int, dict[float, float]] = {
+    4: {1: 1.05, 10: 1.01, 30: 1.09},
+    16: {1: 1.63, 10: 1.36, 30: 0.93},
+    64: {1: 1.0, 10: 0.92, 30: 0.63},
+}
+"""The samples that synchronous SGD needs for the loss that `lasgd` reaches, relative to the samples of `lasgd`.
 
-OLD_STEPS = 5.0
+Keyed by ranks and by the duration of an fp32 all-reduce in local steps (small CNN, docs/results/many_ranks.md).
+"""
+
+
+STEPS_PER_ROUND = (1, 4, 16, 64)
+"""The numbers of local steps per round that are simulated for algorithms with a fixed averaging period."""
+
+HARMFUL_AGE_STEPS = 5.0
 """The age of averages, in local steps, that costs visible accuracy with many ranks (docs/experiments.md)."""
 
-SAME_TIME = {
+SAME_THROUGHPUT = {
     "diloco": "local_sgd",
     "post_local_sgd": "local_sgd:steps-per-round=1, then as local_sgd",
 }
-"""Algorithms that take the same time per sample as another one, and that one."""
+"""Maps algorithms that are not simulated to an algorithm with the same throughput."""
 
-MAX_WRITING_RANKS = 128
-"""On more ranks than this, algorithms whose ranks send messages to each other are left out."""
-
-
-@dataclass(frozen=True)
-class Advice:
-    """The predicted figures of one algorithm."""
-
-    algorithm: str
-    """The name in the registry."""
-    setting: str
-    """The setting that was simulated, as `lasgd compare` writes it, such as `steps-per-round=16`; may be empty."""
-    samples_per_s: float
-    """Samples per second of all ranks together."""
-    retention: float
-    """`samples_per_s` as a share of the samples per second without any communication."""
-    staleness_steps: float
-    """Mean number of local steps between snapshot and merge; 0 where ranks wait for their averages."""
-    waited_share: float
-    """The share of its time that a rank waits, as a mean over the ranks."""
-    bytes_per_s: float
-    """Bytes per second that a rank sends, as a mean over the ranks."""
-    fragments: int
-    """The number of fragments that the vector is cut into."""
-    reason: str
-    """A sentence that explains the figures."""
-    steps_between_averages: float
-    """Local steps of the median rank from one average of a fragment to the next. Where a rank averages with few others
-    at a time, until it has heard from all. 0 where replicas never differ."""
-    worth: float | None = None
-    """How much a sample teaches, as a share of what it teaches with `sync_sgd`; None where that is not known."""
-
-    @property
-    def s_per_sample(self) -> float:
-        """Seconds per sample of all ranks together."""
-        return 1 / self.samples_per_s
-
-    @property
-    def age_steps(self) -> float:
-        """The mean age, in local steps, of a rank's knowledge of the others."""
-        return self.steps_between_averages / 2 + self.staleness_steps
+MAX_P2P_RANKS = 128
+"""Above this number of ranks, point-to-point algorithms are skipped, because simulating them takes too long."""
 
 
 def advise(
@@ -93,144 +58,193 @@ def advise(
     all_reduce: str = "ring",
     algorithms: Sequence[str] | None = None,
     progress: Callable[[str], None] = lambda text: None,
-) -> list[Advice]:
-    """Simulates `algorithms` (None: all that communicate) and returns their predicted figures, the best first.
+) -> list[ThroughputEstimate]:
+    """Simulates `algorithms` (by default all that communicate) on `cluster` and returns their estimates, best first.
 
-    Local SGD is listed with every number of steps per round that was tried, and other algorithms with their best one.
-    `progress` is called with a line about each simulation. Raises ConfigurationError for an `all_reduce` method that is
-    unknown or does not suit the network.
+    Local SGD is listed with every averaging period that was simulated, other algorithms with their best one. `progress`
+    receives a status line for each simulation. Raises ConfigurationError if `all_reduce` does not suit the network.
     """
-    estimator = Estimator.of(cluster, all_reduce)
-    found: list[Advice] = []
+    estimator = ThroughputEstimator(cluster, all_reduce)
+    estimates: list[ThroughputEstimate] = []
     for name in registry.names() if algorithms is None else algorithms:
         algorithm = registry.find(name)
-        is_slow_to_simulate = algorithm.uses_p2p and cluster.ranks > MAX_WRITING_RANKS
-        if not algorithm.shares_run_state or name in SAME_TIME or is_slow_to_simulate:
+        is_slow_to_simulate = algorithm.uses_p2p and cluster.ranks > MAX_P2P_RANKS
+        if not algorithm.shares_run_state or name in SAME_THROUGHPUT or is_slow_to_simulate:
             continue
         progress(f"simulating {name}")
-        if algorithm.uses_p2p:
-            found.append(_best_of_writing(estimator, algorithm))
-            continue
-        if algorithm.communicate is not None or algorithm.averages_gradients:
-            found.append(_advice(estimator, estimator.estimate(algorithm, 1), None))
-            continue
+        variants = _estimate_variants(estimator, algorithm)
+        estimates += variants if name == "local_sgd" else rank_estimates(variants)[:1]
+    return rank_estimates(estimates)
+
+
+def _estimate_variants(estimator: ThroughputEstimator, algorithm: Algorithm) -> list[ThroughputEstimate]:
+    """Simulates an algorithm with each averaging period that is worth trying, and explains each result."""
+    estimates: dict[int | None, ThroughputEstimate] = {}  # by steps per round; None stands for the algorithm's default
+    min_steps = None
+    if algorithm.uses_p2p:
+        for steps in estimator.filter_p2p_steps(STEPS_PER_ROUND):
+            estimate = estimator.estimate(algorithm, steps)
+            estimates[None if estimate.never_waits and steps == 1 else steps] = estimate
+            if estimate.never_waits:
+                break
+    elif algorithm.communicate is not None or algorithm.averages_gradients:
+        estimates[None] = estimator.estimate(algorithm, 1)
+    else:
         estimates = {steps: estimator.estimate(algorithm, steps) for steps in STEPS_PER_ROUND}
-        enough = estimates[STEPS_PER_ROUND[-1]].steps_that_hide_the_network()
-        if enough is not None and enough not in estimates:
-            progress(f"simulating {name}, {enough} steps per round")
-            estimates[enough] = estimator.estimate(algorithm, enough)
-        tried = [_advice(estimator, estimates[n], n, is_enough=n == enough) for n in sorted(estimates)]
-        found += tried if name == "local_sgd" else ranked(tried)[:1]
-    return ranked(found)
+        min_steps = estimates[STEPS_PER_ROUND[-1]].min_efficient_steps()
+        if min_steps is not None and min_steps not in estimates:
+            estimates[min_steps] = estimator.estimate(algorithm, min_steps)
+    ranks, efficiency = estimator.cluster.ranks, None
+    if algorithm.averages_gradients:
+        efficiency = 1.0
+    elif algorithm.supports_fragments:
+        efficiency = sample_efficiency(ranks, estimator.round_steps(1))
+    variants = []
+    for steps, estimate in estimates.items():
+        period = estimate.steps_per_round * estimate.fragments * mixing_rounds(algorithm, ranks)
+        if algorithm.averages_gradients or math.isnan(period):
+            period = 0.0
+        reason = _explain(estimator, estimate, period, algorithm.uses_p2p)
+        if steps == min_steps and steps not in (None, 1):
+            reason += f"; fewer steps than {steps} lose more than {THROUGHPUT_TOLERANCE:.0%} to the network"
+        setting = "" if steps is None else f"steps-per-round={steps}"
+        variants.append(
+            replace(
+                estimate, setting=setting, reason=reason, steps_between_averages=period, sample_efficiency=efficiency
+            )
+        )
+    return variants
 
 
-def ranked(advices: Sequence[Advice]) -> list[Advice]:
-    """Sorts by time per sample, and those that are about equally fast by the age of their averages."""
-    left = sorted(advices, key=lambda advice: advice.s_per_sample)
-    order: list[Advice] = []
-    while left:
-        within = left[0].s_per_sample * (1 + ABOUT_EQUAL)
-        equal = [advice for advice in left if advice.s_per_sample <= within]
-        left = left[len(equal) :]
-        order += sorted(equal, key=lambda advice: (round(advice.age_steps, 2), advice.s_per_sample))
+def sample_efficiency(ranks: int, delay_steps: float) -> float | None:
+    """Returns the sample efficiency of `lasgd` relative to synchronous SGD (at most 1), or None if not measured.
+
+    It is interpolated between measurements on logarithmic axes. `delay_steps` is the duration of an all-reduce.
+    """
+    if ranks == 1:
+        return 1.0
+    if ranks > max(SAMPLE_EFFICIENCY) or delay_steps > max(SAMPLE_EFFICIENCY[max(SAMPLE_EFFICIENCY)]):
+        return None
+    log_delay = math.log(max(1.0, delay_steps))
+    by_ranks = [np.interp(log_delay, np.log(list(row)), list(row.values())) for row in SAMPLE_EFFICIENCY.values()]
+    return min(1.0, float(np.interp(math.log(ranks), np.log(list(SAMPLE_EFFICIENCY)), by_ranks)))
+
+
+def rank_estimates(estimates: Sequence[ThroughputEstimate]) -> list[ThroughputEstimate]:
+    """Sorts estimates by throughput, fastest first, and about equally fast ones by the age of their averages."""
+    remaining = sorted(estimates, key=lambda estimate: -estimate.samples_per_s)
+    order: list[ThroughputEstimate] = []
+    while remaining:
+        threshold = remaining[0].samples_per_s / (1 + THROUGHPUT_TOLERANCE)
+        tied = [estimate for estimate in remaining if estimate.samples_per_s >= threshold]
+        remaining = remaining[len(tied) :]
+        order += sorted(tied, key=lambda estimate: (round(estimate.age_steps, 2), -estimate.samples_per_s))
     return order
 
 
-def advice_table(advices: Sequence[Advice], ranks: int = 1) -> Group:
-    """The table, the reasons, and what to try first, in 80 columns.
+def advice_table(estimates: Sequence[ThroughputEstimate], ranks: int = 1) -> Group:
+    """Renders throughput estimates as an 80-column table, followed by explanations and a recommendation.
 
-    Print it with crop=False, so that its lines wrap in a narrower terminal and no figure is cut off. The number of
-    `ranks` decides whether it mentions the algorithms that were left out.
+    Print it with `crop=False`, so that a narrow terminal wraps it instead of truncating numbers. `ranks` determines
+    whether skipped algorithms are mentioned.
     """
     table = Table(box=None, padding=(0, 1, 0, 0), header_style="dim", pad_edge=False)
     table.add_column("", justify="right", no_wrap=True)
     table.add_column("algorithm", no_wrap=True)
     table.add_column("setting", no_wrap=True)
-    for name in ("samples/s", "limit", "waits", "late", "age", "sent/s"):
+    for name in ("samples/s", "limit", "waits", "stale", "age", "sent/s"):
         table.add_column(name, justify="right", no_wrap=True)
     reasons = Table.grid(padding=(0, 2, 0, 0))
     reasons.add_column(justify="right", no_wrap=True, style="dim")
     reasons.add_column()
-    for place, advice in enumerate(advices, start=1):
+    for position, estimate in enumerate(estimates, start=1):
         table.add_row(
-            str(place),
-            advice.algorithm,
-            advice.setting,
-            _number(advice.samples_per_s),
-            f"{advice.retention:.0%}" if advice.retention >= 0.01 else "< 1%",
-            f"{advice.waited_share:.0%}",
-            _plain(advice.staleness_steps),
-            _plain(advice.age_steps),
-            n_bytes(advice.bytes_per_s),
+            str(position),
+            estimate.algorithm,
+            estimate.setting,
+            _format_rounded(estimate.samples_per_s),
+            f"{estimate.retention:.0%}" if estimate.retention >= 0.01 else "< 1%",
+            f"{estimate.wait_fraction:.0%}",
+            _format_age(estimate.staleness_steps),
+            _format_age(estimate.age_steps),
+            format_bytes(estimate.bytes_per_s),
         )
-        reasons.add_row(str(place), Text(f"{advice.algorithm}: {advice.reason}"))
-    closing = [Text(line) for line in _closing(advices, ranks)]
-    return Group(widen_table(table), Text(), reasons, Text(), *closing)
+        reasons.add_row(str(position), Text(f"{estimate.algorithm}: {estimate.reason}"))
+    footer = [Text(line) for line in _recommend(estimates, ranks)]
+    return Group(widen_table(table), Text(), reasons, Text(), *footer)
 
 
-def _closing(advices: Sequence[Advice], ranks: int) -> list[str]:
-    if not advices:
+def _recommend(estimates: Sequence[ThroughputEstimate], ranks: int) -> list[str]:
+    if not estimates:
         return []
-    first = advices[0]
-    waiting = next((advice for advice in advices if advice.algorithm == "sync_sgd"), first)
-    if first.worth is not None and waiting.s_per_sample < first.s_per_sample / first.worth:
-        lines = [f"Try first: {_named(waiting)}."]
-        if first is not waiting:
-            lines.append(f"{_named(first)} takes less time per sample, but {_more_samples(first.worth)}.")
+    best = estimates[0]
+    sync = next((estimate for estimate in estimates if estimate.algorithm == "sync_sgd"), best)
+    if best.sample_efficiency is not None and sync.samples_per_s > best.samples_per_s * best.sample_efficiency:
+        lines = [f"Try first: {_format_name(sync)}."]
+        if best is not sync:
+            lines.append(
+                f"{_format_name(best)} takes less time per sample, but {_describe_efficiency(best.sample_efficiency)}."
+            )
     else:
-        lines = [f"Try first: {_named(first)}.", *_remarks(first, waiting, advices[1:])]
-    if ranks > MAX_WRITING_RANKS:
-        left_out = ", ".join(name for name in registry.names() if registry.find(name).uses_p2p)
+        lines = [f"Try first: {_format_name(best)}.", *_accuracy_remarks(best, sync, estimates[1:])]
+    if ranks > MAX_P2P_RANKS:
+        skipped = ", ".join(name for name in registry.names() if registry.find(name).uses_p2p)
         lines.append(
-            f"Not simulated, because messages between more than {MAX_WRITING_RANKS} ranks take too long: {left_out}."
+            f"Not simulated, because messages between more than {MAX_P2P_RANKS} ranks take too long: {skipped}."
         )
-    lines.append(" ".join(f"{name} takes the same time as {other}." for name, other in SAME_TIME.items()))
+    lines.append(" ".join(f"{name} takes the same time as {other}." for name, other in SAME_THROUGHPUT.items()))
     lines.append(
-        "The table predicts the time per sample, not the time to an accuracy: late or rare averages teach less per "
-        "sample. limit: samples/s as a share of those without any communication. late: local steps from snapshot to "
-        "merge. age: the mean age, in local steps, of a rank's knowledge of the others."
+        "The table predicts the time per sample, not the time to an accuracy: stale or infrequent averages lower the "
+        "sample efficiency. limit: samples/s relative to training without communication. stale: local steps from "
+        "snapshot to merge. age: the mean age, in local steps, of the other ranks' updates in a replica."
     )
     return lines
 
 
-def _remarks(first: Advice, waiting: Advice, others: Sequence[Advice]) -> list[str]:
-    """What is known of accuracy with `first`, where `waiting` is synchronous SGD."""
+def _accuracy_remarks(
+    best: ThroughputEstimate, sync: ThroughputEstimate, others: Sequence[ThroughputEstimate]
+) -> list[str]:
+    """Returns remarks on the accuracy to expect from the fastest algorithm, and on a less stale alternative."""
     lines = []
-    if first.worth is not None and first is not waiting:
-        times = first.worth * waiting.s_per_sample / first.s_per_sample
-        needs = _more_samples(first.worth)
-        lines.append(f"{_named(first)} {needs}. So it should be there about {times:.2g} times sooner.")
-    elif first.age_steps >= OLD_STEPS:
+    if best.sample_efficiency is not None and best is not sync:
+        factor = best.sample_efficiency * best.samples_per_s / sync.samples_per_s
+        needs = _describe_efficiency(best.sample_efficiency)
+        lines.append(f"{_format_name(best)} {needs}. It should reach it about {factor:.2g} times sooner.")
+    elif best.age_steps >= HARMFUL_AGE_STEPS:
         lines.append(
-            f"With {first.algorithm}, a rank's knowledge of the others is {_plain(first.age_steps)} steps old, so "
-            "expect less accuracy per sample. A faster link, a smaller model or a larger batch makes it fresher."
+            f"With {best.algorithm}, the other ranks' updates are {_format_age(best.age_steps)} steps old, so "
+            "expect less accuracy per sample. A faster link, a smaller model or a larger batch reduces their age."
         )
-    fresher = [advice for advice in others if advice.age_steps < 0.8 * first.age_steps]
-    if first.age_steps >= 1 and fresher:
-        then = fresher[0]
-        times = then.s_per_sample / first.s_per_sample
-        taken = "about the same time" if times < 1 + ABOUT_EQUAL else f"{_number(times)} times the time"
-        lines.append(f"If it learns too little: {_named(then)}, with fresher averages and {taken} per sample.")
+    fresher = [estimate for estimate in others if estimate.age_steps < 0.8 * best.age_steps]
+    if best.age_steps >= 1 and fresher:
+        alternative = fresher[0]
+        factor = best.samples_per_s / alternative.samples_per_s
+        cost = (
+            "about the same time" if factor < 1 + THROUGHPUT_TOLERANCE else f"{_format_rounded(factor)} times the time"
+        )
+        lines.append(
+            f"If accuracy is too low: {_format_name(alternative)}, with fresher averages and {cost} per sample."
+        )
     return lines
 
 
-def _more_samples(worth: float) -> str:
-    times = "about as many samples as" if worth > 0.95 else f"about {1 / worth:.1f} times the samples of"
+def _describe_efficiency(efficiency: float) -> str:
+    amount = "about as many samples as" if efficiency > 0.95 else f"about {1 / efficiency:.1f} times the samples of"
     return (
-        f"needs {times} sync_sgd for the same accuracy, as measured with a small network (docs/results/many_ranks.md)"
+        f"needs {amount} sync_sgd for the same accuracy, as measured with a small network (docs/results/many_ranks.md)"
     )
 
 
-def _named(advice: Advice) -> str:
-    return f"{advice.algorithm}:{advice.setting}" if advice.setting else advice.algorithm
+def _format_name(estimate: ThroughputEstimate) -> str:
+    return f"{estimate.algorithm}:{estimate.setting}" if estimate.setting else estimate.algorithm
 
 
-def rounds_to_hear_of_all(algorithm: Algorithm, ranks: int) -> float:
-    """The number of exchanges after which a rank has heard from all others, directly or through other ranks."""
+def mixing_rounds(algorithm: Algorithm, ranks: int) -> float:
+    """Returns the number of exchanges that an update needs to spread to all ranks over the algorithm's topology."""
     if not algorithm.uses_p2p or ranks == 1:
         return 1.0
     settings: Any = algorithm.settings
-    if hasattr(settings, "alpha"):  # EASGD: at every exchange the centre moves by this share of the distance
+    if hasattr(settings, "alpha"):  # EASGD: at every exchange the centre moves by this fraction of the distance
         return 1 / settings.alpha(ranks)
     name = getattr(settings, "topology", "complete")
     if name == "ring":
@@ -240,111 +254,59 @@ def rounds_to_hear_of_all(algorithm: Algorithm, ranks: int) -> float:
     return 1.0
 
 
-def _best_of_writing(estimator: Estimator, algorithm: Algorithm) -> Advice:
-    """The best advice for an algorithm whose ranks send messages: if it waits for them, fewer exchanges are tried."""
-    tried: list[Advice] = []
-    for steps_per_round in estimator.affordable(STEPS_PER_ROUND):
-        found = estimator.estimate(algorithm, steps_per_round)
-        is_usual = found.never_waits and steps_per_round == 1
-        tried.append(_advice(estimator, found, None if is_usual else steps_per_round))
-        if found.never_waits:
-            break
-    return ranked(tried)[0]
-
-
-def _advice(estimator: Estimator, found: Estimate, steps_per_round: int | None, is_enough: bool = False) -> Advice:
-    """The estimate as advice. `is_enough`: `steps_per_round` is the smallest number that hides the network."""
-    apart = found.steps_per_round * found.fragments * rounds_to_hear_of_all(found.algorithm, estimator.cluster.ranks)
-    if found.algorithm.averages_gradients or math.isnan(apart):
-        apart = 0.0
-    reason = _reason(estimator, found, apart)
-    if is_enough and steps_per_round != 1:
-        reason += f"; fewer steps than {steps_per_round} lose more than {ABOUT_EQUAL:.0%} to the network"
-    return Advice(
-        algorithm=found.algorithm.name,
-        setting="" if steps_per_round is None else f"steps-per-round={steps_per_round}",
-        samples_per_s=found.retention * estimator.limit_samples_per_s,
-        retention=found.retention,
-        staleness_steps=found.staleness_steps,
-        waited_share=found.waited_share,
-        bytes_per_s=found.bytes_per_s,
-        fragments=found.fragments,
-        reason=reason,
-        steps_between_averages=apart,
-        worth=_worth(estimator, found.algorithm),
-    )
-
-
-def _worth(estimator: Estimator, algorithm: Algorithm) -> float | None:
-    if algorithm.averages_gradients:
-        return 1.0
+def _explain(estimator: ThroughputEstimator, estimate: ThroughputEstimate, period: float, uses_p2p: bool) -> str:
+    """Returns a sentence that explains what an algorithm waits for, or how stale its averages are."""
+    staleness = _format_steps(estimate.staleness_steps)
+    when = "at every step it" if estimate.steps_per_round < 1.5 else f"every {estimate.steps_per_round:.0f} steps it"
+    if uses_p2p:
+        mixing = f"an update reaches all ranks after {_format_steps(period)}" if period else "there is no other rank"
+        if estimate.never_waits:
+            return f"never waits; messages are {staleness} stale, and {mixing}"
+        return f"{when} waits {format_short_time(estimate.wait_fraction * estimate.round_s)} for messages; {mixing}"
+    if estimate.peer_wait_s:
+        return f"{when} {_describe_waits(estimate.network_wait_s, estimate.peer_wait_s, estimate.round_s)}"
+    if not estimate.never_waits:
+        return f"waits {estimate.wait_fraction:.0%} of the time; averages are {staleness} stale"
+    if math.isinf(period):
+        return f"never waits and never averages over all ranks; averages are {staleness} stale"
+    wire = "" if estimate.wire == "fp32" else f" as {estimate.wire}"
+    full_round = f"averaging the whole vector{wire} takes {_format_steps(estimator.round_steps(1, estimate.wire))}"
+    if estimate.fragments == 1:
+        return f"never waits; {full_round}, so averages are {staleness} stale"
+    fragment_round = _format_steps(estimator.round_steps(estimate.fragments, estimate.wire))
     return (
-        worth_of_a_sample(estimator.cluster.ranks, estimator.round_steps(1)) if algorithm.supports_fragments else None
+        f"never waits; {full_round}, one of {estimate.fragments} fragments {fragment_round}, so averages are "
+        f"{staleness} stale, and each fragment is averaged every {_format_steps(period)}"
     )
 
 
-def _reason(estimator: Estimator, found: Estimate, apart: float) -> str:
-    if found.algorithm.uses_p2p:
-        return _reason_of_writing(found, apart)
-    if found.waits.rounds:
-        steps = round(found.steps_per_round)
-        when = "at every step it" if steps <= 1 else f"every {steps} steps it"
-        return f"{when} {_waiting(found.waits, found.round_s)}"
-    late = _steps(found.staleness_steps)
-    if not found.never_waits:
-        return f"waits {found.waited_share:.0%} of the time; means are {late} late"
-    if math.isinf(apart):
-        return f"never waits and never averages over all ranks; means are {late} late"
-    wire = "" if found.wire == "fp32" else f" as {found.wire}"
-    whole = f"averaging the whole vector{wire} takes {_steps(estimator.round_steps(1, found.wire))}"
-    if found.fragments == 1:
-        return f"never waits; {whole}, so means are {late} late"
-    part = _steps(estimator.round_steps(found.fragments, found.wire))
-    return (
-        f"never waits; {whole}, one of {found.fragments} fragments {part}, so means are {late} late, and each fragment "
-        f"is averaged every {_steps(apart)}"
-    )
-
-
-def _reason_of_writing(found: Estimate, apart: float) -> str:
-    heard = f"a rank has heard from all others after {_steps(apart)}" if apart else "there is no other rank"
-    if found.never_waits:
-        return f"never waits; messages are {_steps(found.staleness_steps)} late, and {heard}"
-    steps = round(found.steps_per_round)
-    when = "at every step it" if steps <= 1 else f"every {steps} steps it"
-    return f"{when} waits {with_unit(found.waited_share * found.round_s)} for messages; {heard}"
-
-
-def _waiting(waits: Waits, round_s: float) -> str:
-    network_s, others_s = waits.for_network_s, waits.for_others_s
-    most_s, mean_s = max(others_s), statistics.fmean(others_s)
-    parts = []
+def _describe_waits(network_s: float, peer_wait_s: Sequence[float], round_s: float) -> str:
+    max_s, mean_s = max(peer_wait_s), statistics.fmean(peer_wait_s)
+    causes = []
     if network_s > 0.001 * round_s:
-        parts.append(f"{with_unit(network_s)} for the network")
-    if most_s > 0.01 * round_s:
-        slow = [rank for rank, seconds in enumerate(others_s) if seconds < 0.1 * most_s]
+        causes.append(f"{format_short_time(network_s)} for the network")
+    if max_s > 0.01 * round_s:
+        slow = [rank for rank, seconds in enumerate(peer_wait_s) if seconds < 0.1 * max_s]
         if not slow:
-            parts.append(f"{with_unit(mean_s)} for whichever rank is last")
-        elif len(slow) <= 3:
-            who = ", ".join(map(str, slow))
-            parts.append(f"up to {with_unit(most_s)} for {'rank' if len(slow) == 1 else 'ranks'} {who}")
+            causes.append(f"{format_short_time(mean_s)} for whichever rank is last")
         else:
-            parts.append(f"up to {with_unit(most_s)} for the {len(slow)} slowest ranks")
-    return "waits " + " and ".join(parts) if parts else "averages and hardly waits"
+            stragglers = format_ranks(slow) if len(slow) <= 3 else f"the {len(slow)} slowest ranks"
+            causes.append(f"up to {format_short_time(max_s)} for {stragglers}")
+    return "waits " + " and ".join(causes) if causes else "averages and hardly waits"
 
 
-def _number(value: float) -> str:
-    """About three digits: 0.12, 12.3, 1,234."""
+def _format_rounded(value: float) -> str:
+    """Formats a number with about three significant digits: 0.12, 12.3, 1,234."""
     if value >= 100 or value == 0:
         return f"{value:,.0f}"
     return f"{value:.1f}" if value >= 10 else f"{value:.2f}" if value >= 1 else f"{value:.2g}"
 
 
-def _plain(value: float) -> str:
-    """A number of local steps in a table: 0, 0.5, 12.3, 1,234."""
+def _format_age(value: float) -> str:
+    """Formats a fractional number of local steps for a table cell: 0, 0.5, 12.3, 1,234."""
     return f"{value:,.0f}" if value >= 100 or value == 0 else f"{value:.1f}"
 
 
-def _steps(value: float) -> str:
-    shown = f"{value:,.0f}" if value >= 100 else f"{value:.1f}".removesuffix(".0") if value >= 0.1 else f"{value:.1g}"
-    return f"{shown} step" if shown == "1" else f"{shown} steps"
+def _format_steps(value: float) -> str:
+    text = f"{value:,.0f}" if value >= 100 else f"{value:.1f}".removesuffix(".0") if value >= 0.1 else f"{value:.1g}"
+    return f"{text} step" if text == "1" else f"{text} steps"

@@ -1,59 +1,143 @@
-"""The plan of a comparison: its runs, their order and their folders, and how the plan is stored.
+"""The plan of an algorithm comparison: which runs it consists of, in which order, and where they are stored.
 
-    DIR/compare.json                                       the stored plan
+    DIR/compare.json                                       the plan
     DIR/runs/<condition>/<entry>/seed-<s>[-lr-<lr>]/       the run folders
-    DIR/tuning/...                                         the same for runs in virtual time that choose learning rates
+    DIR/tuning/...                                         simulated runs of the learning-rate search
     DIR/results.json, report.html, report.md               the results
 
-All entries run once before any of them runs with the next condition or seed, and each seed begins with another entry.
-So if the machine becomes slower in the course of hours, that affects all entries alike.
+All entries run before the next condition or seed starts, and each seed starts with a different entry, so that a drift
+in machine speed affects all entries equally.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
 from lasgd.errors import ConfigurationError
-from lasgd.lab.compare.entry import ComparisonEntry, yardstick
 from lasgd.recipe.settings import Settings, option
 from lasgd.run_folder.records import read_json, write_json_atomically
 
-FILE = "compare.json"
+PLAN_FILE = "compare.json"
 TARGET_FRACTION = 0.95
-"""The default target, as a share of the final accuracy that the reference reaches."""
+"""The default target accuracy, as a fraction of the reference algorithm's final accuracy."""
 
 TuningMode = Literal["real", "virtual"]
 
-_MAY_CHANGE = frozenset({"timeout_s", "start_timeout_s", "workers"})
-"""Settings that do not affect any figure, so they may differ between the calls of a comparison."""
+_CHANGEABLE_SETTINGS = frozenset({"timeout_s", "start_timeout_s", "workers"})
+"""Settings that do not affect the results, and may therefore change when a comparison is resumed."""
+
+
+def to_cli_options(settings: Settings) -> list[str]:
+    """Returns the explicitly set fields of `settings` as command-line options of `lasgd train`."""
+    arguments: list[str] = []
+    for name, value in settings:
+        if name not in settings.model_fields_set or value is None:
+            continue
+        if isinstance(value, bool):
+            arguments.append(option(name) if value else f"{option(name)}=false")
+        else:
+            arguments += [option(name), str(value)]
+    return arguments
+
+
+def train_command(settings: Settings, folder: Path) -> list[str]:
+    """Returns the `lasgd train` command line for one run."""
+    return [sys.executable, "-P", "-m", "lasgd", "train", *to_cli_options(settings), "--out", str(folder)]
+
+
+def simulate_command(settings: Settings, folder: Path) -> list[str]:
+    """Returns the `lasgd simulate` command line for one run. Step times are measured unless the condition sets them."""
+    compute_option = [] if settings.condition.step_s is not None else ["--compute", "measured"]
+    return [
+        sys.executable,
+        "-P",
+        "-m",
+        "lasgd",
+        "simulate",
+        *to_cli_options(settings),
+        *compute_option,
+        "--out",
+        str(folder),
+    ]
+
+
+@dataclass(frozen=True)
+class ComparisonEntry:
+    """One of the compared algorithms, with its settings and the command that runs it."""
+
+    label: str
+    """The unique name of the entry in the results and the report."""
+    algorithm: str
+    overrides: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    """The settings that override the shared ones, by field name."""
+    command: Callable[[Settings, Path], Sequence[str]] = field(default=train_command, compare=False, repr=False)
+    """Builds the command line from a run's settings and folder. Override it to compare with another program.
+
+    The program must write run.json (status, wall_s, final, ranks) and metrics.jsonl, and may write timeline.json.gz.
+    """
+    can_be_simulated: bool = True
+    """Whether `lasgd simulate` supports the algorithm, so that its learning rate can be tuned in simulation."""
+    is_tuned_once: bool = False
+    """Whether one learning rate is chosen for all conditions, because the condition does not affect the best one."""
+    tuned_as: str | None = None
+    """The label of another entry whose tuned learning rate this entry reuses, if that entry is in the comparison."""
+
+    @property
+    def slug(self) -> str:
+        """The entry's label, converted to a valid folder name."""
+        return slugify(self.label).strip("-")
+
+    @property
+    def is_baseline(self) -> bool:
+        """Whether this entry never communicates, so that it can serve as the throughput baseline."""
+        return self.algorithm == BASELINE.algorithm and self.overrides.keys() <= {"evaluations"}
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns the entry's JSON representation for compare.json and results.json."""
+        overrides = Settings.model_construct(**self.overrides).model_dump(mode="json", include=set(self.overrides))
+        return {"label": self.label, "algorithm": self.algorithm, "own": overrides}
+
+    def settings(self, shared: Settings, condition: str, seed: int, lr: float | None = None) -> Settings:
+        """Returns the settings of one run: `shared`, updated with the entry's overrides and the other arguments.
+
+        Raises pydantic's ValidationError if they conflict.
+        """
+        values = shared.model_dump(exclude_unset=True) | dict(self.overrides)
+        values |= {"algorithm": self.algorithm, "condition": condition, "seed": seed}
+        return Settings.model_validate(values if lr is None else values | {"lr": lr})
+
+
+BASELINE = ComparisonEntry("independent", "independent", {"evaluations": 0})
+"""Training without communication. Retention is an algorithm's throughput as a fraction of this baseline's."""
 
 
 @dataclass(frozen=True)
 class PlannedRun:
-    """One run of the comparison."""
+    """One training run of a comparison: an algorithm under one cluster condition with one seed."""
 
     entry: ComparisonEntry
     condition: str
     seed: int
     lr: float | None = None
-    """The learning rate from the grid; None where the settings give it."""
+    """The learning rate from the search grid, or None to use the one in the settings."""
     is_virtual: bool = False
-    """Whether it runs in virtual time, which is done only to choose a learning rate."""
+    """Whether the run is simulated, which is done only to tune the learning rate."""
 
     @property
     def folder(self) -> Path:
         """The run folder, relative to the folder of the comparison."""
         name = f"seed-{self.seed}" + ("" if self.lr is None else f"-lr-{self.lr:.12g}")
-        return Path("tuning" if self.is_virtual else "runs") / condition_slug(self.condition) / self.entry.slug / name
+        return Path("tuning" if self.is_virtual else "runs") / slugify(self.condition) / self.entry.slug / name
 
 
 @dataclass(frozen=True)
 class ComparisonPlan:
-    """What a comparison consists of."""
+    """The algorithms, cluster conditions, seeds and learning-rate grid of a comparison."""
 
     shared: Settings
     entries: tuple[ComparisonEntry, ...]
@@ -62,138 +146,111 @@ class ComparisonPlan:
     reference: str
     """The label of the entry that the others are compared with, and that gives the default target."""
     target: float | None = None
-    """The top-1 accuracy to be reached; None: under each condition, TARGET_FRACTION of the reference's final one."""
+    """The target top-1 accuracy. If None, it is TARGET_FRACTION of the reference's result under each condition."""
     lr_grid: tuple[float, ...] = ()
     tune: TuningMode = "real"
     tuning_seed: int = 0
     command: str = ""
-    """The command line that asks for this plan."""
-    earlier: tuple[Mapping[str, Any], ...] = ()
-    """The entries, conditions and seeds that earlier calls in the same folder asked for."""
+    """The command line that reproduces this plan."""
+    earlier_invocations: tuple[Mapping[str, Any], ...] = ()
+    """The entries, conditions and seeds of earlier invocations of `lasgd compare` in the same folder."""
     chosen: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
     """The learning rates that were chosen from the grid, by condition and label."""
 
     def __post_init__(self) -> None:
-        slugs = [entry.slug for entry in self.with_yardstick]
+        slugs = [entry.slug for entry in self._rotate_entries(0)]
         for entry in self.entries:
             if slugs.count(entry.slug) > 1:
                 raise ConfigurationError(f"two entries would share the folder {entry.slug!r}: give them other labels.")
 
-    @property
-    def with_yardstick(self) -> tuple[ComparisonEntry, ...]:
-        """The entries, with the yardstick at the end unless it is one of them."""
-        if any(entry.is_yardstick for entry in self.entries):
-            return self.entries
-        return (*self.entries, yardstick())
-
-    def order(self, number: int) -> tuple[ComparisonEntry, ...]:
-        """The entries and the yardstick in the order of round `number`: each round begins with the next entry."""
-        entries = self.with_yardstick
-        begin = number % len(entries)
-        return (*entries[begin:], *entries[:begin])
+    def _rotate_entries(self, shift: int) -> tuple[ComparisonEntry, ...]:
+        """Returns the entries, including the no-communication baseline, rotated by `shift` positions."""
+        entries = self.entries if any(entry.is_baseline for entry in self.entries) else (*self.entries, BASELINE)
+        start = shift % len(entries)
+        return (*entries[start:], *entries[:start])
 
     @property
-    def asked(self) -> list[Mapping[str, Any]]:
-        """The entries, conditions and seeds that each call in this folder has asked for; this call is the last."""
-        entries = [entry.described() for entry in self.entries]
-        return [*self.earlier, {"entries": entries, "conditions": list(self.conditions), "seeds": list(self.seeds)}]
+    def invocations(self) -> list[Mapping[str, Any]]:
+        """The entries, conditions and seeds of every invocation of `lasgd compare` in this folder, oldest first."""
+        entries = [entry.to_dict() for entry in self.entries]
+        return [
+            *self.earlier_invocations,
+            {"entries": entries, "conditions": list(self.conditions), "seeds": list(self.seeds)},
+        ]
 
     def is_tuned(self, entry: ComparisonEntry) -> bool:
-        """Whether the entry's learning rate is chosen from the grid."""
-        return bool(self.lr_grid) and entry.may_be_tuned
+        """Returns whether the entry's learning rate is chosen by the grid search."""
+        return bool(self.lr_grid) and "lr" not in entry.overrides and entry.algorithm != BASELINE.algorithm
 
-    def lr_of(self, entry: ComparisonEntry, condition: str) -> float | None:
-        """The chosen learning rate; None before the choice, and for entries that are not tuned."""
+    def chosen_lr(self, entry: ComparisonEntry, condition: str) -> float | None:
+        """Returns the learning rate that the grid search chose, or None if the entry is not tuned or not tuned yet."""
         return self.chosen.get(condition, {}).get(entry.label) if self.is_tuned(entry) else None
 
-    def borrowed_lr(self, entry: ComparisonEntry, condition: str) -> float | None:
-        """The learning rate that the entry takes over from another condition or entry; None where there is none."""
-        of_all = [self.chosen.get(condition, {})]
+    def inherited_lr(self, entry: ComparisonEntry, condition: str) -> float | None:
+        """Returns an already tuned learning rate that `entry` can reuse, from another entry or condition, or None."""
+        candidates = [self.chosen.get(condition, {})]
         if entry.is_tuned_once:
-            of_all += self.chosen.values()
-        for label in (entry.label, entry.tuned_as or entry.label):
-            for of_condition in of_all:
-                if label in of_condition:
-                    return of_condition[label]
-        return None
+            candidates += self.chosen.values()
+        labels = (entry.label, entry.tuned_as or entry.label)
+        return next((rates[label] for label in labels for rates in candidates if label in rates), None)
 
-    def is_tried(self, entry: ComparisonEntry, condition: str) -> bool:
-        """Whether the entry still has to try the grid under this condition."""
-        waits = any(entry.tuned_as == other.label and self.is_tuned(other) for other in self.entries)
-        return self.is_tuned(entry) and not waits and self.borrowed_lr(entry, condition) is None
+    def lr_trials(self, entry: ComparisonEntry, condition: str) -> list[PlannedRun]:
+        """Returns one run of `entry` for each learning rate in the grid."""
+        is_virtual = self.tune == "virtual" and entry.can_be_simulated
+        return [PlannedRun(entry, condition, self.tuning_seed, lr, is_virtual) for lr in self.lr_grid]
 
-    def tries(self, condition: str) -> Iterator[PlannedRun]:
-        """The runs that are needed to choose learning rates under one condition.
+    def tuning_runs(self, condition: str) -> Iterator[PlannedRun]:
+        """Yields the runs of the learning-rate search under one condition, for entries that have no rate yet.
 
-        Each value of the grid is tried with all entries before the next one. Entries that need no choice run with the
-        first value.
+        All entries try one grid value before the next. Entries that are not tuned run along with the first value.
         """
-        seed, real = self.tuning_seed, self.tune == "real"
-        for index, lr in enumerate(self.lr_grid):
-            for entry in self.order(index):
-                if self.is_tried(entry, condition):
-                    yield PlannedRun(entry, condition, seed, lr, is_virtual=not real and entry.can_be_simulated)
-                elif not self.is_tuned(entry) and index == 0 and seed in self.seeds and real:
-                    yield PlannedRun(entry, condition, seed)
+        tuned = {entry.label for entry in self.entries if self.is_tuned(entry)}
+        for index in range(len(self.lr_grid)):
+            for entry in self._rotate_entries(index):
+                if self.is_tuned(entry):
+                    if entry.tuned_as not in tuned and self.inherited_lr(entry, condition) is None:
+                        yield self.lr_trials(entry, condition)[index]
+                elif index == 0 and self.tuning_seed in self.seeds and self.tune == "real":
+                    yield PlannedRun(entry, condition, self.tuning_seed)
 
-    def cells(self, seed: int, condition: str) -> Iterator[PlannedRun]:
-        """The runs of one seed under one condition, in order; `lr` is None where no learning rate has been chosen."""
-        for entry in self.order(self.seeds.index(seed)):
-            yield PlannedRun(entry, condition, seed, lr=self.lr_of(entry, condition))
+    def runs(self, seed: int, condition: str) -> Iterator[PlannedRun]:
+        """Yields the runs of one seed and condition in execution order, with the learning rates chosen so far."""
+        for entry in self._rotate_entries(self.seeds.index(seed)):
+            yield PlannedRun(entry, condition, seed, lr=self.chosen_lr(entry, condition))
 
-    def typed_as(self, command: str) -> ComparisonPlan:
-        """The same plan with its command line."""
-        return replace(self, command=command)
-
-    def with_choice(self, condition: str, label: str, lr: float) -> ComparisonPlan:
-        """The same plan with one more chosen learning rate."""
-        chosen = {name: dict(of_entry) for name, of_entry in self.chosen.items()}
-        chosen.setdefault(condition, {})[label] = lr
-        return replace(self, chosen=chosen)
+    def with_chosen_lr(self, condition: str, label: str, lr: float) -> ComparisonPlan:
+        """Returns a copy of the plan that records `lr` as the tuned learning rate of one entry and condition."""
+        return replace(self, chosen={**self.chosen, condition: {**self.chosen.get(condition, {}), label: lr}})
 
 
-def condition_slug(condition: str) -> str:
-    """A condition as a folder name."""
-    return re.sub(r"[^\w.=+]+", "-", condition)
+def slugify(name: str) -> str:
+    """Replaces the characters that are unsuitable for a folder name with dashes."""
+    return re.sub(r"[^\w.=+]+", "-", name)
 
 
-# What is stored
-
-
-def store(plan: ComparisonPlan, out: Path) -> None:
-    """Writes compare.json into the folder. Raises LasgdError."""
-    write_json_atomically(
-        out / FILE,
-        {
-            "command": plan.command,
-            "shared": plan.shared.model_dump(mode="json"),
-            "lr_grid": plan.lr_grid,
-            "tune": plan.tune,
-            "tuning_seed": plan.tuning_seed,
-            "reference": plan.reference,
-            "target": plan.target,
-            "asked": plan.asked,
-            "chosen": plan.chosen,
-        },
-    )
+def save_plan(plan: ComparisonPlan, out: Path) -> None:
+    """Writes the plan to compare.json in the folder `out`. Raises LasgdError."""
+    field_names = ("command", "lr_grid", "tune", "tuning_seed", "reference", "target", "chosen")
+    content = {"shared": plan.shared.model_dump(mode="json"), "asked": plan.invocations}
+    write_json_atomically(out / PLAN_FILE, content | {name: getattr(plan, name) for name in field_names})
 
 
 def resume_plan(plan: ComparisonPlan, out: Path) -> ComparisonPlan:
-    """`plan`, with the earlier calls and chosen learning rates that are stored in the folder `out`, if there are any.
+    """Returns `plan` extended by the earlier invocations and tuned learning rates stored in `out`, if there are any.
 
-    Raises ConfigurationError, which names the differences, where the folder's comparison has other shared settings.
+    Raises a ConfigurationError that lists the differences if the stored comparison has other settings.
     """
-    if not (out / FILE).exists():
+    if not (out / PLAN_FILE).exists():
         return plan
-    stored = read_stored(out)
-    if listed := "\n".join(f"  {line}" for line in _differences(stored, plan)):
+    stored = read_plan_file(out)
+    if differences := "\n".join(f"  {line}" for line in _describe_differences(stored, plan)):
         raise ConfigurationError(
-            f"--out: {out} holds a comparison with other settings:\n{listed}\n"
+            f"--out: {out} holds a comparison with other settings:\n{differences}\n"
             "Runs with different settings cannot be compared: name another folder, or leave these options as they were."
         )
-    asked, own = stored["asked"], plan.asked[-1]
-    entries = {entry["label"]: entry for call in asked for entry in call["entries"]}
-    for entry in own["entries"]:
+    invocations, current = stored["asked"], plan.invocations[-1]
+    entries = {entry["label"]: entry for invocation in invocations for entry in invocation["entries"]}
+    for entry in current["entries"]:
         if entries.get(entry["label"], entry) != entry:
             raise ConfigurationError(
                 f"--out: in {out} the entry {entry['label']!r} has other settings. Name another folder."
@@ -201,34 +258,34 @@ def resume_plan(plan: ComparisonPlan, out: Path) -> ComparisonPlan:
     return replace(
         plan,
         tuning_seed=stored["tuning_seed"],
-        earlier=tuple(call for call in asked if call != own),
+        earlier_invocations=tuple(invocation for invocation in invocations if invocation != current),
         chosen=stored["chosen"],
     )
 
 
-def read_stored(out: Path) -> dict[str, Any]:
-    """The content of compare.json. Raises ConfigurationError where it is missing or is something else."""
-    stored = read_json(out / FILE)
-    needed = {"shared", "lr_grid", "tune", "tuning_seed", "asked", "chosen"}
-    if not isinstance(stored, dict) or not needed <= stored.keys():
-        raise ConfigurationError(f"{out / FILE} is not the plan of a comparison. Name another folder.")
+def read_plan_file(out: Path) -> dict[str, Any]:
+    """Reads compare.json in the folder `out`. Raises ConfigurationError if it is missing or invalid."""
+    stored = read_json(out / PLAN_FILE)
+    required = {"shared", "lr_grid", "tune", "tuning_seed", "asked", "chosen"}
+    if not isinstance(stored, dict) or not required <= stored.keys():
+        raise ConfigurationError(f"{out / PLAN_FILE} is not the plan of a comparison. Name another folder.")
     return stored
 
 
-def _differences(stored: Mapping[str, Any], plan: ComparisonPlan) -> Iterable[str]:
-    before, now = stored["shared"], plan.shared.model_dump(mode="json")
+def _describe_differences(stored: Mapping[str, Any], plan: ComparisonPlan) -> Iterable[str]:
+    old, new = stored["shared"], plan.shared.model_dump(mode="json")
     defaults = Settings().model_dump(mode="json")
-    for name in now:
-        there = before.get(name, defaults.get(name))
-        if there != now[name] and name not in _MAY_CHANGE:
-            yield f"{option(name)}: {_said(there)} in the folder, {_said(now[name])} now"
+    for name in new:
+        old_value = old.get(name, defaults.get(name))
+        if old_value != new[name] and name not in _CHANGEABLE_SETTINGS:
+            yield f"{option(name)}: {_format_value(old_value)} in the folder, {_format_value(new[name])} now"
     if list(stored["lr_grid"]) != list(plan.lr_grid):
-        yield f"--lr-grid: {_said(stored['lr_grid'])} in the folder, {_said(plan.lr_grid)} now"
+        yield f"--lr-grid: {_format_value(stored['lr_grid'])} in the folder, {_format_value(plan.lr_grid)} now"
     if stored["tune"] != plan.tune and plan.lr_grid:
         yield f"--tune: {stored['tune']} in the folder, {plan.tune} now"
 
 
-def _said(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, list | tuple):
         return ",".join(f"{item:g}" for item in value) or "none"
     return "not given" if value is None else f"{value:,}" if type(value) is int else str(value)

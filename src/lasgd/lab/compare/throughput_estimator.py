@@ -1,7 +1,6 @@
-"""Estimates the speed of algorithms on given machines, links and model with short simulations without gradients.
+"""Estimates the throughput of algorithms on a given cluster, with short timing-only simulations.
 
-Where a round takes very many local steps, a simulated step stands for several of them (`_Joined`), so that the
-simulation does not take too long.
+If a round spans very many local steps, one simulated step represents several of them to keep the simulation short.
 """
 
 from __future__ import annotations
@@ -14,299 +13,280 @@ from itertools import count, islice
 
 from lasgd.algorithms.registry import Algorithm
 from lasgd.core.autotune import FragmentCountTuner, WireFormatTuner
-from lasgd.core.codec import chunk_bytes
-from lasgd.core.codec import wire as wire_named
 from lasgd.core.counters import RECENT_STEPS
 from lasgd.core.header import Column
 from lasgd.core.momentum import MIN_FRAGMENTS
 from lasgd.lab.cluster.compute_models import CHUNK, ComputeModel
-from lasgd.lab.compare.cluster_profile import ClusterProfile
+from lasgd.lab.compare.cluster_profile import ClusterProfile, fragment_bytes
 from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster, collect_result, make_timing_replicas
 from lasgd.transport.cost import ring_bytes_sent
 
-ABOUT_EQUAL = 0.05
-"""Times per sample that differ by less than this share count as equal."""
+THROUGHPUT_TOLERANCE = 0.05
+"""Throughputs that differ by less than this fraction are considered equal."""
 
-LATE_BY_A_ROUND = frozenset({"overlap_local_sgd", "parameter_server"})
-"""Algorithms whose averages are one round old when they are merged, which their counts of staleness do not show."""
+_DELAYED_BY_ONE_ROUND = frozenset({"overlap_local_sgd", "parameter_server"})
+"""Algorithms that merge averages one round late, which their staleness counters do not reflect."""
 
 # Limits that keep a simulation short, about half a second:
 _MAX_STEPS_PER_ROUND = 1000
-_EVENTS = 40_000  # local steps of all ranks together
-_DRAWS = 600_000  # step times that are drawn for all ranks together; they are repeated after that
+_MAX_TOTAL_STEPS = 40_000  # local steps of all ranks together
+_MAX_CACHED_TIMES = 600_000  # step times that are drawn for all ranks together; they are repeated after that
 _STEADY_ROUNDS = 12  # rounds, if all steps of a rank take the same time, so that every round is like the first
-_LASGD_ROUNDS = 200  # the same for algorithms that never wait: their rounds end at different places in a step
+_STEADY_ASYNC_ROUNDS = 200  # the equivalent for non-blocking algorithms, whose rounds end at varying points of a step
 _MAX_ROUNDS = 3000
 _MIN_ROUNDS = 5
-# The same for algorithms whose ranks send messages to each other:
-_WRITING_STEPS, _STEADY_WRITING_STEPS = 400, 40  # most simulated steps
-_MIN_WRITING_STEPS = 10
-_WRITTEN_ROUNDS = 10  # least number of exchanges, if they take place in the background
-_HEADERS = 500  # about the most rounds that may pass while a rank waits for a server
-_JOINED_ROUND_STEPS = 25  # simulated steps that a round takes at least, if each stands for several
+# Limits for point-to-point algorithms:
+_P2P_STEPS, _STEADY_P2P_STEPS = 400, 40  # maximum number of simulated steps
+_MIN_P2P_STEPS = 10
+_MIN_P2P_ROUNDS = 10  # minimum number of exchanges, if they run in the background
+_MAX_HEADER_ROUNDS = 500  # approximate maximum of header-only rounds while a rank waits for a server
+_MIN_GROUPED_STEPS = 25  # minimum number of grouped steps per round
 
 
 class CachedStepTimes:
-    """The step times of `model`, drawn once and kept, so that all algorithms meet the same steps."""
+    """Caches the random step times of a compute model, so that all algorithms are simulated with the same ones."""
 
     def __init__(self, model: ComputeModel, ranks: int):
-        self.model = model
-        self._drawing = [model.durations(rank) for rank in range(ranks)]
-        self._drawn: list[list[float]] = [[] for _ in range(ranks)]
-        self._most = max(_MAX_STEPS_PER_ROUND, _DRAWS // ranks)
+        self._samplers = [model.durations(rank) for rank in range(ranks)]
+        self._times: list[list[float]] = [[] for _ in range(ranks)]
+        self._capacity = max(_MAX_STEPS_PER_ROUND, _MAX_CACHED_TIMES // ranks)
 
     def first(self, rank: int, steps: int) -> list[float]:
-        """The first step times of `rank`."""
-        drawn = self._drawn[rank]
-        drawn += islice(self._drawing[rank], max(0, steps - len(drawn)))
-        return drawn[:steps]
+        """Returns the durations of the first `steps` local steps of `rank`."""
+        times = self._times[rank]
+        times += islice(self._samplers[rank], max(0, steps - len(times)))
+        return times[:steps]
 
     def durations(self, rank: int) -> Iterator[float]:
-        """The step times of `model`, repeated from the beginning after `_DRAWS`."""
-        drawn, drawing = self._drawn[rank], self._drawing[rank]
+        """Yields the step times of `rank` indefinitely, repeating them once the cache is full."""
+        times, sampler = self._times[rank], self._samplers[rank]
         for step in count():
-            place = step % self._most
-            if place == len(drawn):
-                drawn += islice(drawing, CHUNK)
-            yield drawn[place]
+            index = step % self._capacity
+            if index == len(times):
+                times += islice(sampler, CHUNK)
+            yield times[index]
 
 
 @dataclass(frozen=True)
-class _Joined:
-    """A model whose steps each stand for `steps` successive steps of another `model`."""
+class _GroupedStepTimes:
+    """A compute model in which one step represents `steps` consecutive steps of another model."""
 
     model: ComputeModel
     steps: int
 
     def durations(self, rank: int) -> Iterator[float]:
-        """Sums of `steps` step times each."""
+        """Returns an iterator over the total durations of groups of consecutive steps of `rank`."""
         durations = self.model.durations(rank)
         if self.steps == 1:
             return durations
         return iter(lambda: math.fsum(islice(durations, self.steps)), None)
 
 
-class Waits:
-    """Splits the time that ranks wait for all-reduces into time for the network and time for the last rank.
-
-    It is the `record` of a simulation, which calls it with every interval.
-    """
+class _WaitRecorder:
+    """Splits the time that simulated ranks wait for all-reduces into network time and waiting for slower ranks."""
 
     def __init__(self, ranks: int):
-        self.rounds = 0
-        self.network_s = 0.0
-        """Seconds between the last rank's joining and the end, summed over the rounds."""
-        self.rank_s = [0.0] * ranks
-        """Seconds that each rank has waited altogether."""
-        self._end_s = self._last_s = -1.0
+        self._waited_s = [0.0] * ranks
+        self._last_join_s: dict[float, float] = {}  # by the end time of the all-reduce
 
     def __call__(self, rank: int, kind: str, begin_s: float, end_s: float) -> None:
-        """Adds an interval if the rank waited in it."""
-        if kind != "wait":
-            return
-        if end_s != self._end_s:
-            self.close()
-            self._end_s, self._last_s = end_s, begin_s
-        self._last_s = max(self._last_s, begin_s)
-        self.rank_s[rank] += end_s - begin_s
+        if kind == "wait":
+            self._waited_s[rank] += end_s - begin_s
+            self._last_join_s[end_s] = max(begin_s, self._last_join_s.get(end_s, 0.0))
 
-    def close(self) -> None:
-        """Ends the present round."""
-        if self._end_s >= 0:
-            self.rounds += 1
-            self.network_s += self._end_s - self._last_s
-        self._end_s = -1.0
-
-    @property
-    def for_network_s(self) -> float:
-        """Seconds for the network in a round."""
-        return self.network_s / self.rounds if self.rounds else 0.0
-
-    @property
-    def for_others_s(self) -> list[float]:
-        """Seconds that each rank waits for other ranks in a round."""
-        return [max(0.0, waited_s - self.network_s) / max(1, self.rounds) for waited_s in self.rank_s]
+    def split(self) -> tuple[float, list[float]]:
+        """Returns the network time per round, and each rank's wait for other ranks per round (empty without waits)."""
+        if not (rounds := len(self._last_join_s)):
+            return 0.0, []
+        network_s = sum(end_s - join_s for end_s, join_s in self._last_join_s.items())
+        return network_s / rounds, [max(0.0, waited_s - network_s) / rounds for waited_s in self._waited_s]
 
 
 @dataclass(frozen=True)
-class Estimate:
-    """The result of a simulation; `Advice` describes the figures that both have."""
+class ThroughputEstimate:
+    """The predicted throughput, staleness and traffic of one algorithm on a cluster."""
 
-    algorithm: Algorithm
+    algorithm: str
+    samples_per_s: float
+    """The throughput of all ranks together."""
     retention: float
+    """The throughput as a fraction of the throughput without communication."""
     staleness_steps: float
-    waited_share: float
+    """The mean number of local steps between snapshot and merge. It is 0 for blocking algorithms."""
+    wait_fraction: float
+    """The fraction of time that a rank is blocked, averaged over the ranks."""
     bytes_per_s: float
+    """The bytes that a rank sends per second, averaged over the ranks."""
     fragments: int
     wire: str
-    """The wire format of the averages."""
     round_s: float
-    """Seconds from one round to the next."""
     steps_per_round: float
-    """Local steps of the median rank in a round."""
-    waits: Waits
+    """The local steps of the median rank in one round."""
+    network_wait_s: float
+    peer_wait_s: Sequence[float]
+    """The time per round that each rank waits for slower ranks. Empty if ranks never block."""
+    # The advisor fills in the remaining fields.
+    setting: str = ""
+    """The simulated setting in the syntax of `lasgd compare`, such as `steps-per-round=16`."""
+    reason: str = ""
+    steps_between_averages: float = 0.0
+    """The local steps in which a fragment is mixed with that of all other ranks. It is 0 if replicas never differ."""
+    sample_efficiency: float | None = None
+    """The training progress per sample relative to `sync_sgd`, or None if it is unknown."""
+
+    @property
+    def age_steps(self) -> float:
+        """The mean age, in local steps, of the other ranks' updates in a rank's replica."""
+        return self.steps_between_averages / 2 + self.staleness_steps
 
     @property
     def never_waits(self) -> bool:
         """Whether ranks wait for less than a thousandth of their time."""
-        return self.waited_share <= 0.001
+        return self.wait_fraction <= 0.001
 
-    def steps_that_hide_the_network(self) -> int | None:
-        """The smallest number of steps per round that loses less than `ABOUT_EQUAL` to the network.
+    def min_efficient_steps(self) -> int | None:
+        """Returns the fewest local steps per round with which the network costs less than 5 % of the time.
 
-        A round of H steps takes a H + w, of which w is for the network, so its share is w / (a H + w). None where H
-        would be more than anybody uses.
+        A round of H steps takes a H + w, so the network time w is the fraction w / (a H + w). Returns None if H would
+        be impractically large.
         """
-        lost_s = self.waits.for_network_s
-        step_s = (self.round_s - lost_s) / self.steps_per_round
-        steps = max(1, math.ceil(lost_s * (1 / ABOUT_EQUAL - 1) / step_s * (1 - 1e-9)))
+        step_s = (self.round_s - self.network_wait_s) / self.steps_per_round
+        steps = max(1, math.ceil(self.network_wait_s * (1 / THROUGHPUT_TOLERANCE - 1) / step_s * (1 - 1e-9)))
         return steps if steps <= _MAX_STEPS_PER_ROUND else None
 
 
-@dataclass(frozen=True)
-class Estimator:
-    """Simulates algorithms on one cluster."""
+class ThroughputEstimator:
+    """Predicts the throughput of algorithms on one cluster by simulating their timing without gradients."""
 
-    cluster: ClusterProfile
-    compute: CachedStepTimes
-    all_reduce: str
-    step_s: float
-    """The median step time of the median rank."""
-    limit_samples_per_s: float
-    """Samples per second of all ranks together without any communication."""
-    is_steady: bool
-    """Whether all steps of a rank take the same time."""
-
-    @classmethod
-    def of(cls, cluster: ClusterProfile, all_reduce: str) -> Estimator:
-        """An estimator for `cluster`, which first measures how fast the ranks are without communication."""
-        ranks = cluster.ranks
-        kept, n_steps = CachedStepTimes(cluster.compute, ranks), max(CHUNK, min(4096, 4 * _EVENTS // ranks))
-        drawn = [kept.first(rank, n_steps) for rank in range(ranks)]
-        return cls(
-            cluster,
-            kept,
-            all_reduce,
-            step_s=statistics.median_low(statistics.median_low(durations) for durations in drawn),
-            limit_samples_per_s=sum(cluster.batch_size * n_steps / math.fsum(durations) for durations in drawn),
-            is_steady=all(len(set(durations)) == 1 for durations in drawn),
-        )
+    def __init__(self, cluster: ClusterProfile, all_reduce: str):
+        self.cluster, self.all_reduce = cluster, all_reduce
+        self.compute = CachedStepTimes(cluster.compute, cluster.ranks)
+        n_steps = max(CHUNK, min(4096, 4 * _MAX_TOTAL_STEPS // cluster.ranks))
+        times = [self.compute.first(rank, n_steps) for rank in range(cluster.ranks)]
+        self.step_s = statistics.median_low(map(statistics.median_low, times))
+        self.ideal_samples_per_s = sum(cluster.batch_size * n_steps / math.fsum(durations) for durations in times)
+        self.is_steady = all(len(set(durations)) == 1 for durations in times)
+        self._header_bytes = cluster.ranks * len(Column) * 8
 
     def round_steps(self, fragments: int, wire: str = "fp32") -> float:
-        """How long it takes to average one of `fragments` fragments, in local steps of the median rank."""
-        return self._all_reduce_s(fragments, wire) / self.step_s
+        """Returns the duration of the all-reduce of one model fragment, in local steps of the median rank."""
+        network, vector, ranks = self.cluster.network, self.cluster.vector, self.cluster.ranks
+        n_bytes = fragment_bytes(vector, fragments, wire, ranks)
+        fraction = n_bytes / vector.nbytes
+        duration_s = network.all_reduce_s(n_bytes + self._header_bytes, range(ranks), self.all_reduce, share=fraction)
+        return duration_s / self.step_s
 
-    def estimate(self, algorithm: Algorithm, steps_per_round: int) -> Estimate:
-        """Simulates `algorithm` for as many steps as its rounds need."""
+    def estimate(self, algorithm: Algorithm, steps_per_round: int) -> ThroughputEstimate:
+        """Simulates enough rounds of `algorithm` to predict its throughput and staleness."""
         if algorithm.uses_p2p:
-            return self._estimate_writing(algorithm, steps_per_round)
-        fragments, wire = self._settled() if algorithm.supports_fragments else (1, "fp32")
+            return self._estimate_p2p(algorithm, steps_per_round)
+        fragments, wire = self._autotune() if algorithm.supports_fragments else (1, "fp32")
         never_waits = algorithm.communicate is not None
         round_steps = max(1.0, self.round_steps(fragments, wire)) if never_waits else steps_per_round
-        rounds = (_LASGD_ROUNDS if never_waits else _STEADY_ROUNDS) if self.is_steady else _MAX_ROUNDS
-        affordable = _EVENTS / (self.cluster.ranks * round_steps)
-        joined = 1
-        if affordable < min(rounds, 2 * _MIN_ROUNDS):
-            joined = max(1, int(round_steps / _JOINED_ROUND_STEPS)) if never_waits else steps_per_round
-            affordable *= joined
-        rounds = max(_MIN_ROUNDS, min(rounds, int(affordable)))
-        steps = max(1, round(rounds * round_steps / joined))
-        return self._simulated(algorithm, steps_per_round, steps=steps, joined=joined, fragments=fragments, wire=wire)
+        rounds = (_STEADY_ASYNC_ROUNDS if never_waits else _STEADY_ROUNDS) if self.is_steady else _MAX_ROUNDS
+        round_budget = _MAX_TOTAL_STEPS / (self.cluster.ranks * round_steps)
+        group_size = 1
+        if round_budget < min(rounds, 2 * _MIN_ROUNDS):
+            group_size = max(1, int(round_steps / _MIN_GROUPED_STEPS)) if never_waits else steps_per_round
+            round_budget *= group_size
+        rounds = max(_MIN_ROUNDS, min(rounds, int(round_budget)))
+        steps = max(1, round(rounds * round_steps / group_size))
+        return self._simulate(
+            algorithm, steps_per_round, steps=steps, group_size=group_size, fragments=fragments, wire=wire
+        )
 
-    def affordable(self, steps_per_round: Sequence[int]) -> Sequence[int]:
-        """Those of `steps_per_round` with which ranks that send messages to each other can be simulated quickly."""
+    def filter_p2p_steps(self, steps_per_round: Sequence[int]) -> Sequence[int]:
+        """Returns the values of `steps_per_round` for which a point-to-point algorithm can be simulated quickly."""
         round_steps = self.round_steps(1)
-        return [n for n in steps_per_round if round_steps * self.cluster.ranks <= _HEADERS * n] or steps_per_round[-1:]
+        return [
+            n for n in steps_per_round if round_steps * self.cluster.ranks <= _MAX_HEADER_ROUNDS * n
+        ] or steps_per_round[-1:]
 
-    def _estimate_writing(self, algorithm: Algorithm, steps_per_round: int) -> Estimate:
-        passing = max(1.0, self.round_steps(1) / steps_per_round)
-        most = _STEADY_WRITING_STEPS if self.is_steady else _WRITING_STEPS
-        steps = max(_MIN_WRITING_STEPS, min(most, int(_EVENTS / 4 / (self.cluster.ranks**2 * passing))))
-        found = self._simulated(algorithm, steps_per_round, steps=steps, joined=steps_per_round)
-        if not found.never_waits:
-            return found
-        steps = max(steps, round(_WRITTEN_ROUNDS * passing))
-        return self._simulated(algorithm, steps_per_round, steps=steps, joined=steps_per_round)
+    def _estimate_p2p(self, algorithm: Algorithm, steps_per_round: int) -> ThroughputEstimate:
+        transfer_steps = max(1.0, self.round_steps(1) / steps_per_round)
+        max_steps = _STEADY_P2P_STEPS if self.is_steady else _P2P_STEPS
+        steps = max(
+            _MIN_P2P_STEPS, min(max_steps, int(_MAX_TOTAL_STEPS / 4 / (self.cluster.ranks**2 * transfer_steps)))
+        )
+        estimate = self._simulate(algorithm, steps_per_round, steps=steps, group_size=steps_per_round)
+        if not estimate.never_waits:
+            return estimate
+        steps = max(steps, round(_MIN_P2P_ROUNDS * transfer_steps))
+        return self._simulate(algorithm, steps_per_round, steps=steps, group_size=steps_per_round)
 
-    def _simulated(
+    def _simulate(
         self,
         algorithm: Algorithm,
         steps_per_round: int,
         *,
         steps: int,
-        joined: int,
+        group_size: int,
         fragments: int = 1,
         wire: str = "fp32",
-    ) -> Estimate:
-        """Simulates `steps` steps of each rank, each of which stands for `joined` local steps."""
+    ) -> ThroughputEstimate:
+        """Simulates `steps` steps per rank, each of which represents `group_size` local steps."""
         simulation = SimulationConfig(
             algorithm,
             self.cluster.ranks,
-            _Joined(self.compute, joined),
+            _GroupedStepTimes(self.compute, group_size),
             self.cluster.network,
             self.cluster.vector,
-            samples=self.cluster.ranks * self.cluster.batch_size * joined * steps,
-            batch_size=self.cluster.batch_size * joined,
-            steps_per_round=max(1, steps_per_round // joined),
+            samples=self.cluster.ranks * self.cluster.batch_size * group_size * steps,
+            batch_size=self.cluster.batch_size * group_size,
+            steps_per_round=max(1, steps_per_round // group_size),
             fragments=fragments,
             wire=wire,
             all_reduce=self.all_reduce,
         )
-        waits, replicas = Waits(self.cluster.ranks), make_timing_replicas(simulation)
+        waits, replicas = _WaitRecorder(self.cluster.ranks), make_timing_replicas(simulation)
         for replica in replicas:
-            # Else a header passes every INITIAL_ROUND_INTERVAL_S until the first local step is over, which may wait for hours.
-            replica.counters.recent_s[0] = joined * self.step_s
+            # Without a known step time, header-only rounds repeat until the first step ends, which can take hours.
+            replica.counters.recent_s[0] = group_size * self.step_s
         cluster, run_states = build_cluster(simulation, replicas, record=waits)
         cluster.run()
-        waits.close()
         run = collect_result(cluster, run_states)
-        # The limit is computed from the same steps, so that chance has no part in the ratio.
-        alone_per_s = sum(rank.counters.samples / rank.compute_s for rank in run.ranks)
-        agreed = run_states[0].round or run.rounds  # without those of the exact average at the end
-        bytes_sent = statistics.fmean(rank.bytes_sent for rank in run.ranks) - self._exact_bytes(run.rounds - agreed)
+        # The ideal throughput uses the same step times, so that sampling noise cancels in the ratio.
+        ideal_per_s = sum(rank.counters.samples / rank.compute_s for rank in run.ranks)
+        rounds = run_states[0].round or run.rounds  # excludes the final average
+        bytes_sent = statistics.fmean(rank.bytes_sent for rank in run.ranks) - self._final_average_bytes(
+            run.rounds - rounds
+        )
         median_steps = statistics.median_low(rank.counters.local_steps for rank in run.ranks)
         if algorithm.uses_p2p:
-            agreed = statistics.fmean(rank.counters.exchanges for rank in run.ranks)
-        between = median_steps * joined / agreed if agreed else math.inf
-        return Estimate(
-            algorithm,
-            retention=min(1.0, run.samples_per_s / alone_per_s),
-            staleness_steps=between if algorithm.name in LATE_BY_A_ROUND else run.staleness_steps * joined,
-            waited_share=run.waited_share,
+            rounds = statistics.fmean(rank.counters.exchanges for rank in run.ranks)
+        round_steps = median_steps * group_size / rounds if rounds else math.inf
+        retention = min(1.0, run.samples_per_s / ideal_per_s)
+        network_wait_s, peer_wait_s = waits.split()
+        return ThroughputEstimate(
+            algorithm.name,
+            samples_per_s=retention * self.ideal_samples_per_s,
+            retention=retention,
+            staleness_steps=round_steps
+            if algorithm.name in _DELAYED_BY_ONE_ROUND
+            else run.staleness_steps * group_size,
+            wait_fraction=run.waited_share,
             bytes_per_s=bytes_sent / run.virtual_s,
             fragments=run.fragments,
             wire=wire,
-            round_s=run.virtual_s / max(1, agreed),
-            steps_per_round=between,
-            waits=waits,
+            round_s=run.virtual_s / max(1, rounds),
+            steps_per_round=round_steps,
+            network_wait_s=network_wait_s,
+            peer_wait_s=peer_wait_s,
         )
 
-    def _exact_bytes(self, rounds: int) -> int:
-        """What each rank sends for the exact average at the end, which takes so many rounds."""
+    def _final_average_bytes(self, rounds: int) -> int:
+        """Returns the bytes that a rank sends for the final average of a run, which takes `rounds` rounds."""
         n_bytes = self.cluster.vector.nbytes + rounds * self._header_bytes
         return ring_bytes_sent(n_bytes, self.cluster.ranks) if rounds else 0
 
-    def _all_reduce_s(self, fragments: int, wire: str = "fp32") -> float:
-        vector, n = self.cluster.vector, self.cluster.ranks
-        coded = wire_named(wire)
-        n_bytes = vector.nbytes / fragments
-        if coded is not None:
-            n_bytes = n * chunk_bytes(coded, vector.elements // fragments, n)
-        share = n_bytes / vector.nbytes
-        return self.cluster.network.all_reduce_s(n_bytes + self._header_bytes, range(n), self.all_reduce, share=share)
-
-    @property
-    def _header_bytes(self) -> int:
-        return self.cluster.ranks * len(Column) * 8
-
-    def _settled(self) -> tuple[int, str]:
-        """The number of fragments and the wire format that a real run with default settings reaches, by its rules."""
-        most = self.cluster.vector.elements
-        if not self._all_reduce_s(1):
-            return min(MIN_FRAGMENTS, most), "fp32"
-        delay, choice, fragments = FragmentCountTuner(MIN_FRAGMENTS), WireFormatTuner(), MIN_FRAGMENTS
+    def _autotune(self) -> tuple[int, str]:
+        """Returns the fragment count and wire format to which the autotuner of a real run would converge."""
+        max_fragments = self.cluster.vector.elements
+        if not self.round_steps(1):
+            return min(MIN_FRAGMENTS, max_fragments), "fp32"
+        fragment_tuner, wire_tuner, fragments = FragmentCountTuner(MIN_FRAGMENTS), WireFormatTuner(), MIN_FRAGMENTS
         for _ in range(20 * RECENT_STEPS):
-            fragments = delay.fragments(fragments, fragments, self.round_steps(fragments, choice.wire))
-            if delay.steps and choice.take(delay.steps):
-                delay = FragmentCountTuner(MIN_FRAGMENTS)
-        return min(fragments, most), choice.wire
+            fragments = fragment_tuner.fragments(fragments, fragments, self.round_steps(fragments, wire_tuner.wire))
+            if fragment_tuner.steps and wire_tuner.take(fragment_tuner.steps):
+                fragment_tuner = FragmentCountTuner(MIN_FRAGMENTS)
+        return min(fragments, max_fragments), wire_tuner.wire

@@ -1,168 +1,225 @@
-"""Draws the report's curves and bars, each as inline SVG."""
+"""Plots the charts of a report with matplotlib, as inline SVG that follows the page's light or dark mode.
+
+matplotlib only supports fixed colours, so charts are drawn with placeholders that are then replaced by CSS variables.
+Algorithms differ in colour, dash pattern and marker, so that colour-blind readers can distinguish them too.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import html
+import io
+import re
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+import matplotlib
 import numpy as np
+from matplotlib.figure import Figure
 
-from lasgd.lab.compare.figures import percent
-from lasgd.lab.report.comparison_data import ComparisonData, Run, spread
-from lasgd.lab.report.looks import FAINT, INK, Look, figure, svg
+from lasgd.lab.compare.formatting import format_percent
+from lasgd.lab.report.comparison_data import ComparisonData, mean_min_max
 
-POINTS = 80  # of a curve that is a mean over seeds
-_AXES = {"wall_s": "seconds of training", "samples": "samples of all ranks"}
+LIGHT_COLOURS = ("#0b62a8", "#c4480a", "#0a7d5c", "#a23b80", "#2b8cc4", "#8a6d00", "#4a4a4a")
+DARK_COLOURS = ("#5aa9f0", "#ff9152", "#35c69c", "#e88bc6", "#9fd8ff", "#e2c93c", "#d0d0d0")
+"""Blue, vermilion, green, purple, sky, ochre and grey, after Okabe and Ito, for light and for dark backgrounds."""
 
+_DASHES = ("", "5 2.5", "1.5 2")
+_MARKERS = ("o", "s", "^", "D", "v", "P", "X", "<", ">", "p", "h", "*", "d", "8")
+_HATCHES = ("", "////", "....")
 
-def curves(source: ComparisonData, condition: str, looks: dict[str, Look], over: str) -> str | None:
-    """Top-1 accuracy over seconds or samples under one condition; None where no run was evaluated."""
-    made, axes = figure(5.2, 3.4)
-    labels = source.labels(condition)
-    drawn = [
-        _band(
-            axes,
-            [run.metrics for run in source.finished(condition, label)],
-            over,
-            name="top1",
-            look=looks[label],
-            among=len(labels),
-        )
-        for label in labels
-    ]
-    if not any(drawn):
-        return None
-    target = source.targets.get(condition)
-    if target is not None:
-        axes.axhline(target, color=INK, linewidth=0.9, linestyle=(0, (2, 2)))
-        axes.annotate(
-            f"target {percent(target)}",
-            (0, target),
-            xycoords=("axes fraction", "data"),
-            xytext=(3, 2),
-            textcoords="offset points",
-            fontsize=8,
-        )
-    axes.set_ylabel("top-1")
-    axes.yaxis.set_major_formatter(lambda value, _: percent(value, 0))
-    _label_x(axes, over)
-    return svg(made, f"Top-1 against {_AXES[over]}, condition {condition}, with a line for each algorithm.")
+_TEXT, _GRID = "#010203", "#040506"
+"""Placeholders for the colours of text and of grid lines."""
+
+_CURVE_POINTS = 80  # on a curve that is averaged over seeds
+_X_LABELS = {"wall_s": "seconds of training", "elapsed_s": "seconds", "samples": "samples of all ranks"}
+_RC_PARAMS: Any = {
+    "svg.hashsalt": "lasgd",
+    "svg.fonttype": "none",
+    "font.size": 9,
+    "axes.edgecolor": _TEXT,
+    "axes.labelcolor": _TEXT,
+    "axes.spines.top": False,
+    "axes.spines.right": False,
+    "axes.linewidth": 0.6,
+    "axes.grid": True,
+    "axes.axisbelow": True,
+    "xtick.color": _TEXT,
+    "ytick.color": _TEXT,
+    "xtick.major.width": 0.6,
+    "ytick.major.width": 0.6,
+    "text.color": _TEXT,
+    "grid.color": _GRID,
+    "grid.linewidth": 0.6,
+    "hatch.linewidth": 0.8,
+}
 
 
-def consensus(source: ComparisonData, condition: str, looks: dict[str, Look]) -> str | None:
-    """The distance of the replicas from their mean over samples; None where no run has measured it."""
-    made, axes = figure(5.2, 3.0)
-    drawn = False
-    for label in source.labels(condition):
-        lines = [
-            [line for line in run.metrics if (line.get("consensus") or 0) > 0]
-            for run in source.finished(condition, label)
-        ]
-        drawn |= _band(
-            axes, lines, over="samples", name="consensus", look=looks[label], among=len(source.labels(condition))
-        )
-    if not drawn:
-        return None
+class PlotStyle:
+    """The colour, dash pattern, marker and hatching that identify one algorithm in all charts of a report."""
+
+    def __init__(self, index: int):
+        pattern, colour = index // len(LIGHT_COLOURS) % len(_DASHES), index % len(LIGHT_COLOURS)
+        self.index, self.marker = index, _MARKERS[index % len(_MARKERS)]
+        self.colour, self.css_colour = f"#0a0b{colour:02x}", f"var(--c{colour})"  # a placeholder and its replacement
+        self.dashes, self.hatch = _DASHES[pattern], _HATCHES[pattern]
+        linestyle = (0, tuple(map(float, self.dashes.split()))) if self.dashes else "-"
+        self.line_options = {"color": self.colour, "linestyle": linestyle, "linewidth": 1.6, "markersize": 3}
+
+
+Styles = Mapping[str, PlotStyle]
+MetricsLog = Sequence[Mapping[str, Any]]
+
+
+def assign_styles(labels: Iterable[str]) -> Styles:
+    """Returns a distinct plot style for each label, determined by its position."""
+    return {label: PlotStyle(index) for index, label in enumerate(labels)}
+
+
+def plot_logs(logs: Mapping[str, MetricsLog], x_key: str, y_key: str, y_label: str) -> str | None:
+    """Plots `y_key` against `x_key` with one line per named log. Returns SVG, or None if no log has two points."""
+    axes = _create_axes(y_label)
+    for label, style in assign_styles(logs).items():
+        if len(points := _extract_points(logs[label], x_key, y_key)) > 1:
+            axes.plot(
+                *zip(*points, strict=True),
+                label=label,
+                marker=style.marker if len(points) <= 30 else None,
+                **style.line_options,
+            )
+    if len(axes.lines) > 1:
+        axes.legend(frameon=False, labelcolor=_TEXT)
+    if x_key == "elapsed_s":  # otherwise small changes in throughput look large
+        axes.set_ylim(bottom=0)
+    _format_x_axis(axes, x_key)
+    return _to_svg(axes, f"{y_label.capitalize()} against {_X_LABELS[x_key]}.")
+
+
+def plot_accuracy(data: ComparisonData, condition: str, styles: Styles, x_key: str) -> str | None:
+    """Plots each algorithm's top-1 accuracy against time or samples. Returns SVG, or None without evaluations."""
+    axes = _create_axes("top-1", size=(5.2, 3.4), in_percent=True)
+    for label, style in styles.items():
+        curves = [_extract_points(run.metrics, x_key, "top1") for run in data.finished_runs(condition, label)]
+        _plot_mean_and_range(axes, curves, style, len(styles))
+    if axes.has_data() and (target := data.targets.get(condition)) is not None:
+        axes.axhline(target, color=_TEXT, linewidth=0.9, linestyle=(0, (2, 2)))
+        text = f"target {format_percent(target)}"
+        axes.text(0.01, target, text, transform=axes.get_yaxis_transform(), va="bottom", fontsize=8)
+    _format_x_axis(axes, x_key)
+    return _to_svg(axes, f"Top-1 against {_X_LABELS[x_key]}, condition {condition}, with a line for each algorithm.")
+
+
+def plot_consensus(data: ComparisonData, condition: str, styles: Styles) -> str | None:
+    """Plots the distance of the replicas from their mean against samples. Returns SVG, or None if not measured."""
+    axes = _create_axes("distance from the mean")
+    for label, style in styles.items():
+        curves = [_extract_points(run.metrics, "samples", "consensus") for run in data.finished_runs(condition, label)]
+        _plot_mean_and_range(axes, [[(x, y) for x, y in curve if y > 0] for curve in curves], style, len(styles))
     axes.set_yscale("log")
     lowest, highest = axes.get_ylim()
-    axes.yaxis.set_major_formatter(lambda value, _: f"{value:g}")
-    # Ticks between powers of ten have labels only on a short axis: on a long one the labels would overlap.
-    axes.yaxis.set_minor_formatter(lambda value, _: f"{value:g}" if highest < 30 * lowest else "")
-    axes.set_ylabel("distance from the mean")
-    _label_x(axes, "samples")
-    return svg(made, f"Consensus distance against samples, condition {condition}.")
+    axes.yaxis.set_major_formatter("{x:g}")
+    axes.yaxis.set_minor_formatter("{x:g}" if highest < 30 * lowest else "")  # on a long axis these labels overlap
+    _format_x_axis(axes, "samples")
+    return _to_svg(axes, f"Consensus distance against samples, condition {condition}.")
 
 
-def histogram(source: ComparisonData, condition: str, looks: dict[str, Look]) -> str | None:
-    """The share of merges with each staleness; None where no run has counted them."""
-    made, axes = figure(5.2, 3.0)
-    drawn = False
-    for label in source.labels(condition):
-        counts: dict[int, int] = {}
-        for run in source.finished(condition, label):
-            for rank in run.record.get("ranks", ()):
-                for steps, merges in (rank["staleness_steps"].get("histogram") or {}).items():
-                    counts[int(steps)] = counts.get(int(steps), 0) + merges
-        total = sum(counts.values())
-        if not total:
-            continue
-        drawn, look = True, looks[label]
-        steps = np.arange(min(counts), max(counts) + 2)
-        shares = np.array([counts.get(int(step), 0) / total for step in steps])
-        axes.plot(steps, shares, drawstyle="steps-mid", color=look.colour, linestyle=look.line, linewidth=1.6)
-    if not drawn:
-        return None
-    _few_ticks(axes, whole=True)
-    axes.set_xlabel("staleness, local steps")
-    axes.set_ylabel("share of merges")
-    axes.set_ylim(bottom=0)
-    axes.yaxis.set_major_formatter(lambda value, _: percent(value, 0))
-    return svg(made, f"Histogram of staleness, condition {condition}.")
+def plot_staleness(data: ComparisonData, condition: str, styles: Styles) -> str | None:
+    """Plots a histogram of the staleness of each algorithm's merges. Returns SVG, or None if not measured."""
+    axes = _create_axes("fraction of merges", in_percent=True)
+    for label, style in styles.items():
+        counts: Counter[str] = Counter()
+        for run in data.finished_runs(condition, label):
+            for rank in run.ranks:
+                counts.update(rank["staleness_steps"].get("histogram"))
+        if total := counts.total():
+            steps = range(min(map(int, counts)), max(map(int, counts)) + 2)
+            axes.step(steps, [counts[str(step)] / total for step in steps], where="mid", **style.line_options)
+    axes.locator_params(axis="x", nbins=6, integer=True)
+    axes.set(xlabel="staleness, local steps", ylim=(0, None))
+    return _to_svg(axes, f"Histogram of staleness, condition {condition}.")
 
 
-def bars(source: ComparisonData, looks: dict[str, Look], of: Callable[[Run], float | None], name: str) -> str | None:
-    """A bar with the share `of(run)` for each entry and condition; None where no run has it."""
-    conditions = [condition for condition in source.conditions if source.labels(condition)]
-    most = max((len(source.labels(condition)) for condition in conditions), default=0)
-    made, axes = figure(max(3.6, min(9.5, 0.16 * most * len(conditions) + 2.0)), 2.6)
-    drawn = False
-    for place, condition in enumerate(conditions):
-        labels = source.labels(condition)
-        width = 0.8 / max(1, len(labels))
+def plot_bars(data: ComparisonData, styles: Styles, key: str, y_label: str) -> str | None:
+    """Plots the statistic `key` in percent, with one bar per algorithm and condition. Returns SVG, or None if empty."""
+    groups = {condition: data.labels(condition) for condition in data.conditions}
+    slots = len(groups) * max(map(len, groups.values()), default=0)
+    axes = _create_axes(y_label, size=(max(3.6, min(9.5, 0.16 * slots + 2.0)), 2.6), in_percent=True)
+    for position, (condition, labels) in enumerate(groups.items()):
         for index, label in enumerate(labels):
-            found = spread([of(run) for run in source.finished(condition, label)])
-            if found is None:
-                continue
-            drawn, look = True, looks[label]
-            middle, low, high = found
-            x = place - 0.4 + (index + 0.5) * width
-            axes.bar(x, middle, width * 0.86, color=look.colour, hatch=look.hatch, edgecolor=FAINT, linewidth=0)
-            axes.vlines(x, low, high, color=INK, linewidth=0.8)
-    if not drawn:
-        return None
-    names = [condition if len(condition) <= 18 else condition.replace("+", "+\n") for condition in conditions]
-    axes.set_xticks(range(len(conditions)), names)
+            if summary := mean_min_max(run.stats[key] for run in data.finished_runs(condition, label)):
+                mean, low, high = summary
+                style, width = styles[label], 0.8 / len(labels)
+                x = position - 0.4 + (index + 0.5) * width
+                axes.bar(x, mean, width * 0.86, color=style.colour, hatch=style.hatch, edgecolor=_GRID, linewidth=0)
+                axes.vlines(x, low, high, color=_TEXT, linewidth=0.8)
+    axes.set_xticks(range(len(groups)), [name if len(name) <= 18 else name.replace("+", "+\n") for name in groups])
     axes.tick_params(axis="x", length=0)
     axes.grid(axis="x", visible=False)
-    axes.set_ylabel(name)
     axes.set_ylim(bottom=0)
-    axes.yaxis.set_major_formatter(lambda value, _: percent(value, 0))
-    return svg(made, f"Bars with the {name} by condition and algorithm; lines show the range over seeds.")
+    return _to_svg(axes, f"Bars with the {y_label} by condition and algorithm; lines show the range over seeds.")
 
 
-def _label_x(axes: Any, over: str) -> None:
-    axes.set_xlabel(_AXES[over])
-    axes.set_xlim(left=0)
-    axes.xaxis.set_major_formatter(lambda value, _: f"{value:,.10g}")
-    _few_ticks(axes)
+def _extract_points(log: MetricsLog, x_key: str, y_key: str) -> list[tuple[float, float]]:
+    return [(line[x_key], line[y_key]) for line in log if line.get(y_key) is not None]
 
 
-def _few_ticks(axes: Any, whole: bool = False) -> None:
-    from matplotlib.ticker import MaxNLocator
-
-    axes.xaxis.set_major_locator(MaxNLocator(nbins=6, integer=whole))
-
-
-def _band(axes: Any, runs: Sequence[Sequence[Any]], over: str, name: str, look: Look, among: int) -> bool:
-    """Draws the mean over seeds as a line, and the range as a band; returns whether there was anything to draw.
-
-    The bands are fainter the more entries (`among`) share the axes.
-    """
-    lines = []
-    for metrics in runs:
-        points = [(line[over], line[name]) for line in metrics if line.get(name) is not None]
-        if points:
-            lines.append(np.array(sorted(points), dtype=float))
-    if not lines:
-        return False
+def _plot_mean_and_range(axes: Any, curves: Sequence[Sequence[Any]], style: PlotStyle, num_bands: int) -> None:
+    """Plots the mean of several curves as a line and their range as a band, which is fainter if there are many."""
+    if not (lines := [np.array(sorted(points), dtype=float) for points in curves if points]):
+        return
     begin, end = max(line[0, 0] for line in lines), min(line[-1, 0] for line in lines)
-    style = {"color": look.colour, "linestyle": look.line, "linewidth": 1.6}
     if len(lines) == 1 or end <= begin:
         for line in lines:
-            axes.plot(line[:, 0], line[:, 1], marker=look.marker, markersize=3, **style)
-        return True
-    x = np.linspace(begin, end, POINTS)
-    values = np.stack([np.interp(x, line[:, 0], line[:, 1]) for line in lines])
-    axes.fill_between(x, values.min(0), values.max(0), color=look.colour, alpha=min(0.2, 0.9 / among), linewidth=0)
-    axes.plot(x, values.mean(0), marker=look.marker, markersize=3.2, markevery=(4 + look.index % 8, 16), **style)
-    return True
+            axes.plot(line[:, 0], line[:, 1], marker=style.marker, **style.line_options)
+        return
+    x = np.linspace(begin, end, _CURVE_POINTS)
+    y = np.stack([np.interp(x, line[:, 0], line[:, 1]) for line in lines])
+    axes.fill_between(x, y.min(0), y.max(0), color=style.colour, alpha=min(0.2, 0.9 / num_bands), linewidth=0)
+    axes.plot(x, y.mean(0), marker=style.marker, markevery=(4 + style.index % 8, 16), **style.line_options)
+
+
+def _create_axes(y_label: str, size: tuple[float, float] = (5.2, 3.0), in_percent: bool = False) -> Any:
+    with matplotlib.rc_context(_RC_PARAMS):
+        axes = Figure(figsize=size, layout="constrained").add_subplot(ylabel=y_label)
+    if in_percent:
+        axes.yaxis.set_major_formatter(lambda value, _: format_percent(value, 0))
+    return axes
+
+
+def _format_x_axis(axes: Any, x_key: str) -> None:
+    axes.set(xlabel=_X_LABELS[x_key], xlim=(0, None))
+    axes.xaxis.set_major_formatter("{x:,.10g}")
+    axes.locator_params(axis="x", nbins=6)
+
+
+def _to_svg(axes: Any, description: str) -> str | None:
+    """Returns a chart as inline SVG with a `description` for screen readers, or None if nothing was plotted."""
+    if not axes.has_data():
+        return None
+    buffer = io.StringIO()
+    with matplotlib.rc_context(_RC_PARAMS):
+        axes.figure.savefig(buffer, format="svg", transparent=True)
+    return inline_svg(buffer.getvalue(), description)
+
+
+def inline_svg(text: str, description: str) -> str:
+    """Minifies a matplotlib SVG document for embedding in HTML, and replaces its colours with CSS variables."""
+    text = text[text.index("<svg") :]
+    text = re.sub(r"<metadata>.*?</metadata>", "", text, flags=re.DOTALL)
+    text = re.sub(r"<!--.*?-->", "", text, flags=re.DOTALL)
+    used_ids = set(re.findall(r'(?:url\(#|href="#)([^)"]+)', text))
+    text = re.sub(r' id="([^"]+)"', lambda match: match[0] if match[1] in used_ids else "", text)
+    # A hundredth of a point is finer than any screen. Numbers between tags are labels and are not rounded.
+    text = re.sub(r"<[^>]*>", lambda tag: re.sub(r"(\d+\.\d\d)\d+", r"\1", tag[0]), text)
+    text = re.sub(r"\s*\n\s*", "\n", text)
+    text = re.sub(r"font: ([\d.]+)px [^;\"]*", r"font-size: \1px", text)
+    text = text.replace(_TEXT, "var(--text)").replace(_GRID, "var(--grid)")
+    text = re.sub(r"#0a0b(\d\d)", lambda match: f"var(--c{int(match[1], 16)})", text)
+    root = re.match(r'<svg [^>]*(viewBox="[^"]*")[^>]*>', text)
+    assert root is not None
+    width = float(root[1].split()[2])
+    # The declaration of the xlink namespace is omitted, because HTML5 does not need it.
+    return (
+        f'<svg class="chart" {root[1]} style="max-width: {1.5 * width:.0f}px" role="img" '
+        f'aria-label="{html.escape(description)}">{text[root.end() :].strip()}'
+    )
