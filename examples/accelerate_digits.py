@@ -1,6 +1,6 @@
-"""Trains a classifier of handwritten digits with Accelerate, on ranks that never wait for each other.
+"""Trains a digit classifier with Accelerate and LASGD.
 
-torchrun --nproc-per-node 2 accelerate_digits.py        takes some seconds; the model is in digits.pt
+torchrun --nproc-per-node 2 accelerate_digits.py        takes a few seconds; saves the model to digits.pt
 """
 
 import torch
@@ -36,10 +36,10 @@ for epoch in range(EPOCHS):
         scheduler.step()
         optimizer.zero_grad()
 
-    mean = accelerator.averaging.mean_model()  # of all ranks; the model itself is this rank's
+    mean = accelerator.averaging.mean_model()  # `model` is only the local replica
     with torch.no_grad():
-        right = sum((mean(images).argmax(1) == labels).sum().item() for images, labels in test_loader)
-    accelerator.print(f"epoch {epoch + 1}: {right / len(test_data):.1%} of the test images are right")
+        correct = sum((mean(images).argmax(1) == labels).sum().item() for images, labels in test_loader)
+    accelerator.print(f"epoch {epoch + 1}: {correct / len(test_data):.1%} test accuracy")
 
 accelerator.save(accelerator.get_state_dict(model), "digits.pt")
 accelerator.end_training()

@@ -1,7 +1,7 @@
-"""Trains a classifier of handwritten digits, with evaluation and a checkpoint after every epoch.
+"""Trains a digit classifier, with evaluation and a checkpoint after every epoch.
 
 torchrun --nproc-per-node 2 digits.py                  takes a few seconds
-torchrun --nproc-per-node 2 digits.py --resume 10      goes on after the tenth epoch
+torchrun --nproc-per-node 2 digits.py --resume 10      resumes after the tenth epoch
 """
 
 import argparse
@@ -15,7 +15,7 @@ import lasgd
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--epochs", type=int, default=20)
-parser.add_argument("--resume", type=int, default=0, metavar="EPOCH", help="go on after this epoch")
+parser.add_argument("--resume", type=int, default=0, metavar="EPOCH", help="resume after this epoch")
 args = parser.parse_args()
 
 digits = load_digits()
@@ -44,8 +44,8 @@ saved = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "averag
 @torch.no_grad()
 def accuracy(model):
     model.eval()
-    right = sum((model(x).argmax(1) == y).sum().item() for x, y in test_loader)
-    return right / len(test_data)
+    correct = sum((model(x).argmax(1) == y).sum().item() for x, y in test_loader)
+    return correct / len(test_data)
 
 
 if args.resume:
@@ -60,5 +60,5 @@ for epoch in averaging.epochs(args.epochs):
         loss.backward()
         optimizer.step()
     scheduler.step()
-    print(f"epoch {epoch + 1}: {accuracy(averaging.mean_model()):.1%} of the test images are right")
-    torch.save({name: part.state_dict() for name, part in saved.items()}, f"{checkpoint}-{epoch + 1}.pt")
+    print(f"epoch {epoch + 1}: {accuracy(averaging.mean_model()):.1%} test accuracy")
+    torch.save({name: obj.state_dict() for name, obj in saved.items()}, f"{checkpoint}-{epoch + 1}.pt")

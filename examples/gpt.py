@@ -1,7 +1,7 @@
-"""Trains a small GPT to write like the help texts that come with Python, character by character.
+"""Trains a small character-level GPT on Python's built-in documentation.
 
 torchrun --nproc-per-node 2 gpt.py                  takes a minute
-torchrun --nproc-per-node 2 gpt.py --steps 300      takes a few seconds, and writes nonsense
+torchrun --nproc-per-node 2 gpt.py --steps 300      takes a few seconds; too short to generate readable text
 """
 
 import argparse
@@ -16,7 +16,7 @@ import lasgd
 parser = argparse.ArgumentParser()
 parser.add_argument("--steps", type=int, default=3000)
 parser.add_argument("--batch-size", type=int, default=16)
-parser.add_argument("--context", type=int, default=32, help="how many characters the model sees")
+parser.add_argument("--context", type=int, default=32, help="context length in characters")
 parser.add_argument("--width", type=int, default=64)
 parser.add_argument("--layers", type=int, default=4)
 parser.add_argument("--lr", type=float, default=4e-3)
@@ -24,20 +24,20 @@ args = parser.parse_args()
 
 text = "\n".join(topics.values())
 alphabet = sorted(set(text))
-token_of = {letter: token for token, letter in enumerate(alphabet)}
-tokens = torch.tensor([token_of[letter] for letter in text])
+token_of = {character: token for token, character in enumerate(alphabet)}
+tokens = torch.tensor([token_of[character] for character in text])
 train_text, test_text = tokens.tensor_split([len(tokens) * 9 // 10])
 
 
 def draw_batch(text):
-    """What the model reads at random places of the text, and the character that follows each one."""
+    """Returns a batch of random windows of the text and their next-character targets."""
     begins = torch.randint(len(text) - args.context, (args.batch_size, 1))
     windows = text[begins + torch.arange(args.context + 1)]
     return windows[:, :-1], windows[:, 1:]
 
 
 class Block(nn.Module):
-    """Attention to all earlier characters, then a small network for each character."""
+    """A transformer block: causal self-attention followed by an MLP."""
 
     def __init__(self, width, heads=4):
         super().__init__()
@@ -56,7 +56,7 @@ class Block(nn.Module):
 
 
 class GPT(nn.Module):
-    """Predicts the next character after each character of a text."""
+    """A decoder-only transformer that predicts the next character."""
 
     def __init__(self):
         super().__init__()

@@ -1,7 +1,7 @@
 """Trains a ResNet-18 on a folder of images: FOLDER/train/<class>/* and FOLDER/val/<class>/*.
 
-torchrun --nproc-per-node 2 imagenet.py FOLDER                  with random crops, label smoothing, warm-up and a cosine
-torchrun --nproc-per-node 2 imagenet.py FOLDER --resume 10      goes on after the tenth epoch
+torchrun --nproc-per-node 2 imagenet.py FOLDER                  with random crops, label smoothing, warmup, cosine decay
+torchrun --nproc-per-node 2 imagenet.py FOLDER --resume 10      resumes after the tenth epoch
 """
 
 import argparse
@@ -20,7 +20,7 @@ import lasgd
 
 
 class Images(Dataset):
-    """The images below a folder that has a folder for each class."""
+    """An image dataset with one subfolder per class."""
 
     def __init__(self, folder, transform):
         classes = sorted(path.name for path in folder.iterdir() if path.is_dir())
@@ -38,7 +38,7 @@ class Images(Dataset):
 
 
 class Block(nn.Module):
-    """Two convolutions beside a shortcut."""
+    """A residual block with two convolutions."""
 
     def __init__(self, before, width, stride):
         super().__init__()
@@ -58,7 +58,7 @@ class Block(nn.Module):
 
 
 def resnet18(classes, width):
-    """Source: K. He and others, "Deep Residual Learning for Image Recognition" (2016)."""
+    """Returns a ResNet-18. Source: He et al., "Deep Residual Learning for Image Recognition" (2016)."""
     layers = [nn.Conv2d(3, width, 7, stride=2, padding=3, bias=False), nn.BatchNorm2d(width), nn.ReLU()]
     layers += [nn.MaxPool2d(3, stride=2, padding=1), Block(width, width, 1), Block(width, width, 1)]
     for _ in range(3):
@@ -70,21 +70,21 @@ def resnet18(classes, width):
 @torch.no_grad()
 def accuracy(model, loader, device):
     model.eval()
-    right = sum((model(x.to(device)).argmax(1).cpu() == y).sum().item() for x, y in loader)
-    return right / len(loader.dataset)
+    correct = sum((model(x.to(device)).argmax(1).cpu() == y).sum().item() for x, y in loader)
+    return correct / len(loader.dataset)
 
 
 def main():
     parser = argparse.ArgumentParser()
-    parser.add_argument("folder", type=Path, help="holds train/<class>/* and val/<class>/*")
+    parser.add_argument("folder", type=Path, help="contains train/<class>/* and val/<class>/*")
     parser.add_argument("--epochs", type=int, default=90)
-    parser.add_argument("--warmup", type=int, default=5, help="epochs in which the learning rate rises")
+    parser.add_argument("--warmup", type=int, default=5, help="number of warmup epochs")
     parser.add_argument("--batch-size", type=int, default=256)
     parser.add_argument("--lr", type=float, default=0.1)
-    parser.add_argument("--size", type=int, default=224, help="pixels on each side")
+    parser.add_argument("--size", type=int, default=224, help="image size in pixels")
     parser.add_argument("--width", type=int, default=64, help="channels of the first layer")
     parser.add_argument("--workers", type=int, default=os.cpu_count())
-    parser.add_argument("--resume", type=int, default=0, metavar="EPOCH", help="go on after this epoch")
+    parser.add_argument("--resume", type=int, default=0, metavar="EPOCH", help="resume after this epoch")
     args = parser.parse_args()
 
     size = (args.size, args.size)
@@ -119,9 +119,9 @@ def main():
             loss.backward()
             optimizer.step()
         scheduler.step()
-        right = accuracy(averaging.mean_model(), val_loader, device)
-        print(f"epoch {epoch + 1}: {right:.1%} of the validation images are right")
-        torch.save({name: part.state_dict() for name, part in saved.items()}, f"{checkpoint}-{epoch + 1}.pt")
+        top1 = accuracy(averaging.mean_model(), val_loader, device)
+        print(f"epoch {epoch + 1}: {top1:.1%} validation accuracy")
+        torch.save({name: obj.state_dict() for name, obj in saved.items()}, f"{checkpoint}-{epoch + 1}.pt")
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""Trains a classifier of handwritten digits with Lightning, on ranks that never wait for each other.
+"""Trains a digit classifier with Lightning and LASGD.
 
-torchrun --nproc-per-node 2 lightning_digits.py        takes some seconds; the model is in digits.ckpt
+torchrun --nproc-per-node 2 lightning_digits.py        takes a few seconds; saves the model to digits.ckpt
 """
 
 import lightning as L
@@ -13,7 +13,7 @@ from lasgd.integrations.lightning import LasgdStrategy
 
 
 class Classifier(L.LightningModule):
-    """An ordinary LightningModule, which knows nothing of other ranks."""
+    """A standard LightningModule without any LASGD-specific code."""
 
     def __init__(self):
         super().__init__()
@@ -25,8 +25,8 @@ class Classifier(L.LightningModule):
 
     def validation_step(self, batch, batch_idx):
         images, labels = batch
-        right = self.layers(images).argmax(1) == labels
-        self.log("accuracy", right.float().mean(), prog_bar=True)
+        correct = self.layers(images).argmax(1) == labels
+        self.log("accuracy", correct.float().mean(), prog_bar=True)
 
     def configure_optimizers(self):
         optimizer = torch.optim.SGD(self.parameters(), lr=0.1, momentum=0.9)

@@ -1,7 +1,7 @@
-"""Trains a classifier of handwritten digits on nodes of several GPUs, with DistributedDataParallel in each node.
+"""Trains a digit classifier on multi-GPU nodes, with DistributedDataParallel in each node.
 
-torchrun --nnodes 2 --nproc-per-node 8 ... nodes.py     on two nodes of eight GPUs
-torchrun --nproc-per-node 4 nodes.py --per-node 2       on the processor of one machine, as if it were two nodes
+torchrun --nnodes 2 --nproc-per-node 8 ... nodes.py     two nodes; set LASGD_SECRET on both
+torchrun --nproc-per-node 4 nodes.py --per-node 2       emulates two nodes on one machine
 """
 
 import argparse
@@ -19,13 +19,17 @@ import lasgd
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--epochs", type=int, default=20)
-parser.add_argument("--per-node", type=int, default=int(os.environ["LOCAL_WORLD_SIZE"]), help="ranks of each node")
+parser.add_argument(
+    "--per-node", type=int, default=int(os.environ["LOCAL_WORLD_SIZE"]), help="number of ranks per node"
+)
 args = parser.parse_args()
 
-kind = "cuda" if torch.cuda.is_available() else "cpu"
-device = torch.device(kind, int(os.environ["LOCAL_RANK"])) if kind == "cuda" else torch.device(kind)
+device_type = "cuda" if torch.cuda.is_available() else "cpu"
+device = (
+    torch.device(device_type, int(os.environ["LOCAL_RANK"])) if device_type == "cuda" else torch.device(device_type)
+)
 mesh = init_device_mesh(
-    kind, (int(os.environ["WORLD_SIZE"]) // args.per_node, args.per_node), mesh_dim_names=("node", "rank")
+    device_type, (int(os.environ["WORLD_SIZE"]) // args.per_node, args.per_node), mesh_dim_names=("node", "rank")
 )
 
 digits = load_digits()
@@ -51,8 +55,8 @@ averaging = lasgd.attach(model, optimizer, samples=args.epochs * len(train_data)
 
 @torch.no_grad()
 def accuracy(model):
-    right = sum((model(x.to(device)).argmax(1) == y.to(device)).sum().item() for x, y in test_loader)
-    return right / len(test_data)
+    correct = sum((model(x.to(device)).argmax(1) == y.to(device)).sum().item() for x, y in test_loader)
+    return correct / len(test_data)
 
 
 for epoch in averaging.epochs(args.epochs):
@@ -61,7 +65,7 @@ for epoch in averaging.epochs(args.epochs):
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-    right = accuracy(averaging.mean_model())  # on all ranks of a node, because each has a share of the mean
+    top1 = accuracy(averaging.mean_model())  # collective within a node: each rank holds a shard of the mean
     if averaging.rank == 0:
-        print(f"epoch {epoch + 1}: {right:.1%} of the test images are right")
+        print(f"epoch {epoch + 1}: {top1:.1%} test accuracy")
 dist.destroy_process_group()

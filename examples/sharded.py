@@ -1,8 +1,8 @@
-"""Trains a network whose parameters are shared out over the GPUs of each node (fully_shard), with checkpoints.
+"""Trains a model that is sharded over the GPUs of each node (fully_shard), with checkpoints.
 
-torchrun --nnodes 2 --nproc-per-node 8 ... sharded.py                     on two nodes of eight GPUs
-torchrun --nproc-per-node 4 sharded.py --per-node 2                       on one machine, as if it were two nodes
-torchrun --nproc-per-node 4 sharded.py --per-node 2 --epochs 4 --resume   goes on after the last epoch that was saved
+torchrun --nnodes 2 --nproc-per-node 8 ... sharded.py                     two nodes; set LASGD_SECRET on both
+torchrun --nproc-per-node 4 sharded.py --per-node 2                       emulates two nodes on one machine
+torchrun --nproc-per-node 4 sharded.py --per-node 2 --epochs 4 --resume   resumes after the last saved epoch
 """
 
 import argparse
@@ -23,15 +23,19 @@ import lasgd
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--epochs", type=int, default=2)
-parser.add_argument("--per-node", type=int, default=int(os.environ["LOCAL_WORLD_SIZE"]), help="ranks of each node")
+parser.add_argument(
+    "--per-node", type=int, default=int(os.environ["LOCAL_WORLD_SIZE"]), help="number of ranks per node"
+)
 parser.add_argument("--resume", action="store_true")
 args = parser.parse_args()
 
-kind = "cuda" if torch.cuda.is_available() else "cpu"
-device = torch.device(kind, int(os.environ["LOCAL_RANK"])) if kind == "cuda" else torch.device(kind)
+device_type = "cuda" if torch.cuda.is_available() else "cpu"
+device = (
+    torch.device(device_type, int(os.environ["LOCAL_RANK"])) if device_type == "cuda" else torch.device(device_type)
+)
 nodes = int(os.environ["WORLD_SIZE"]) // args.per_node
-mesh = init_device_mesh(kind, (nodes, args.per_node), mesh_dim_names=("node", "rank"))
-node, own_node = mesh["node"].get_local_rank(), mesh["rank"]
+mesh = init_device_mesh(device_type, (nodes, args.per_node), mesh_dim_names=("node", "rank"))
+node, node_mesh = mesh["node"].get_local_rank(), mesh["rank"]
 
 digits = load_digits()
 data = TensorDataset(torch.tensor(digits.data, dtype=torch.float32) / 16, torch.tensor(digits.target))
@@ -41,25 +45,25 @@ loader = DataLoader(train_data, batch_size=16, shuffle=True, drop_last=True)
 model = nn.Sequential(nn.Linear(64, 512), nn.ReLU(), nn.Linear(512, 512), nn.ReLU(), nn.Linear(512, 10)).to(device)
 for layer in model:
     if isinstance(layer, nn.Linear):
-        fully_shard(layer, mesh=own_node)
-fully_shard(model, mesh=own_node)
+        fully_shard(layer, mesh=node_mesh)
+fully_shard(model, mesh=node_mesh)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 
 folder = Path("checkpoints")
-of_node = {"checkpoint_id": folder / f"node-{node}", "process_group": own_node.get_group()}
-of_rank = folder / f"averaging-{dist.get_rank()}.pt"
+node_checkpoint = {"checkpoint_id": folder / f"node-{node}", "process_group": node_mesh.get_group()}
+averaging_path = folder / f"averaging-{dist.get_rank()}.pt"
 saved = {}
-if args.resume:  # the optimizer before `attach`, and the model after it, because `attach` makes all models equal
+if args.resume:  # load the optimizer before `attach`, and the model after it, because `attach` overwrites the model
     saved = {
         "model": states.get_model_state_dict(model),
         "optimizer": states.get_optimizer_state_dict(model, optimizer),
     }
-    checkpoint.load(saved, **of_node)
+    checkpoint.load(saved, **node_checkpoint)
     states.set_optimizer_state_dict(model, optimizer, saved["optimizer"])
 averaging = lasgd.attach(model, optimizer, samples=args.epochs * len(train_data), batch_size=16)
 if args.resume:
     states.set_model_state_dict(model, saved["model"])
-    averaging.load_state_dict(torch.load(of_rank))
+    averaging.load_state_dict(torch.load(averaging_path))
 
 for epoch in averaging.epochs(args.epochs):
     for x, y in averaging.batches(loader):
@@ -71,14 +75,14 @@ for epoch in averaging.epochs(args.epochs):
         "model": states.get_model_state_dict(model),
         "optimizer": states.get_optimizer_state_dict(model, optimizer),
     }
-    checkpoint.save(saved, **of_node)
-    torch.save(averaging.state_dict(), of_rank)
+    checkpoint.save(saved, **node_checkpoint)
+    torch.save(averaging.state_dict(), averaging_path)
     if dist.get_rank() == 0:
         print(f"epoch {epoch + 1} is saved")
 
 x, y = test_data[:]
 with torch.no_grad():
-    right = (model(x.to(device)).argmax(1) == y.to(device)).double().mean().item()
+    top1 = (model(x.to(device)).argmax(1) == y.to(device)).double().mean().item()
 if dist.get_rank() == 0:
-    print(f"at the end: {right:.1%} of the test images are right")
+    print(f"at the end: {top1:.1%} test accuracy")
 dist.destroy_process_group()

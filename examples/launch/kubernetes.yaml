@@ -1,7 +1,7 @@
-# Two nodes of eight GPUs on Kubernetes, for Kubeflow Trainer 2: kubectl create -f kubernetes.yaml
+# Trains on two nodes with eight GPUs each on Kubernetes, for Kubeflow Trainer 2: kubectl create -f kubernetes.yaml
 #
-# The image needs lasgd with its extra `train`, and the volume the images and room for results. Both are the runtime's or
-# yours to add. The secret is one of yours: kubectl create secret generic lasgd --from-literal=secret=$(openssl rand -hex 32)
+# Provide an image with lasgd[train], and a volume at /data for the dataset and the results. Create the secret first:
+#   kubectl create secret generic lasgd --from-literal=secret=$(openssl rand -hex 32)
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainJob
 metadata:

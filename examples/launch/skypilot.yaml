@@ -1,5 +1,5 @@
-# Two nodes of eight GPUs wherever SkyPilot finds them cheapest. From a checkout of lasgd:
-#   sky launch examples/launch/skypilot.yaml --secret LASGD_SECRET=...
+# Trains on two nodes with eight GPUs each, provisioned by SkyPilot. From a checkout of lasgd:
+#   sky launch examples/launch/skypilot.yaml --secret LASGD_SECRET=$(openssl rand -hex 32)
 num_nodes: 2
 workdir: .
 
@@ -7,7 +7,7 @@ resources:
   accelerators: A100:8
 
 secrets:
-  LASGD_SECRET: null # the same random text for all nodes, from the command line
+  LASGD_SECRET: null # required; set on the command line
 
 file_mounts:
   /data/imagenet: s3://your-bucket/imagenet

@@ -14,13 +14,13 @@ from training_runs import Command, running
 
 TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
 KEEP_MODEL = str(Path(__file__).with_name("keep_model.py"))
-MOST_CHANGED_LINES = {"gpt": 4}
+MAX_CHANGED_LINES = {"gpt": 4}
 TINY_GPT = ("--steps", "30", "--batch-size", "4", "--context", "16", "--width", "16", "--layers", "1")
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in EXAMPLES.glob("plain/*.py")))
 def test_an_example_differs_from_its_plain_script_in_few_lines(name):
-    assert 0 < len(changed_lines(name)) <= MOST_CHANGED_LINES.get(name, 8), "\n".join(changed_lines(name))
+    assert 0 < len(changed_lines(name)) <= MAX_CHANGED_LINES.get(name, 8), "\n".join(changed_lines(name))
 
 
 def test_lines_that_are_no_code_do_not_count(tmp_path, monkeypatch):
@@ -33,15 +33,15 @@ def test_lines_that_are_no_code_do_not_count(tmp_path, monkeypatch):
     assert changed_lines("x") == ["b = 3", "c = 4"]
 
 
-def said_by(*command: str, cwd: Path) -> str:
-    """What a command that ends well has printed."""
+def run_script(*command: str, cwd: Path) -> str:
+    """Runs a command, checks that it succeeds and returns its output."""
     with running(Command(command=command, cwd=cwd)) as started:
         assert started.wait() == 0, started.err
         return started.out
 
 
 def saved(cwd: Path, name: str) -> list[dict[str, torch.Tensor]]:
-    """What both ranks have stored as their model."""
+    """Returns the model state that each of the two ranks saved."""
     return [torch.load(cwd / name.format(rank))["model"] for rank in (0, 1)]
 
 
@@ -54,45 +54,45 @@ def assert_equal(ours: dict[str, torch.Tensor], theirs: dict[str, torch.Tensor])
 def images(tmp_path):
     """Two classes, whose images are dark and light."""
     for split, count in (("train", 16), ("val", 4)):
-        for label, least in (("dark", 0), ("light", 128)):
+        for label, minimum in (("dark", 0), ("light", 128)):
             folder = tmp_path / "images" / split / label
             folder.mkdir(parents=True)
             for seed in range(count):
-                pixels = np.random.default_rng(seed).integers(least, least + 128, (40, 48, 3), dtype=np.uint8)
+                pixels = np.random.default_rng(seed).integers(minimum, minimum + 128, (40, 48, 3), dtype=np.uint8)
                 Image.fromarray(pixels).save(folder / f"{seed}.png")
     small = ("--size", "32", "--width", "8", "--batch-size", "4", "--workers", "1", "--warmup", "1")
     return (str(tmp_path / "images"), *small)
 
 
 @pytest.mark.processes
-def test_digits_end_with_one_model_and_go_on_after_any_epoch(tmp_path):
+def test_digits_end_with_one_model_and_resume_after_any_epoch(tmp_path):
     script = str(EXAMPLES / "digits.py")
-    assert "epoch 2: " in said_by(*TORCHRUN, script, "--epochs", "2", cwd=tmp_path)
+    assert "epoch 2: " in run_script(*TORCHRUN, script, "--epochs", "2", cwd=tmp_path)
     assert_equal(*saved(tmp_path, "digits-{}-2.pt"))
     (tmp_path / "digits-0-2.pt").unlink()
-    said = said_by(*TORCHRUN, script, "--epochs", "2", "--resume", "1", cwd=tmp_path)
-    assert "epoch 1: " not in said and "epoch 2: " in said
+    output = run_script(*TORCHRUN, script, "--epochs", "2", "--resume", "1", cwd=tmp_path)
+    assert "epoch 1: " not in output and "epoch 2: " in output
     assert_equal(*saved(tmp_path, "digits-{}-2.pt"))
 
 
 @pytest.mark.processes
 def test_the_gpt_ends_with_one_model(tmp_path):
-    said = said_by(*TORCHRUN, KEEP_MODEL, str(EXAMPLES / "gpt.py"), *TINY_GPT, cwd=tmp_path)
-    assert said.count("at the end: test loss") == 2
+    output = run_script(*TORCHRUN, KEEP_MODEL, str(EXAMPLES / "gpt.py"), *TINY_GPT, cwd=tmp_path)
+    assert output.count("at the end: test loss") == 2
     assert_equal(*saved(tmp_path, "kept-{}.pt"))
 
 
 @pytest.mark.processes
 def test_images_end_with_one_model(tmp_path, images):
-    said = said_by(*TORCHRUN, str(EXAMPLES / "imagenet.py"), *images, "--epochs", "2", cwd=tmp_path)
-    assert said.count("epoch 2: ") == 2
+    output = run_script(*TORCHRUN, str(EXAMPLES / "imagenet.py"), *images, "--epochs", "2", cwd=tmp_path)
+    assert output.count("epoch 2: ") == 2
     assert_equal(*saved(tmp_path, "imagenet-{}-2.pt"))
 
 
 @pytest.mark.processes
 def test_two_nodes_end_with_one_model(tmp_path):
     four = (*TORCHRUN[:-1], "4", KEEP_MODEL, str(EXAMPLES / "nodes.py"), "--per-node", "2", "--epochs", "2")
-    assert said_by(*four, cwd=tmp_path).count("epoch 2: ") == 1
+    assert run_script(*four, cwd=tmp_path).count("epoch 2: ") == 1
     models = [torch.load(tmp_path / f"kept-{rank}.pt")["model"] for rank in range(4)]
     for other in models[1:]:
         assert_equal(models[0], other)
@@ -100,18 +100,18 @@ def test_two_nodes_end_with_one_model(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.timeout(180)
-def test_a_sharded_model_is_saved_and_goes_on(tmp_path):
+def test_a_sharded_model_is_saved_and_resumed(tmp_path):
     four = (*TORCHRUN[:-1], "4", str(EXAMPLES / "sharded.py"), "--per-node", "2")
-    assert "epoch 1 is saved" in said_by(*four, "--epochs", "1", cwd=tmp_path)
-    said = said_by(*four, "--epochs", "2", "--resume", cwd=tmp_path)
-    assert "epoch 1 is saved" not in said and "epoch 2 is saved" in said
-    assert float(said.rpartition("at the end: ")[2].partition("%")[0]) > 80
+    assert "epoch 1 is saved" in run_script(*four, "--epochs", "1", cwd=tmp_path)
+    output = run_script(*four, "--epochs", "2", "--resume", cwd=tmp_path)
+    assert "epoch 1 is saved" not in output and "epoch 2 is saved" in output
+    assert float(output.rpartition("at the end: ")[2].partition("%")[0]) > 80
 
 
 @pytest.mark.processes
 def test_the_plain_scripts_train_in_one_process(tmp_path, images):
     plain = EXAMPLES / "plain"
-    assert "epoch 1: " in said_by(str(plain / "digits.py"), "--epochs", "1", cwd=tmp_path)
-    assert "epoch 2: " in said_by(str(plain / "digits.py"), "--epochs", "2", "--resume", "1", cwd=tmp_path)
-    assert "at the end: " in said_by(str(plain / "gpt.py"), *TINY_GPT, cwd=tmp_path)
-    assert "epoch 1: " in said_by(str(plain / "imagenet.py"), *images, "--epochs", "1", cwd=tmp_path)
+    assert "epoch 1: " in run_script(str(plain / "digits.py"), "--epochs", "1", cwd=tmp_path)
+    assert "epoch 2: " in run_script(str(plain / "digits.py"), "--epochs", "2", "--resume", "1", cwd=tmp_path)
+    assert "at the end: " in run_script(str(plain / "gpt.py"), *TINY_GPT, cwd=tmp_path)
+    assert "epoch 1: " in run_script(str(plain / "imagenet.py"), *images, "--epochs", "1", cwd=tmp_path)

@@ -29,15 +29,15 @@ def test_kubernetes_gets_a_train_job_that_runs_lasgd():
     written = yaml.safe_load((LAUNCH / "kubernetes.yaml").read_text())
     job = TrainerV1alpha1TrainJob.from_dict(written)
     assert job is not None and job.spec is not None and job.spec.trainer is not None
-    assert _without_nothing(job.to_dict()) == written, "the schema knows every entry"
+    assert _drop_none(job.to_dict()) == written, "the schema knows every entry"
     torchrun, *options = [*(job.spec.trainer.command or ()), *(job.spec.trainer.args or ())]
     assert torchrun == "torchrun"
     check_torchrun(options)
 
 
-def _without_nothing(value):
+def _drop_none(value):
     if isinstance(value, dict):
-        return {key: _without_nothing(each) for key, each in value.items() if each is not None}
+        return {key: _drop_none(each) for key, each in value.items() if each is not None}
     return value
 
 

@@ -16,7 +16,7 @@ RANKS = Path(__file__).with_name("example_ranks.py")
 SAVED = {
     "lightning_digits": lambda folder: torch.load(folder / "digits.ckpt", weights_only=False)["state_dict"],
     "accelerate_digits": lambda folder: torch.load(folder / "digits.pt"),
-    "transformers_letters": lambda folder: load_file(folder / "letters/model.safetensors"),
+    "transformers_gpt2": lambda folder: load_file(folder / "gpt2-characters/model.safetensors"),
 }
 """What an example has written to its folder."""
 
