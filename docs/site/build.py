@@ -1,12 +1,11 @@
 """Builds the documentation as a site: `make docs`, or `python docs/site/build.py [FOLDER]`.
 
-The pages are Markdown files that read well wherever they lie in the repository. This command copies them into a folder
-of the same layout, where their relative links hold, and has zensical make the site there. On the way
+The script copies the Markdown pages to a staging folder with the same layout and runs zensical there. While copying, it
 
-- a comment that begins with `::: lasgd.attach` becomes what the docstrings say of that object (mkdocstrings);
-- the comment `<!-- lasgd --help -->` becomes the options of all commands (cyclopts);
-- a Mermaid diagram becomes a picture, so that readers need no script from elsewhere (mmdr);
-- a link to a source file leads to a page that shows it.
+- expands comments such as `::: lasgd.attach` to API documentation (mkdocstrings);
+- expands the comment `<!-- lasgd --help -->` to the options of all commands (cyclopts);
+- renders Mermaid diagrams to SVG, so that the site needs no external script (mmdr);
+- redirects links to source files to generated source listings.
 """
 
 from __future__ import annotations
@@ -27,15 +26,15 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGES = ("*.md", "benchmarks/*.md", "docs/*.md", "docs/*/*.md")
 ASSETS = ("docs/images/*", "docs/site/*.css", "docs/site/*.js", "docs/site/*.svg")
 
-INK, PAPER = "#010203", "#040506"
-"""Placeholders in diagrams for colours that depend on the reader's choice of light or dark."""
+FOREGROUND, BACKGROUND = "#010203", "#040506"
+"""Placeholder colors in diagrams, which are replaced with those of the light or dark theme."""
 
 DIAGRAM_STYLE = "%%{{init: {{'theme': 'base', 'themeVariables': {{{}}}}}}}%%\n".format(
     ", ".join(
         f"'{name}': '{colour}'"
         for colour, names in {
-            INK: ("primaryTextColor", "primaryBorderColor", "lineColor", "textColor"),
-            PAPER: ("primaryColor", "edgeLabelBackground"),
+            FOREGROUND: ("primaryTextColor", "primaryBorderColor", "lineColor", "textColor"),
+            BACKGROUND: ("primaryColor", "edgeLabelBackground"),
         }.items()
         for name in names
     )
@@ -50,19 +49,19 @@ def build(out: Path) -> None:
     for path in _files(*ASSETS):
         _write(out / "pages" / path, (ROOT / path).read_text("utf-8"))
     (out / "src").symlink_to(ROOT / "src")
-    _write(out / "zensical.toml", _with_lists((ROOT / "docs/site/zensical.toml").read_text("utf-8")))
-    done = subprocess.run(
+    _write(out / "zensical.toml", _expand_globs((ROOT / "docs/site/zensical.toml").read_text("utf-8")))
+    result = subprocess.run(
         [Path(sys.executable).with_name("zensical"), "build", "--strict"],
         cwd=out,
         text=True,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
     )
-    # Its --strict ends with a traceback of its own, and overlooks what mkdocstrings complains of.
-    if done.returncode or re.search(r"\b(error|warning)\b", done.stdout, re.IGNORECASE):
-        said = re.sub(r"\x1b\[[\d;]*m", "", done.stdout)  # it colours what nobody sees in colour, too
-        problems, _, traceback = said.partition("Traceback")
-        raise SystemExit(problems if "--strict" in traceback else said)
+    # With --strict, zensical prints an irrelevant traceback and ignores warnings from mkdocstrings.
+    if result.returncode or re.search(r"\b(error|warning)\b", result.stdout, re.IGNORECASE):
+        output = re.sub(r"\x1b\[[\d;]*m", "", result.stdout)  # zensical emits color codes even to a pipe
+        problems, _, traceback = output.partition("Traceback")
+        raise SystemExit(problems if "--strict" in traceback else output)
 
 
 def _files(*patterns: str) -> list[Path]:
@@ -75,18 +74,18 @@ def _write(path: Path, text: str) -> None:
 
 
 def _page(path: Path, pages: Path) -> str:
-    def link(found: re.Match[str]) -> str:
-        target = Path(os.path.relpath(ROOT / path.parent / found[1], ROOT))
+    def link(match: re.Match[str]) -> str:
+        target = Path(os.path.relpath(ROOT / path.parent / match[1], ROOT))
         if not (ROOT / target).is_file():
-            raise SystemExit(f"{path}: {found[1]} is not a file")
+            raise SystemExit(f"{path}: {match[1]} is not a file")
         _write(pages / f"{target}.md", _source_page(target))
-        return f"]({found[1]}.md)"
+        return f"]({match[1]}.md)"
 
     text = (ROOT / path).read_text("utf-8")
     text = re.sub(r"<!--\n(:::.*?)-->", r"\1", text, flags=re.DOTALL)
     text = re.sub(r"<!-- lasgd --help -->", _commands, text)
     text = re.sub(r"^```mermaid\n(.*?)^```$", _diagram, text, flags=re.DOTALL | re.MULTILINE)
-    text = re.sub(r"\[([\w/]+)\.md\]\(", r"[\1](", text)  # on the site, pages are no files
+    text = re.sub(r"\[([\w/]+)\.md\]\(", r"[\1](", text)  # drop the extension from link labels
     return re.sub(r"\]\((?!https?:|#)([^)#\s]+(?<!\.md)(?<!\.svg))\)", link, text)
 
 
@@ -95,15 +94,15 @@ def _commands(_: re.Match[str]) -> str:
     return "## " + re.sub(r"<(\w+)>", r"&lt;\1&gt;", text)
 
 
-def _diagram(found: re.Match[str]) -> str:
-    picture = mmdr.render(DIAGRAM_STYLE + found[1]).svg()
-    name = f"diagram-{found.start()}"
-    for placeholder, now in {
-        INK: "var(--md-default-fg-color--light)",
-        PAPER: "var(--md-default-bg-color)",
+def _diagram(match: re.Match[str]) -> str:
+    picture = mmdr.render(DIAGRAM_STYLE + match[1]).svg()
+    name = f"diagram-{match.start()}"
+    for placeholder, replacement in {
+        FOREGROUND: "var(--md-default-fg-color--light)",
+        BACKGROUND: "var(--md-default-bg-color)",
         "merman": name,
     }.items():
-        picture = picture.replace(placeholder, now)
+        picture = picture.replace(placeholder, replacement)
     return f'<div class="diagram">{picture}</div>'
 
 
@@ -113,11 +112,11 @@ def _source_page(path: Path) -> str:
     return f"---\nhide: [navigation, toc]\nsearch:\n  exclude: true\n---\n# {path}\n\n````{language}\n{text}````\n"
 
 
-def _with_lists(settings: str) -> str:
-    """Replaces each pattern of the navigation by the pages that it stands for."""
+def _expand_globs(settings: str) -> str:
+    """Replaces each glob pattern in the navigation with the matching pages."""
     return re.sub(
         r'"([^"\n]*\*[^"\n]*)"',
-        lambda found: ", ".join(f'"{path.as_posix()}"' for path in _files(found[1])),
+        lambda match: ", ".join(f'"{path.as_posix()}"' for path in _files(match[1])),
         settings,
     )
 

@@ -1,4 +1,4 @@
-"""The repository's documents, as the tests of this folder read them."""
+"""Helpers that parse the repository's Markdown files."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Block:
     language: str
     text: str
     line: int
-    """Of its first line, from 1."""
+    """The number of the first line, starting at 1."""
 
 
 def text_of(document: str) -> str:
@@ -34,15 +34,15 @@ def text_of(document: str) -> str:
 def blocks(document: str, language: str) -> list[Block]:
     text = text_of(document)
     return [
-        Block(document, language, found[2], text[: found.start(2)].count("\n") + 1)
-        for found in _FENCE.finditer(text)
-        if found[1] == language
+        Block(document, language, match[2], text[: match.start(2)].count("\n") + 1)
+        for match in _FENCE.finditer(text)
+        if match[1] == language
     ]
 
 
 def kinds(document: str) -> set[str]:
-    """The languages of its blocks; empty for a block that names none."""
-    return {found[1] for found in _FENCE.finditer(text_of(document))}
+    """Returns the languages of a document's code blocks, with an empty string for unlabeled blocks."""
+    return {match[1] for match in _FENCE.finditer(text_of(document))}
 
 
 def without_blocks(document: str) -> str:
@@ -50,6 +50,6 @@ def without_blocks(document: str) -> str:
 
 
 def anchors(document: str) -> set[str]:
-    """The anchors of its headings, as GitHub makes them."""
+    """Returns the anchors that GitHub generates for a document's headings."""
     headings = re.findall(r"^#+ (.+)$", without_blocks(document), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}

@@ -1,4 +1,4 @@
-"""Python that documents show runs, with all it asserts."""
+"""Runs the Python code blocks in the documentation."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def test_every_block_is_of_a_kind_that_is_tested_or_only_to_be_read():
 
 
 def test_the_guide_to_writing_an_algorithm_is_among_them():
-    assert "docs/explanation/algorithms.md" in WITH_PYTHON
+    assert "docs/how-to/custom-algorithm.md" in WITH_PYTHON
 
 
 @pytest.fixture
 def ordinary_loop(monkeypatch):
-    """What the README's loop takes for granted, as the only rank, with the budget that the README names cut down."""
+    """Returns the variables that the README's loop needs, for a single rank with a reduced budget."""
     monkeypatch.delenv("RANK", raising=False)
     monkeypatch.delenv("WORLD_SIZE", raising=False)
     model = small_model()

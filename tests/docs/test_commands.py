@@ -1,4 +1,4 @@
-"""Commands that documents show are ones that work: each is parsed by what it calls."""
+"""Checks each shell command in the documentation with the argument parser of its program."""
 
 from __future__ import annotations
 
@@ -86,14 +86,29 @@ def check_python(arguments: list[str]) -> None:
     assert set((target[1] or "all").split(",")) <= {*EXTRAS, "all", "dev"}
 
 
-CHECKS = {"lasgd": check_lasgd, "torchrun": check_torchrun, "make": check_make, "python3": check_python}
+def check_export(arguments: list[str]) -> None:
+    assert arguments == ["LASGD_SECRET=..."]  # too short to be accepted if a reader copies it unchanged
+
+
+CHECKS = {
+    "export": check_export,
+    "lasgd": check_lasgd,
+    "torchrun": check_torchrun,
+    "make": check_make,
+    "python3": check_python,
+}
 
 
 @pytest.mark.parametrize(("document", "line", "command"), COMMANDS, ids=[f"{d}:{n}" for d, n, _ in COMMANDS])
 def test_a_command_shown_is_understood(document, line, command):
     program, *arguments = shlex.split(command, comments=True)
-    assert program in CHECKS, f"{document}:{line}: nobody has said how to check {program!r}"
+    assert program in CHECKS, f"{document}:{line}: there is no check for {program!r}"
     CHECKS[program](arguments)
+
+
+def test_every_page_with_a_multi_host_command_sets_the_secret():
+    multi_host = {document for document, _, command in COMMANDS if re.search("--nnodes|--join", command)}
+    assert multi_host <= {document for document, _, command in COMMANDS if "LASGD_SECRET=" in command}
 
 
 def test_a_wrong_option_would_be_noticed():

@@ -1,12 +1,12 @@
-"""What documents say of the code's own tables and files is what the code says."""
+"""Checks the tables, diagrams and links in the documentation against the code."""
 
 from __future__ import annotations
 
 import re
+import runpy
 import tomllib
 from collections.abc import Mapping
 from enum import Enum
-from pathlib import Path
 
 import pytest
 from documents import DOCUMENTS, ROOT, anchors, blocks, text_of, without_blocks
@@ -27,7 +27,7 @@ SOURCES = sorted((ROOT / "src").rglob("*.py"))
 
 
 def diagram(moves: Mapping[tuple[Enum, str], Enum], first: Enum) -> str:
-    """A table of moves as a Mermaid diagram; moves between the same two states share an arrow."""
+    """Returns a transition table as a Mermaid diagram. Transitions between the same two states share an arrow."""
     arrows: dict[tuple[Enum, Enum], list[str]] = {}
     for (before, event), after in moves.items():
         arrows.setdefault((before, after), []).append(event)
@@ -36,7 +36,7 @@ def diagram(moves: Mapping[tuple[Enum, str], Enum], first: Enum) -> str:
     return "\n".join([*lines, ""])
 
 
-def test_phases_and_what_a_residual_holds_are_drawn_as_the_tables_of_moves_have_them():
+def test_the_state_diagrams_match_the_transition_tables():
     drawn = [block.text for block in blocks("docs/explanation/concurrency.md", "mermaid")]
     expected = [diagram(fragment_state.MOVES, ResidualState.EMPTY), diagram(phase.MOVES, Phase.READY)]
     assert drawn == expected, "put these into docs/explanation/concurrency.md:\n" + "\n".join(expected)
@@ -47,23 +47,9 @@ def test_the_header_is_described_column_by_column():
     assert re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE) == [column.name.lower() for column in Column]
 
 
-def test_the_architecture_page_lists_every_module_with_a_line():
-    [tree] = [
-        block.text
-        for block in blocks("docs/explanation/architecture.md", "text")
-        if block.text.startswith("src/lasgd/")
-    ]
-    shown, folder = set(), Path("src/lasgd")
-    for line in tree.splitlines()[1:]:
-        found = re.fullmatch(r"( +)([\w./]+) +(\S.*)", line)
-        assert found, f"{line}: what is it for?"
-        name, is_top = found[2], len(found[1]) == 2
-        if name.endswith("/"):
-            folder = Path("src/lasgd") / name
-        else:
-            shown.add(((Path("src/lasgd") if is_top else folder) / name).as_posix())
-    plumbing = ("__init__.py", "__main__.py")
-    assert shown == {path.relative_to(ROOT).as_posix() for path in SOURCES if path.name not in plumbing}
+def test_the_module_list_matches_the_module_docstrings():
+    script = runpy.run_path(str(ROOT / "docs/site/list_modules.py"))
+    assert text_of("docs/explanation/architecture.md") == script["render_page"](), "run docs/site/list_modules.py"
 
 
 @pytest.mark.parametrize("document", DOCUMENTS)
@@ -78,7 +64,7 @@ def test_links_lead_somewhere(document):
             assert anchor in anchors(there.relative_to(ROOT).as_posix()), f"{document}: {target}"
 
 
-def test_places_that_error_messages_point_to_exist():
+def test_pages_that_error_messages_point_to_exist():
     pointers = {
         found for path in SOURCES for found in re.findall(r"(docs/[\w/-]+\.md)(?:#([\w-]+))?", path.read_text("utf-8"))
     }
@@ -93,12 +79,8 @@ def test_no_device_wide_synchronise_is_in_the_source():
         assert "cuda.synchronize" not in path.read_text("utf-8"), path
 
 
-def test_a_resumed_run_may_differ_where_the_footguns_say_so():
-    listed = (
-        text_of("docs/how-to/troubleshooting.md")
-        .partition("Only these may differ:")[2]
-        .partition("which a resumed run")[0]
-    )
+def test_the_options_that_can_change_on_resume_are_listed():
+    listed = text_of("docs/how-to/checkpoints.md").partition("Only these options can change:")[2].partition("\n\n")[0]
     assert set(re.findall(r"`(--[\w-]+)`", listed)) == {option(name) for name in MAY_DIFFER}
 
 
@@ -124,18 +106,18 @@ def test_the_licence_is_the_one_that_the_package_names():
     ("model", "parameters", "step_s"),
     [("ResNet-50", 25_500_000, 0.1), ("a billion", 10**9, 0.5), ("seven billion", 7 * 10**9, 3.0)],
 )
-def test_nodes_keep_as_much_of_their_pace_as_advise_foretells(model, parameters, step_s):
+def test_the_multi_gpu_throughput_table_matches_the_advisor(model, parameters, step_s):
     row = next(line for line in text_of("docs/how-to/multi-gpu.md").splitlines() if line.startswith(f"| {model}"))
     for gbit_per_s, cell in zip((10, 25, 100), row.split("|")[2:5], strict=True):
         network = NetworkModel(8, gbit_per_s * 1e9 / 8)
         cluster = ClusterProfile(8, ConstantStepTime(step_s), network, VectorSize(parameters), batch_size=256)
-        kept = {one.algorithm: one.retention for one in advise(cluster, algorithms=("lasgd", "sync_sgd"))}
-        assert f"{kept['sync_sgd']:.0%}" == cell.strip().replace(" ", "")
-        assert kept["lasgd"] > 0.995
+        retention = {one.algorithm: one.retention for one in advise(cluster, algorithms=("lasgd", "sync_sgd"))}
+        assert f"{retention['sync_sgd']:.0%}" == cell.strip().replace(" ", "")
+        assert retention["lasgd"] > 0.995
 
 
 @pytest.mark.parametrize("algorithm", ["lasgd", "ad_psgd", "sgp", "sync_sgd"])
-def test_imagenet_takes_as_many_minutes_as_advise_foretells(algorithm):
+def test_the_imagenet_training_times_match_the_advisor(algorithm):
     minutes = []
     for bytes_per_s in (1.25e9, 1.25e8):
         cluster = ClusterProfile(

@@ -1,4 +1,4 @@
-"""The tunnel of docs/security.md, made as the page says, between two network namespaces."""
+"""Sets up the tunnel from docs/how-to/wireguard.md between two network namespaces."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from two_hosts import Host, two_hosts
 
 pytestmark = [pytest.mark.processes, pytest.mark.root, pytest.mark.timeout(240)]
 
-KEYS, CONFIGURATION, START = (block.text for block in blocks("docs/security.md", "text"))
+KEYS, CONFIGURATION, START = (block.text for block in blocks("docs/how-to/wireguard.md", "text"))
 PLACEHOLDER = "PUBLIC-KEY-OF-THE-OTHER-HOST"
 AVERAGE = """
 import torch
