@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
-from lasgd.config import AveragingConfig
+from lasgd.config import AveragingConfig, check_budget
 from lasgd.core.codec import wire as wire_named
 from lasgd.core.counters import RankCounters
 from lasgd.core.layout import Layout
@@ -37,7 +37,7 @@ from lasgd.runtime.membership.min_ranks import MinRanksGuard
 from lasgd.runtime.membership.node import Node
 from lasgd.runtime.rank_runtime import Connections, assemble
 from lasgd.runtime.seeding import seed_per_rank
-from lasgd.runtime.validation import check_algorithm, check_arguments, check_budget, check_model, unwrap_optimizers
+from lasgd.runtime.validation import check_algorithm, check_arguments, check_model, unwrap_optimizers
 from lasgd.transport.base import Transport
 
 _SCHEDULE = ("wire", "steps_per_round", "evaluations", "checkpoints", "checkpoint_every_s")

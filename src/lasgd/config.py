@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any, Literal
 
 from lasgd.core.codec import wire as wire_named
-from lasgd.errors import ConfigurationError
+from lasgd.errors import ConfigurationError, counted
 from lasgd.network.sockets import parse_address
 from lasgd.rendezvous.policy import MembershipPolicy
 from lasgd.transport.base import TransportFactory
@@ -108,3 +108,13 @@ def check_range(minimum: float, maximum: float, **values: float) -> None:
     for name, value in values.items():
         if not isinstance(value, int | float) or isinstance(value, bool) or not minimum <= value <= maximum:
             raise ConfigurationError(f"{name} should be a number from {minimum:g} to {maximum:,.0f}, got {value!r}")
+
+
+def check_budget(subject: str, samples: int, world_size: int, batch_size: int) -> None:
+    """Raises ConfigurationError if `samples` is less than one batch per rank. The message starts with `subject`."""
+    minimum = world_size * batch_size
+    if samples < minimum:
+        raise ConfigurationError(
+            f"{subject} is less than one batch on every rank: {counted(world_size, 'rank')} times a batch of "
+            f"{batch_size} need at least {minimum:,}."
+        )

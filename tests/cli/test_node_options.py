@@ -8,7 +8,7 @@ import pytest
 from helpers import wait_all
 from lasgd.cli.nodes import collapse_nodes, reject_nodes, resolve_nodes
 from lasgd.errors import ConfigurationError
-from lasgd.recipe.nodes import _wait_own_gpus, wait_agreed_nodes
+from lasgd.recipe.nodes import _wait_check_gpus, wait_agreed_nodes
 from lasgd.recipe.settings import Settings, SimulationSettings
 from lasgd.transport.scripted import ScriptedNetwork
 
@@ -122,7 +122,7 @@ def test_mismatched_node_counts_raise_on_all_machines():
 
 def test_ranks_that_share_a_gpu_are_named():
     network = ScriptedNetwork(3, deliver_at_once=True)
-    errors = wait_all([lambda rank=rank: _wait_own_gpus(network.group(rank), "ABA"[rank], 10.0) for rank in range(3)])
+    errors = wait_all([lambda rank=rank: _wait_check_gpus(network.group(rank), "ABA"[rank], 10.0) for rank in range(3)])
     assert all("ranks 0 and 2 share a GPU" in str(error) for error in errors)
 
 

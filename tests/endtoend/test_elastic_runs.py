@@ -40,7 +40,7 @@ def test_a_run_that_loses_rank_0_ends_with_its_model_and_the_record_of_all(tmp_p
     assert {0, 1} <= {rank.rank for rank in record.ranks}
     assert ("gone", 0) in {(event.what, event.rank) for event in record.members}
     assert any(note.startswith("rank 0 was killed by SIGKILL") for note in record.notes)
-    assert "rank 0 was killed by SIGKILL; rank 2 takes its place" in run.out
+    assert "rank 0 was killed by SIGKILL; rank 2 replaces it" in run.out
     assert "status" in run.out
     latest = torch.load(max((out / "checkpoints").glob("*/rank-0-of-1.pt")), weights_only=True)
     assert latest["recipe"]["position"] >= latest["averaging"]["samples"], (

@@ -34,7 +34,7 @@ def test_invalid_elastic_options_are_rejected_before_anything_starts(monkeypatch
     monkeypatch.delenv("LASGD_SECRET", raising=False)
     monkeypatch.delenv("LASGD_SECRET_FILE", raising=False)
     for options, message in (
-        (["--join", "10.0.0.1:29600"], "Set LASGD_SECRET to what `lasgd lighthouse` says"),
+        (["--join", "10.0.0.1:29600"], "set LASGD_SECRET to the secret that `lasgd lighthouse` printed"),
         (["--join", "10.0.0.1"], "'10.0.0.1' should be HOST:PORT"),
         (["--elastic", "--algorithm", "sync_sgd"], "sync_sgd, which needs a fixed set of ranks"),
         (["--max-restarts", "3"], "Add --elastic"),

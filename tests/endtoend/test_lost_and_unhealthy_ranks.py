@@ -40,7 +40,7 @@ def test_a_rank_that_is_killed_ends_the_run_at_once_and_the_run_can_resume(tmp_p
     assert first.startswith("lasgd: rank 1 of 2 was killed by SIGKILL; the other ranks were ended.")
     assert (
         others[-1]
-        == "lasgd: The newest checkpoint is kept; go on with: lasgd train --resume run --model wide_model:Net"
+        == "lasgd: The newest checkpoint is kept; resume with: lasgd train --resume run --model wide_model:Net"
     )
     record = read_run(out)
     assert record.status == "failed"

@@ -1,4 +1,4 @@
-"""Hosts whose images differ are told so before the first local step."""
+"""Hosts whose images differ are rejected before the first local step."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from PIL import Image
 
 from helpers import wait_all
-from lasgd.errors import ConfigurationError
+from lasgd import ConfigurationError, Group
 from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.dataset_check import wait_same_data
 from lasgd.transport.scripted import ScriptedNetwork
@@ -36,21 +36,21 @@ def add_class(host: Path) -> None:
         shutil.copytree(host / split / "cat", host / split / "emu")
 
 
-def compared(hosts: list[Path], names: list[str] | None = None) -> list[object]:
+def compare_hosts(hosts: list[Path], names: list[str] | None = None) -> list[object]:
     """What each rank, on a host of its own, gets from the comparison."""
     network = ScriptedNetwork(len(hosts), deliver_at_once=True)
     data = [open_data(str(host)) for host in hosts]
     names = names or ["photos"] * len(hosts)
     return wait_all(
         [
-            lambda rank=rank: wait_same_data(network.group(rank), names[rank], data[rank], 10.0)
+            lambda rank=rank: wait_same_data(Group.from_transport(network.group(rank)), names[rank], data[rank], 10.0)
             for rank in range(len(hosts))
         ]
     )
 
 
 @pytest.mark.parametrize(
-    ("change", "says"),
+    ("change", "message"),
     [
         (lambda host: None, None),
         (lambda host: rename(host, "cat", "lion"), "rank 0 has the class 'cat', where rank 1 has the class 'dog'"),
@@ -74,30 +74,30 @@ def compared(hosts: list[Path], names: list[str] | None = None) -> list[object]:
     ],
     ids=["equal", "classes", "more classes", "counts", "names", "sizes", "contents"],
 )
-def test_all_ranks_name_the_first_difference_and_who_has_what(tmp_path, change, says):
+def test_all_ranks_name_the_first_difference_and_who_has_what(tmp_path, change, message):
     hosts = [make_host(tmp_path / str(number)) for number in range(HOSTS)]
     change(hosts[1])
-    errors = compared(hosts)
-    if says is None:
+    errors = compare_hosts(hosts)
+    if message is None:
         assert errors == [None] * HOSTS
         return
     assert all(isinstance(error, ConfigurationError) for error in errors)
     assert len({str(error) for error in errors}) == 1
-    assert says in str(errors[0])
+    assert message in str(errors[0])
     assert "Copy the same images to every host" in str(errors[0])
 
 
 def test_where_a_few_files_are_compared_the_names_of_all_still_are(tmp_path, monkeypatch):
-    monkeypatch.setattr("lasgd.recipe.dataset_check.SIZES", 1)
+    monkeypatch.setattr("lasgd.recipe.dataset_check.NUM_SIZE_PROBES", 1)
     hosts = [make_host(tmp_path / str(number)) for number in range(2)]
     (hosts[1] / "train/cat/2.bmp").rename(hosts[1] / "train/cat/7.bmp")
-    assert "rank 1 has images in train/cat whose names have the digest" in str(compared(hosts)[0])
+    assert "rank 1 has images in train/cat whose names have the digest" in str(compare_hosts(hosts)[0])
 
 
 def test_hosts_may_have_the_same_images_at_different_places(tmp_path):
     hosts = [make_host(tmp_path / str(number)) for number in range(2)]
-    assert compared(hosts, ["/a/photos", "/b/photos"]) == [None, None]
+    assert compare_hosts(hosts, ["/a/photos", "/b/photos"]) == [None, None]
     add_class(hosts[1])
     assert "the images of --data /a/photos and /b/photos: rank 0 has" in str(
-        compared(hosts, ["/a/photos", "/b/photos"])[0]
+        compare_hosts(hosts, ["/a/photos", "/b/photos"])[0]
     )

@@ -1,4 +1,4 @@
-"""Elastic runs: which losses the others outlive, and who takes the place of a lost rank. Their ranks are fakes."""
+"""Which rank failures an elastic launcher tolerates, and how it replaces lost ranks. The ranks are fakes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def fakes(tmp_path, monkeypatch):
     fakes.close()
 
 
-def test_a_killed_rank_is_replaced_by_one_with_a_new_number_in_its_place(fakes):
+def test_a_killed_rank_is_replaced_by_one_with_a_new_number_and_the_same_local_rank(fakes):
     fakes.behave(rank_1="killed", other="end")
     assert fakes.launch(2, elastic=True) == 0
     lines = fakes.lines(3)
@@ -31,7 +31,7 @@ def test_a_killed_rank_is_replaced_by_one_with_a_new_number_in_its_place(fakes):
     assert read_run(fakes.out).error == LEFT  # no fake has written the results
 
 
-def test_without_restarts_the_others_go_on_alone(fakes):
+def test_without_restarts_the_others_continue_alone(fakes):
     fakes.behave(rank_1="killed", other="end")
     assert fakes.launch(2, elastic=True, max_restarts=0) == 0
     assert sorted(fakes.lines(2)) == ["0", "1"]
@@ -44,14 +44,14 @@ def test_a_rank_that_lost_contact_is_replaced_too(fakes):
 
 
 @pytest.mark.parametrize(("behaviour", "kind"), [("refuse", ConfigurationError), ("raise", LasgdError)])
-def test_an_error_that_would_meet_every_rank_ends_the_run_at_once(fakes, behaviour, kind):
+def test_an_error_that_would_recur_on_every_rank_ends_the_run_at_once(fakes, behaviour, kind):
     fakes.behave(rank_1=behaviour, other="wait")
     with pytest.raises(kind, match="rank 1"):
         fakes.launch(2, elastic=True)
     assert sorted(fakes.lines(2)) == ["0", "1"]
 
 
-def test_the_run_has_failed_when_all_are_lost_and_nobody_may_be_started_any_more(fakes):
+def test_the_run_has_failed_when_all_are_lost_and_no_restarts_remain(fakes):
     fakes.behave(other="killed")
     with pytest.raises(LasgdError, match="was killed by SIGKILL"):
         fakes.launch(2, elastic=True, max_restarts=3)
@@ -59,7 +59,7 @@ def test_the_run_has_failed_when_all_are_lost_and_nobody_may_be_started_any_more
     assert read_run(fakes.out).status == "failed"
 
 
-def test_ctrl_c_ends_those_who_are_there_and_starts_nobody(fakes):
+def test_ctrl_c_ends_all_ranks_and_restarts_none(fakes):
     fakes.behave(rank_0="not yet training", other="wait")
     with fakes.parent(2, elastic=True) as parent:
         lines = fakes.lines(2)

@@ -14,6 +14,7 @@ import pytest
 from fake_ranks import FAKE, Fakes
 from lasgd.errors import ConfigurationError, DataError, LasgdError, PeerError
 from lasgd.lab.emulation import network_namespaces as links
+from lasgd.processes.supervisor import Supervisor
 from lasgd.recipe.launcher.launch import launch
 from lasgd.recipe.settings import Settings
 from lasgd.run_folder.records import read_run
@@ -29,7 +30,7 @@ def fakes(tmp_path, monkeypatch):
     fakes.close()
 
 
-def test_ranks_that_end_well_return_zero_and_know_their_place(fakes, monkeypatch):
+def test_ranks_that_end_well_return_zero_and_know_their_rank(fakes, monkeypatch):
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     fakes.behave(other="end")
     assert fakes.launch(3) == 0
@@ -62,7 +63,7 @@ def test_an_exception_in_one_rank_ends_all_and_is_named_with_its_log(fakes):
     assert run.error == str(caught.value).splitlines()[0]
 
 
-def test_an_error_of_our_own_keeps_its_class_and_its_words(fakes):
+def test_an_error_of_our_own_keeps_its_class_and_its_message(fakes):
     fakes.behave(rank_1="raise ours", other="wait")
     with pytest.raises(DataError, match=r"^rank 1 of 2: a folder is missing\.\nSee "):
         fakes.launch(2)
@@ -91,7 +92,7 @@ def has_trained(out: Path, rounds: int) -> None:
     (out / "progress.jsonl").write_text(json.dumps(line) + "\n")
 
 
-def test_a_planned_death_ends_a_run_that_cannot_lose_ranks_and_is_told_from_others(fakes):
+def test_a_planned_death_ends_a_run_that_cannot_lose_ranks_and_is_distinguished_from_others(fakes):
     has_trained(fakes.out, rounds=7)
     fakes.behave(other="wait")
     with pytest.raises(LasgdError, match=r"rank 1 of 2 was killed, as --faults asked \(kill=1@round5\)"):
@@ -112,26 +113,26 @@ def test_a_run_whose_faults_did_not_all_happen_fails_and_names_them(fakes):
     assert [record.happened_s for record in run.faults] == [None]
 
 
-def make_cut(out: Path, world_size: int) -> None:
+def make_checkpoint(out: Path, world_size: int) -> None:
     cut = out / "checkpoints" / "000001"
     cut.mkdir(parents=True)
     for rank in range(world_size):
         (cut / f"rank-{rank}-of-{world_size}.pt").touch()
 
 
-def test_a_failed_run_with_a_checkpoint_says_how_to_go_on(fakes):
-    make_cut(fakes.out, 2)
+def test_a_failed_run_with_a_checkpoint_says_how_to_resume(fakes):
+    make_checkpoint(fakes.out, 2)
     fakes.behave(rank_1="raise", other="wait")
-    with pytest.raises(LasgdError, match=r"go on with: lasgd train --resume .*out$"):
+    with pytest.raises(LasgdError, match=r"resume with: lasgd train --resume .*out$"):
         fakes.launch(2)
 
 
-def test_a_checkpoint_that_cannot_be_resumed_is_not_what_to_go_on_with(fakes):
-    make_cut(fakes.out, 2)
+def test_a_checkpoint_that_cannot_be_resumed_is_not_suggested(fakes):
+    make_checkpoint(fakes.out, 2)
     fakes.behave(rank_1="refuse", other="wait")
     with pytest.raises(ConfigurationError, match="cannot be read") as caught:
         launch(Settings(ranks=2), fakes.out, fakes.out, command=FAKE)
-    assert "go on with" not in str(caught.value)
+    assert "resume with" not in str(caught.value)
 
 
 def test_the_workers_of_a_killed_rank_are_killed_too(fakes):
@@ -235,15 +236,13 @@ def test_a_failure_leaves_what_rank_0_wrote_in_run_json_and_adds_the_cause(fakes
     written = {"status": "failed", "error": "rank 0: somebody is silent", "algorithm": "lasgd", "condition": "fast"}
     written |= {"settings": {}, "environment": {}, "world_size": 2, "samples": 77}
 
-    import lasgd.recipe.launcher.launch as module
-
     def wait_ended(supervisor, timeout_s=None):
         outcome = original(supervisor, timeout_s)
         (fakes.out / "run.json").write_text(json.dumps(written))
         return outcome
 
-    original = module.Supervisor.wait_ended
-    monkeypatch.setattr(module.Supervisor, "wait_ended", wait_ended)
+    original = Supervisor.wait_ended
+    monkeypatch.setattr(Supervisor, "wait_ended", wait_ended)
     with pytest.raises(LasgdError, match="boom"):
         fakes.launch(2)
     run = read_run(fakes.out)
@@ -310,7 +309,7 @@ def test_a_shaped_link_puts_each_rank_into_its_namespace(fakes, monkeypatch):
         assert line.argv == [str(fakes.out), "--resume", str(fakes.out / "a"), "--link-emulation", "namespaces"]
 
 
-def test_without_namespaces_the_reason_is_said_once_and_the_ranks_throttle_themselves(fakes, monkeypatch, capfd):
+def test_without_namespaces_the_reason_is_printed_once_and_the_ranks_throttle_themselves(fakes, monkeypatch, capfd):
     use_network(monkeypatch, "not root")
     fakes.behave(other="end")
     assert launch(Settings(ranks=2, condition="link=20mbit"), fakes.out, None, command=FAKE) == 0

@@ -141,7 +141,7 @@ def test_an_unhealthy_rank_does_not_spoil_the_mean_and_what_it_had_counted_stays
         assert not own["averaging"]["is_recovering"]
     for state in states:
         state["averaging"]["is_recovering"] = True
-    with pytest.raises(ConfigurationError, match=r"every rank held NaN or Inf .* Take an older checkpoint"):
+    with pytest.raises(ConfigurationError, match=r"every rank held NaN or Inf .* Use an older checkpoint"):
         all_ranks[0]["averaging"].reshard_checkpoint(states)
     close_all(all_ranks)
 

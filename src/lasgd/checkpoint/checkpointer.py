@@ -69,7 +69,7 @@ class Checkpointer:
             raise ConfigurationError("Checkpointer needs an object named 'model'; averaging, rng, version are reserved")
         if any(hasattr(parameter, "device_mesh") for parameter in objects["model"].parameters()):
             raise ConfigurationError("save a fully_shard model with torch.distributed.checkpoint: examples/sharded.py")
-        if averaging._parts.agreed is not averaging.run_state and group is None:
+        if averaging.node is not None and group is None:
             raise ConfigurationError("with several ranks per node, Checkpointer needs group=lasgd.connect()")
         self._folder, self._averaging, self._group = Path(folder), averaging, group or averaging.group
         self._objects = {**objects, "rng": RngState(next(objects["model"].parameters()).device, averaging)}
@@ -103,7 +103,7 @@ class Checkpointer:
             return
         self._last_trigger, number = trigger, trigger[0]
         overrides = {"checkpoint": number}
-        if not self._group.policy.survives_lost_rank:
+        if self._group.policy.shards_checkpoints:
             storage = self._storage(self._folder)
         elif self._is_leader():
             storage = ShardStorage(self._folder, index=0, num_shards=1)
@@ -163,9 +163,7 @@ class Checkpointer:
         return True
 
     def _wait_all_gather(self, topic: str, value: Any) -> list[Any]:
-        payloads = self._group.wait_exchange(
-            topic, json.dumps(value).encode(), self._averaging._connections.start_timeout_s
-        )
+        payloads = self._group.wait_exchange(topic, json.dumps(value).encode(), self._averaging.config.start_timeout_s)
         return [json.loads(payload) for payload in payloads]
 
     def _wait_candidates(self, storage: ShardStorage) -> list[tuple[int, int]]:
@@ -179,19 +177,11 @@ class Checkpointer:
                 f"no checkpoint in {storage.folder} is complete ({'; '.join(listing)}). If the ranks are on several "
                 "hosts, copy all shards into this folder on each host"
             )
-        if common and (
-            self._averaging._parts.agreed is not self._averaging.run_state or not self._averaging._algorithm.agrees
-        ):
+        if common and (self._averaging.node is not None or not self._averaging.algorithm.shares_run_state):
             common = {(number, num_shards) for number, num_shards in common if num_shards == storage.num_shards}
             if not common:
-                kind = (
-                    self._averaging._algorithm.name
-                    if self._group.world_size == self._averaging.world_size
-                    else "multi-rank nodes"
-                )
-                raise ConfigurationError(
-                    f"checkpoints of {kind} cannot be resharded. Resume with as many ranks as before"
-                )
+                kind = self._averaging.algorithm.name if self._averaging.node is None else "multi-rank nodes"
+                raise ConfigurationError(f"checkpoints of {kind} cannot be resharded. Keep the number of ranks")
         return sorted(common, reverse=True)
 
     def _wait_select(

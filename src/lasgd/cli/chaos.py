@@ -23,7 +23,7 @@ from lasgd.processes.console import EscapingConsole
 from lasgd.processes.output import print_line
 from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.signals import raise_on_sigint
-from lasgd.recipe.settings import Positive, Settings, WrittenCondition
+from lasgd.recipe.settings import ConditionField, Positive, Settings
 from lasgd.run_folder.lock import new_run_path
 
 HELP = (
@@ -45,7 +45,7 @@ class ChaosSettings(Settings):
     model: str = "cnn4"
     seconds: Positive | None = None
     """Duration of the run with faults, in seconds. Default: 60."""
-    condition: WrittenCondition = parse_condition("step=100ms")
+    condition: ConditionField = parse_condition("step=100ms")
     evaluations: Annotated[int, Field(ge=0, le=10_000)] = 1
     checkpoints: Annotated[int, Field(ge=0, le=10_000)] = 0
     elastic: bool = True

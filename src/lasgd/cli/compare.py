@@ -37,7 +37,7 @@ from lasgd.lab.compare.runner import ComparisonResult, ComparisonRunner
 from lasgd.processes.console import EscapingConsole
 from lasgd.processes.output import fail_safe_output, print_error
 from lasgd.processes.rank_process import INTERRUPTED
-from lasgd.recipe.settings import Positive, Settings, WrittenCondition
+from lasgd.recipe.settings import ConditionField, Positive, Settings
 from lasgd.run_folder.lock import new_run_path
 
 DEFAULT_ALGORITHMS = "lasgd,sync_sgd"
@@ -56,7 +56,7 @@ class SharedSettings(Settings):
     """The training settings common to all runs of a comparison. Fields that vary per run are hidden from the CLI."""
 
     algorithm: Annotated[str, _HIDDEN] = "lasgd"
-    condition: Annotated[WrittenCondition, _HIDDEN] = ClusterSpec()
+    condition: Annotated[ConditionField, _HIDDEN] = ClusterSpec()
     seed: Annotated[int, _HIDDEN] = 0
     evaluations: Annotated[int, Field(ge=0, le=10_000)] = 20
     """Number of snapshots of the averaged model to save during each run and evaluate afterwards."""

@@ -1,7 +1,4 @@
-"""Where ranks of one node train together: what `lasgd train` has to do for that beside `lasgd.attach`.
-
-runtime/membership/node.py says what such a node is.
-"""
+"""Support for `lasgd train --nodes`: ranks within a node train with DDP, and nodes are averaged asynchronously."""
 
 from __future__ import annotations
 
@@ -17,54 +14,52 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
-from lasgd import Group
+from lasgd import Averaging, Group, MeanSnapshot
 from lasgd.core.layout import Layout
-from lasgd.core.mean_collector import MeanSnapshot
 from lasgd.errors import ConfigurationError, counted
 from lasgd.network.interfaces import interface_of
 from lasgd.recipe.settings import Settings
 from lasgd.rendezvous.torchrun import wait_rendezvous
-from lasgd.runtime.averaging import Averaging
 
 
-def wait_agreed_nodes(everyone: Group, settings: Settings) -> int | None:
-    """Into how many nodes the ranks divide themselves; None if each of them trains by itself. All ranks call it.
+def wait_agreed_nodes(group: Group, settings: Settings) -> int | None:
+    """Returns the number of DDP nodes that all ranks agree on, or None if every rank is its own replica. Collective.
 
-    If nobody has asked for nodes and machines differ, there are none. Raises the same ConfigurationError on all ranks
-    if only some of them would wait for others, or if a node is on several machines.
+    Automatically chosen nodes are dropped if hosts differ. Raises ConfigurationError on all ranks if explicit node
+    counts differ, or if a node would span several hosts.
     """
-    local = os.environ.get("LOCAL_WORLD_SIZE") or everyone.world_size
-    own = f"{settings.nodes or 0} {local} {settings.within_node}"
-    words = everyone.wait_exchange("nodes", own.encode(), settings.start_timeout_s)
-    told, ranks_of_machines, asked = zip(*(text.decode().split() for text in words), strict=True)
-    if other := next((rank for rank, theirs in enumerate(told) if theirs != told[0]), None):
-        if set(asked) == {"auto"}:
+    host_size = os.environ.get("LOCAL_WORLD_SIZE") or group.world_size
+    payload = f"{settings.nodes or 0} {host_size} {settings.within_node}"
+    payloads = group.wait_exchange("nodes", payload.encode(), settings.start_timeout_s)
+    node_counts, host_sizes, modes = zip(*(text.decode().split() for text in payloads), strict=True)
+    if other := next((rank for rank, theirs in enumerate(node_counts) if theirs != node_counts[0]), None):
+        if set(modes) == {"auto"}:
             return None
-        ours, theirs = (counted(int(found), "node") if found != "0" else "none" for found in (told[0], told[other]))
+        ours, theirs = (counted(int(n), "node") if n != "0" else "none" for n in (node_counts[0], node_counts[other]))
         raise ConfigurationError(
-            f"ranks disagree on the nodes whose ranks train together: rank 0 reckons with {ours}, rank {other} with "
+            f"ranks disagree on the number of nodes: rank 0 runs with {ours}, rank {other} with "
             f"{theirs}. Start as many ranks on every machine, or give --within-node async"
         )
-    size = everyone.world_size // settings.nodes if settings.nodes else 1
-    if (rank := next((rank for rank, ranks in enumerate(ranks_of_machines) if int(ranks) % size), None)) is not None:
+    size = group.world_size // settings.nodes if settings.nodes else 1
+    if (rank := next((rank for rank, ranks in enumerate(host_sizes) if int(ranks) % size), None)) is not None:
         raise ConfigurationError(
-            f"--nodes {settings.nodes}: {counted(everyone.world_size, 'rank')} make nodes of {size}, but the machine "
-            f"of rank {rank} has {ranks_of_machines[rank]}. The ranks of a node wait for each other in every step, so "
+            f"--nodes {settings.nodes}: {counted(group.world_size, 'rank')} make nodes of {size}, but the machine "
+            f"of rank {rank} has {host_sizes[rank]}. The ranks of a node wait for each other in every step, so "
             "they should be on one machine. Start as many on every machine"
         )
     return settings.nodes
 
 
-def wait_joined(model: nn.Module, nodes: int, everyone: Group, timeout_s: float) -> DistributedDataParallel:
-    """Wraps `model` so that it has the same gradients on all ranks of its node. All ranks of all `nodes` call it.
+def wait_node_ddp(model: nn.Module, nodes: int, group: Group, timeout_s: float) -> DistributedDataParallel:
+    """Returns `model` wrapped in DistributedDataParallel over the ranks of its node. Collective over `group`.
 
-    Raises the same ConfigurationError on all if two of them share a GPU, or only some have one.
+    Raises ConfigurationError on all ranks if two of them share a GPU, or if only some have one.
     """
     device = next(model.parameters()).device
     gpu = str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else ""
-    _wait_own_gpus(everyone, gpu, timeout_s)
-    if device.type != "cuda" and (interface := interface_of(everyone.transport.address)):
-        os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)  # torch follows the host's name, which may mislead it
+    _wait_check_gpus(group, gpu, timeout_s)
+    if device.type != "cuda" and (interface := interface_of(group.transport.address)):
+        os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)  # the host name may resolve to a wrong address
     rank, world_size, store, _ = wait_rendezvous(timeout_s)
     dist.init_process_group(
         "nccl" if device.type == "cuda" else "gloo",
@@ -77,54 +72,49 @@ def wait_joined(model: nn.Module, nodes: int, everyone: Group, timeout_s: float)
     return DistributedDataParallel(model, device_mesh=mesh["rank"])
 
 
-def _wait_own_gpus(everyone: Group, own: str, timeout_s: float) -> None:
-    """Compares the GPUs' numbers, which no two in the world have in common; empty for a rank without one."""
-    gpus = everyone.wait_exchange("gpu", own.encode(), timeout_s)
+def _wait_check_gpus(group: Group, uuid: str, timeout_s: float) -> None:
+    """Checks that every rank has its own GPU, or that none has one. `uuid` is empty on a CPU. Collective."""
+    gpus = group.wait_exchange("gpu", uuid.encode(), timeout_s)
     if not any(gpus):
         return
     if b"" in gpus:
         raise ConfigurationError(
-            f"rank {gpus.index(b'')} has no GPU, and others have. The ranks of nodes need the same kind of processor: "
-            "mend its GPU, or give --device cpu to all"
+            f"rank {gpus.index(b'')} has no GPU, but other ranks do. Fix its GPU, or use --device cpu on all hosts"
         )
     for rank, gpu in enumerate(gpus):
         if (first := gpus.index(gpu)) != rank:
             raise ConfigurationError(
-                f"ranks {first} and {rank} share a GPU, and NCCL, by which the ranks of a node wait for each other, "
-                "allows one each. Start fewer ranks, leave --nodes out and give --within-node async, or take "
-                "--device cpu"
+                f"ranks {first} and {rank} share a GPU, but NCCL needs one per rank. Use fewer ranks, replace --nodes "
+                "with --within-node async, or use --device cpu"
             )
 
 
 def destroy_process_groups() -> None:
-    """Ends torch's process groups, if there are any."""
-    with suppress(RuntimeError):  # the others may be gone
+    """Destroys the torch.distributed process groups, if any were initialized."""
+    with suppress(RuntimeError):  # the other ranks may have exited
         if dist.is_initialized():
             dist.destroy_process_group()
 
 
 class NodeMeanGatherer:
-    """Puts the mean together for every evaluation, because each rank of a node has a share of it.
-
-    For the training threads of the first node's ranks, which wait for each other.
-    """
+    """Gathers the averaged model for each evaluation from the ranks of the first node, which each hold a shard."""
 
     def __init__(self, averaging: Averaging, model: nn.Module, deliver: Callable[[MeanSnapshot], None]):
-        """`deliver` is called on the first rank."""
+        """Prepares the gathering of averaged models. Only rank 0 passes the results to `deliver`."""
         self._averaging, self._model, self._deliver = averaging, model, deliver
-        self._latest = averaging.run_state.evaluation
+        self._last_evaluation = averaging.run_state.evaluation
 
     def save_if_due(self) -> None:
-        """To be called at every step boundary."""
+        """Gathers the averaged model if an evaluation is due. All ranks of the node must call it after every step."""
         due = self._averaging.evaluation_due
-        if due <= self._latest or self._averaging.finished:
+        if due <= self._last_evaluation or self._averaging.finished:
             return
-        self._latest = due
+        self._last_evaluation = due
         weights = self._averaging.mean_weights()
         if self._averaging.rank:
             return
         layout = Layout(self._model)
         vector = torch.empty(layout.size, dtype=layout.dtype)
-        for name, place in layout.names(self._model).items():
-            vector[place.begin : place.end].copy_(weights[name].flatten())
+        for name, slot in layout.names(self._model).items():
+            vector[slot.begin : slot.end].copy_(weights[name].flatten())
         self._deliver(MeanSnapshot(vector, self._averaging.run_state.samples, time.monotonic(), due))

@@ -47,7 +47,7 @@ class RecipeState:
     def state_dict(self) -> dict[str, Any]:
         """Returns the settings, the data position and the elapsed wall-clock time to store in a checkpoint."""
         position, now_s = self.position, time.monotonic()
-        if self._settings.elastic:
+        if not self._settings.policy.shards_checkpoints:
             # All ranks will resume from this position. None has drawn more samples than all of them together.
             position = max(position, self._averaging.run_state.samples)
         wall_s = self._previous_wall_s + now_s - (self._averaging.first_step_s or now_s)

@@ -1,31 +1,31 @@
-"""The settings of a training run: one frozen object that command line, config file, ranks and run folder share."""
+"""The settings of a training run, as one frozen object shared by the command line, config files and all ranks."""
 
 from __future__ import annotations
 
 import os
 import shlex
+from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, PlainValidator, field_validator, model_validator
 
+from lasgd import MembershipPolicy
 from lasgd.core.momentum import default_outer_settings, local_hyperparameters
-from lasgd.lab.cluster import faults
-from lasgd.lab.cluster.faults import FaultPlan
+from lasgd.lab.cluster.faults import FaultPlan, parse_faults
 from lasgd.lab.cluster.spec import ClusterSpec, parse_condition
-from lasgd.rendezvous.policy import MembershipPolicy
 
 Positive = Annotated[float, Field(gt=0)]
 Timeout = Annotated[float, Field(ge=0.001, le=30 * 86400)]
-"""Seconds. No rank can answer in less than a millisecond, and the system's clocks can hold the upper limit."""
+"""A timeout in seconds, from one millisecond to 30 days. Much larger values overflow system timers."""
 
 DEFAULT_RANKS = 4
 
 DEFAULT_RESTARTS = 10
-"""Lost ranks that an elastic run replaces."""
+"""How many lost ranks an elastic run replaces, unless --max-restarts is given."""
 
 BUILT_IN_MODELS = ("cnn4", "resnet20", "resnet50", "resnet56")
-"""The models that models.py makes. Their names are here because models.py imports torch."""
+"""The names of the built-in models. They are listed here because models.py imports torch."""
 
 _ALGORITHM = (
     "Distributed training algorithm: ad_psgd, cocod_sgd, d_psgd, diloco, easgd, independent, lasgd, local_sgd, osgp, "
@@ -33,31 +33,24 @@ _ALGORITHM = (
 )
 
 
-def _condition(value: object) -> ClusterSpec:
-    if isinstance(value, str):
-        return parse_condition(value)
-    if isinstance(value, ClusterSpec):
-        return value
-    raise ValueError("must be a valid string")
+def _spec_validator(spec_type: type, parse: Callable[[str], object]) -> PlainValidator:
+    """Returns a pydantic validator that accepts a `spec_type`, or a string that `parse` converts to one."""
+
+    def validate(value: object) -> object:
+        if not isinstance(value, str | spec_type):
+            raise ValueError("must be a valid string")
+        return parse(value) if isinstance(value, str) else value
+
+    return PlainValidator(validate)
 
 
-def _faults(value: object) -> FaultPlan:
-    if isinstance(value, str):
-        return faults.parse_faults(value)
-    if isinstance(value, FaultPlan):
-        return value
-    raise ValueError("must be a valid string")
-
-
-WrittenCondition = Annotated[ClusterSpec, PlainValidator(_condition), PlainSerializer(str)]
-"""A condition, which files and the command line write as text."""
-
-WrittenFaults = Annotated[FaultPlan, PlainValidator(_faults), PlainSerializer(str)]
-"""Faults, which files and the command line write as text."""
+# Files and the command line hold these two as strings.
+ConditionField = Annotated[ClusterSpec, _spec_validator(ClusterSpec, parse_condition), PlainSerializer(str)]
+FaultPlanField = Annotated[FaultPlan, _spec_validator(FaultPlan, parse_faults), PlainSerializer(str)]
 
 
 class Settings(BaseModel):
-    """Everything that decides a training run. Each field's docstring, in one line, is its text in `--help`."""
+    """All settings of a `lasgd train` run. The one-line docstring of each field is its text in `--help`."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
 
@@ -145,10 +138,10 @@ class Settings(BaseModel):
     seed: Annotated[int, Field(ge=0, lt=2**32)] = 0
     """Random seed for weight initialization, data order, augmentation and emulated stalls."""
 
-    condition: WrittenCondition = ClusterSpec()
+    condition: ConditionField = ClusterSpec()
     """Slowdowns to emulate, joined with `+`: link=20mbit, step=100ms, straggler=last:4x, stall=1s@1%, round=1s."""
 
-    faults: WrittenFaults = FaultPlan()
+    faults: FaultPlanField = FaultPlan()
     """Faults to inject, joined with `+`: kill=2@round5, hang=1@20s:8s, cut=0,1|2,3@30s:10s, nan=3@9s."""
 
     evaluations: Annotated[int, Field(ge=0, le=10_000)] = 10
@@ -168,45 +161,46 @@ class Settings(BaseModel):
     """Timeout for all ranks to start and rendezvous, in seconds."""
 
     def explicit_algorithm_settings(self) -> dict[str, Any]:
-        """The settings that only this algorithm has, by name, as far as they are given."""
-        return {name: value for name in _OF_SOME if (value := getattr(self, name)) is not None}
+        """Returns the algorithm-specific settings that the user has set, by name."""
+        return {name: value for name in _ALGORITHM_SPECIFIC if (value := getattr(self, name)) is not None}
 
     def algorithm_settings(self) -> dict[str, Any]:
-        """The same with the mean's momentum and boost, which `lasgd.attach` works out for itself."""
+        """Returns the algorithm-specific settings, including the outer momentum and boost that `attach` chooses."""
         if not self.supports_outer_momentum:
             return self.explicit_algorithm_settings()
+        world_size = self.policy.planned_world_size(self.replicas)
         return default_outer_settings(
-            [self._sgd], self._most_ranks, self.fragments, given=self.explicit_algorithm_settings()
+            [self._param_group], world_size, self.fragments, given=self.explicit_algorithm_settings()
         )
 
     @property
     def supports_outer_momentum(self) -> bool:
-        """Whether `momentum` is that of the ranks' optimizers and their mean together."""
+        """Whether `momentum` is split between each rank's optimizer and the outer momentum applied to the average."""
         return self.algorithm == "lasgd" and self.outer_momentum is None
 
     @property
     def local_momentum(self) -> float:
-        """Momentum with which each rank's own SGD steps."""
+        """The momentum of each rank's SGD optimizer, after the outer momentum has been split off."""
         if not self.supports_outer_momentum:
             return self.momentum
-        of_mean = self.algorithm_settings()
-        changed = local_hyperparameters(
-            self._sgd, self.replicas, of_mean["outer_momentum"], is_decoupled=False, boost=of_mean["boost"]
+        outer = self.algorithm_settings()
+        overrides = local_hyperparameters(
+            self._param_group, self.replicas, outer["outer_momentum"], is_decoupled=False, boost=outer["boost"]
         )
-        return changed.get("momentum", self.momentum)
+        return overrides.get("momentum", self.momentum)
 
     @property
-    def _sgd(self) -> dict[str, float]:
+    def _param_group(self) -> dict[str, float]:
         return {"lr": self.lr, "momentum": self.momentum, "dampening": 0.0}
 
     @property
     def world_size(self) -> int:
-        """Number of ranks in the run; in an elastic one, of those with which it starts."""
+        """The number of ranks that the run starts with."""
         return self.ranks or DEFAULT_RANKS
 
     @property
     def replicas(self) -> int:
-        """Number of replicas that are averaged: one of each rank, or of each node."""
+        """The number of model replicas that are averaged: one per rank, or one per node with --nodes."""
         return self.nodes or self.world_size
 
     @property
@@ -214,18 +208,8 @@ class Settings(BaseModel):
         """What the run does when it loses a rank."""
         return MembershipPolicy.select(self.elastic)
 
-    @property
-    def restarts(self) -> int:
-        """How many lost ranks are replaced."""
-        return (DEFAULT_RESTARTS if self.elastic else 0) if self.max_restarts is None else self.max_restarts
-
-    @property
-    def _most_ranks(self) -> int:
-        """A single rank may get company if the run is elastic."""
-        return self.policy.planned_world_size(self.replicas)
-
     @model_validator(mode="after")
-    def _one_budget(self) -> Settings:
+    def _check_single_budget(self) -> Settings:
         if sum(budget is not None for budget in (self.samples, self.epochs, self.seconds)) > 1:
             raise ValueError("give one of --samples, --epochs and --seconds")
         return self
@@ -237,7 +221,7 @@ class Settings(BaseModel):
 
 
 class SimulationSettings(Settings):
-    """Everything that decides a run in virtual time: the settings of a training run, and the cluster to simulate."""
+    """The settings of `lasgd simulate`: those of a training run, plus a description of the simulated cluster."""
 
     ranks: Annotated[int, Field(ge=1, le=1_000_000)] | None = None
     """Number of virtual ranks. Default: 4."""
@@ -253,7 +237,7 @@ class SimulationSettings(Settings):
     """With --no-gradients: size of the model, such as 102MB, instead of --data and --model."""
 
 
-_OF_SOME = (
+_ALGORITHM_SPECIFIC = (
     "outer_lr",
     "outer_momentum",
     "boost",
@@ -283,11 +267,11 @@ MAY_DIFFER = frozenset(
         "faults",
     }
 )
-"""Settings that may differ between ranks, and between a run and its continuation. The images at `data` may not."""
+"""Settings that may differ between ranks, and may change on resume. Of `data`, only the path may differ."""
 
 
 def option(name: str) -> str:
-    """The command-line option of a setting: `--batch-size` for `batch_size`."""
+    """Returns the command-line option of a setting, such as `--batch-size` for `batch_size`."""
     return "--" + name.replace("_", "-")
 
 
@@ -297,7 +281,7 @@ def resume_options(settings: Settings, out: Path) -> str:
 
 
 def run_name(settings: Settings) -> str:
-    """The default name of the run folder, without the time: DATA-MODEL-ALGORITHM.
+    """Returns the default name of the run folder, without the timestamp: DATA-MODEL-ALGORITHM.
 
     A simulation adds `-virtual`, and leaves out data and model if it has only --model-bytes.
     """

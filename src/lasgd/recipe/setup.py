@@ -1,4 +1,4 @@
-"""Makes what one rank needs from the settings of a run: device, model, optimizer, budget and averaging."""
+"""Builds a rank's device, model, optimizer, dataset, group and averaging from the settings of a run."""
 
 from __future__ import annotations
 
@@ -8,25 +8,22 @@ import os
 import torch
 from torch import nn
 
-from lasgd import AveragingConfig, Group, connect
+from lasgd import Averaging, AveragingConfig, ConfigurationError, Group, attach, connect
 from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
-from lasgd.api import attach
+from lasgd.config import check_budget
 from lasgd.core.layout import Layout
-from lasgd.errors import ConfigurationError
 from lasgd.lab.emulation.padded_transport import EmulatedLink, PaddedTransport
 from lasgd.recipe.data.dataset import ImageData, open_data
 from lasgd.recipe.dataset_check import wait_same_data
 from lasgd.recipe.models import build_model, check_model, check_single_images
-from lasgd.recipe.nodes import wait_agreed_nodes, wait_joined
+from lasgd.recipe.nodes import wait_agreed_nodes, wait_node_ddp
 from lasgd.recipe.settings import MAY_DIFFER, Settings
 from lasgd.run_folder.records import LinkEmulation
-from lasgd.runtime.averaging import Averaging
-from lasgd.runtime.validation import check_budget
 from lasgd.transport.base import TransportFactory
 from lasgd.transport.gloo_transport import GlooTransport
 
-DIGITS_EPOCHS, EPOCHS = 60.0, 10.0  # the default budget
+DIGITS_EPOCHS, DEFAULT_EPOCHS = 60.0, 10.0  # the default budget
 
 
 def check_device(name: str) -> None:
@@ -46,7 +43,7 @@ def pick_device(name: str) -> torch.device:
 
 
 def make_model(settings: Settings, data: ImageData) -> nn.Module:
-    """The model that the settings name, after a test with blank images. Raises ConfigurationError."""
+    """Returns the seeded model that the settings name, after a trial forward pass. Raises ConfigurationError."""
     torch.manual_seed(settings.seed)
     model = build_model(settings.model, num_classes=len(data.classes), channels=data.channels, norm=settings.norm)
     check_model(model, channels=data.channels, image_size=data.image_size, num_classes=len(data.classes))
@@ -58,11 +55,11 @@ def make_model(settings: Settings, data: ImageData) -> nn.Module:
 
 
 def make_optimizer(settings: Settings, model: nn.Module) -> torch.optim.Optimizer:
-    """SGD with momentum and weight decay. Before each step, local_step.py sets the learning rate."""
+    """Returns the SGD optimizer. Biases and normalization scales get weight decay only with `decay_biases`."""
     decayed = [p for p in model.parameters() if settings.decay_biases or p.dim() > 1]
-    others = [p for p in model.parameters() if not settings.decay_biases and p.dim() <= 1]
+    undecayed = [p for p in model.parameters() if not settings.decay_biases and p.dim() <= 1]
     return torch.optim.SGD(
-        [{"params": decayed}, {"params": others, "weight_decay": 0.0}] if others else decayed,
+        [{"params": decayed}, {"params": undecayed, "weight_decay": 0.0}] if undecayed else decayed,
         lr=settings.lr,
         momentum=settings.momentum,
         weight_decay=settings.weight_decay,
@@ -71,12 +68,12 @@ def make_optimizer(settings: Settings, model: nn.Module) -> torch.optim.Optimize
 
 
 def rank_seed(settings: Settings, rank: int) -> int:
-    """The seed of torch's generator on a rank, so that dropout differs between ranks."""
+    """Returns the seed of torch's generator on a rank. Seeds differ so that ranks draw different dropout masks."""
     return settings.seed * 1_000_003 + rank
 
 
 def make_algorithm(settings: Settings) -> Algorithm:
-    """The algorithm and its settings. Raises ConfigurationError for settings that do not suit the algorithm."""
+    """Returns the configured training algorithm. Raises ConfigurationError for settings that it does not support."""
     algorithm = registry.find(settings.algorithm, settings.algorithm_settings())
     algorithm.wire(settings.wire)
     algorithm.check_momentum(settings.local_momentum)
@@ -84,28 +81,28 @@ def make_algorithm(settings: Settings) -> Algorithm:
 
 
 def open_dataset(settings: Settings) -> ImageData:
-    """The training and validation images of a run. Raises ConfigurationError, DataError."""
+    """Returns the training and validation images of a run. Raises ConfigurationError or DataError."""
     data = open_data(settings.data, settings.image_size, settings.augmentation)
     samples = budget(settings, data)
     return data if samples is None else data.for_run(samples / len(data.train))
 
 
 def budget(settings: Settings, data: ImageData | None) -> int | None:
-    """Samples that all ranks process together: --samples, or --epochs times the training images; None for --seconds.
+    """Returns how many samples all ranks train on in total, from --samples or --epochs, or None for --seconds.
 
-    Raises ConfigurationError if that is less than one batch on every rank, or if epochs are given without `data`.
+    Raises ConfigurationError if that is less than one batch per rank, or if epochs are given without `data`.
     """
     if settings.seconds is not None:
         return None
     if settings.samples is not None:
-        samples, what = settings.samples, f"--samples: {settings.samples:,}"
+        samples, subject = settings.samples, f"--samples: {settings.samples:,}"
     elif data is None:
         raise ConfigurationError("--model-bytes: without data there are no epochs; give --samples or --seconds.")
     else:
-        epochs = settings.epochs or (DIGITS_EPOCHS if data.name == "digits" else EPOCHS)
+        epochs = settings.epochs or (DIGITS_EPOCHS if data.name == "digits" else DEFAULT_EPOCHS)
         samples = math.ceil(epochs * len(data.train))
-        what = f"--epochs: {epochs:g} times {len(data.train):,} images"
-    check_budget(what, samples, settings.world_size, settings.batch_size)
+        subject = f"--epochs: {epochs:g} times {len(data.train):,} images"
+    check_budget(subject, samples, settings.world_size, settings.batch_size)
     return samples
 
 
@@ -128,12 +125,14 @@ def transport_factory(settings: Settings, link_emulation: LinkEmulation, model: 
 def wait_connected(
     settings: Settings, data: ImageData, transport: TransportFactory, resumes: bool
 ) -> tuple[Group, Settings]:
-    """Connects to the other ranks and compares data. Returns the settings with the nodes on which all ranks agree.
+    """Connects to the other ranks and checks that all have the same dataset and node layout.
 
-    Raises ConfigurationError, and PeerError if ranks disagree or are still missing after start_timeout_s.
+    Returns the group, and the settings with the agreed number of nodes. Raises ConfigurationError or PeerError.
     """
     timeout_s = settings.start_timeout_s
-    group = connect(AveragingConfig(start_timeout_s=timeout_s, transport=transport), resumes=resumes)
+    lighthouse = settings.policy.lighthouse(os.environ.get("LASGD_LIGHTHOUSE", ""))
+    config = AveragingConfig(start_timeout_s=timeout_s, transport=transport, lighthouse=lighthouse)
+    group = connect(config, resumes=resumes)
     try:
         nodes = group.wait_retrying(lambda: wait_agreed_nodes(group, settings), timeout_s)
         group.wait_retrying(lambda: wait_same_data(group, settings.data, data, timeout_s), timeout_s)
@@ -150,14 +149,13 @@ def wait_attached(
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
 ) -> Averaging:
-    """Attaches the model, over links as slow as the condition says.
+    """Calls `lasgd.attach` with the run's settings. With --nodes, first wraps the model in DDP within its node.
 
-    Takes over `group`, unless the ranks of a node train together: then they have groups of their own. Raises
-    ConfigurationError, and PeerError if ranks disagree or are silent for start_timeout_s.
+    The averaging takes ownership of `group`, except with --nodes. Raises ConfigurationError or PeerError.
     """
     timeout_s = settings.start_timeout_s
     if settings.nodes is not None:
-        model = wait_joined(model, settings.nodes, group, timeout_s)
+        model = wait_node_ddp(model, settings.nodes, group, timeout_s)
     config = AveragingConfig(
         algorithm_settings=settings.explicit_algorithm_settings(),
         wire=settings.wire,
@@ -171,6 +169,7 @@ def wait_attached(
         keep_mean=settings.nodes is not None,
         must_match={k: v for k, v in settings.model_dump(mode="json").items() if k not in MAY_DIFFER},
         ddp=make_algorithm(settings).averages_gradients,
+        lighthouse=settings.policy.lighthouse(os.environ.get("LASGD_LIGHTHOUSE", "")),
         min_ranks=settings.min_ranks,
         wait_for_ranks=settings.wait_for_ranks,
     )

@@ -43,3 +43,17 @@ class MembershipPolicy(Enum):
     def survives_lost_rank(self) -> bool:
         """Whether the run continues after losing a rank, so that the other ranks must keep state for recovery."""
         return self is MembershipPolicy.CONTINUE
+
+    @property
+    def shards_checkpoints(self) -> bool:
+        """Whether every rank writes a checkpoint shard. If ranks can be lost, the leader writes one file for all."""
+        return self is MembershipPolicy.ABORT
+
+    @property
+    def display_rank(self) -> int | None:
+        """The rank that draws the progress display, or None if any rank can be lost and the launcher must draw it."""
+        return 0 if self is MembershipPolicy.ABORT else None
+
+    def lighthouse(self, address: str) -> str:
+        """Returns the lighthouse address that ranks connect to: `address`, or "" for a static run, which needs none."""
+        return "" if self is MembershipPolicy.ABORT else address

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 
 from lasgd.algorithms.registry import Algorithm
 from lasgd.config import MAX_TIMEOUT_S, AveragingConfig, check_integers, check_range
-from lasgd.errors import ConfigurationError, counted
+from lasgd.errors import ConfigurationError
 from lasgd.rendezvous.group import Group
 from lasgd.rendezvous.policy import MembershipPolicy
 from lasgd.runtime.lifecycle.optimizer_hooks import check_optimizers
@@ -95,14 +95,4 @@ def _check_not_wrapped(name: str, module: nn.Module) -> None:
         raise ConfigurationError(
             f"{path} is wrapped by {kind}, so that no rank holds all of it. lasgd needs the whole model on every rank: "
             "leave the wrapper out"
-        )
-
-
-def check_budget(subject: str, samples: int, world_size: int, batch_size: int) -> None:
-    """Raises ConfigurationError if `samples` is less than one batch per rank. The message starts with `subject`."""
-    minimum = world_size * batch_size
-    if samples < minimum:
-        raise ConfigurationError(
-            f"{subject} is less than one batch on every rank: {counted(world_size, 'rank')} times a batch of "
-            f"{batch_size} need at least {minimum:,}."
         )

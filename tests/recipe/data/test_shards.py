@@ -14,7 +14,7 @@ from lasgd.errors import DataError
 from lasgd.recipe.data import shards as shards_module
 from lasgd.recipe.data.batches import training_batches
 from lasgd.recipe.data.dataset import ImageData, open_data
-from lasgd.recipe.dataset_check import descriptions
+from lasgd.recipe.dataset_check import describe_dataset
 
 
 def image(number: int) -> bytes:
@@ -73,7 +73,7 @@ def test_the_index_is_made_once_and_again_where_a_shard_has_changed(folder, monk
     monkeypatch.setattr(shards_module, "_scan_shard", lambda path: read.append(path.name) or images_in(path))
     first, again = open_image(folder), open_image(folder)
     assert sorted(read) == ["set-train-0.tar", "set-train-1.tar", "set-validation-0.tar"]
-    assert descriptions(first) == descriptions(again)
+    assert describe_dataset(first) == describe_dataset(again)
     pack(folder / "set-validation-0.tar", examples(16) | examples(24))
     assert len(open_image(folder).val) == 16
     assert read[3:] == ["set-validation-0.tar"]

@@ -1,8 +1,4 @@
-"""Starts the local ranks of one run, supervises them, and reports how the run ended.
-
-This process usually also hosts the store through which the ranks find each other. Only they know its secret, which is
-made for this run, and other machines cannot reach it. The system chooses its port.
-"""
+"""Starts the local ranks of `lasgd train`, supervises them, and reports how the run ended."""
 
 from __future__ import annotations
 
@@ -15,17 +11,16 @@ from pathlib import Path
 from rich.console import Console
 
 import lasgd.errors
+from lasgd import MembershipPolicy
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.lab.emulation import network_namespaces as links
 from lasgd.lab.emulation.fault_injection import FaultInjector, clear_fault_logs, missed_faults_error, read_fault_records
 from lasgd.processes.output import escape_controls, print_line
 from lasgd.processes.rank_process import INTERRUPTED
-from lasgd.processes.supervisor import RankExit, Supervisor
+from lasgd.processes.supervisor import RankExit
 from lasgd.recipe.display.live import ProgressDisplay, print_summary
 from lasgd.recipe.display.run_watcher import RunWatcher
-from lasgd.recipe.launcher.local_ranks import RankCommandBuilder, log_of
-from lasgd.recipe.launcher.rendezvous_endpoint import open_rendezvous_endpoint
-from lasgd.recipe.launcher.restarts import RankRestarter
+from lasgd.recipe.launcher.local_ranks import LocalRankManager, log_path
 from lasgd.recipe.settings import Settings, resume_options
 from lasgd.recording.shared_folder import LEFT, SharedFolder
 from lasgd.run_folder.records import (
@@ -38,7 +33,7 @@ from lasgd.run_folder.records import (
 )
 
 TRAIN = ("-P", "-m", "lasgd.processes.rank_process", "lasgd.recipe.rank")
-"""What Python gets in each rank, before the run folder and options. With -P it imports no numpy.py that lies around."""
+"""The Python arguments that start a rank. -P keeps files in the working directory from shadowing packages."""
 
 
 def launch(
@@ -51,70 +46,53 @@ def launch(
     command: Sequence[str] = TRAIN,
     grace_s: float = 5.0,
 ) -> int:
-    """Trains on local ranks until all have ended; returns 0, or 130 after Ctrl-C.
+    """Runs one process per local rank until all have exited. Returns the exit code: 0, or 130 after Ctrl-C.
 
-    `join`: the address of the lighthouse where an elastic run meets. Without one, this process is the lighthouse.
-
-    Writes settings.json, logs/ and, if rank 0 could not, run.json into the folder `out`. Raises the error of the rank
-    that failed first, or a LasgdError that says which rank was lost and how. Leaves no process running in any case.
+    `join` is the lighthouse address of an elastic run to take part in. Writes settings.json and logs/ to the run folder
+    `out`, and run.json if no rank could. Raises a LasgdError for the first rank that failed. Leaves no process running.
     """
-    world_size = settings.world_size
+    shows_progress = settings.policy.display_rank is None
     (out / "logs").mkdir(parents=True, exist_ok=True)
     write_json_atomically(out / "settings.json", settings.model_dump(mode="json"))
     clear_fault_logs(out)
     SharedFolder.forget(out)
-    earlier_run = _stamp(out / "run.json")
+    previous_version = _file_version(out / "run.json")
 
     with contextlib.ExitStack() as stack:
         network, emulation = _open_network(settings, join, stack)
-        point = open_rendezvous_endpoint(settings, network, join, stack)
-        resuming = () if resume is None else ("--resume", str(resume))
-        tracking = ("--trackers", *trackers) if trackers else ()
-        argv = (sys.executable, *command, str(out), *resuming, "--link-emulation", emulation, *tracking)
-        shows = None if settings.elastic else 0
-        per_link = world_size // settings.replicas
-        local = RankCommandBuilder(out, argv, world_size, network, point.environment, shows, ranks_per_link=per_link)
-        places = {rank: place for place, rank in enumerate(point.numbers(world_size))}
-        commands = {rank: local.command(rank, place) for rank, place in places.items()}
-        with Supervisor(commands, grace_s=grace_s) as ranks:
-            replacements = None
-            if point.lighthouse is not None:
-                replacements = RankRestarter(ranks, point.lighthouse, local.command, places, settings.restarts)
-                ranks.tolerate_failure, ranks.forwards_sigterm = replacements.tolerate_failure, join is not None
+        resume_args = () if resume is None else ("--resume", str(resume))
+        tracker_args = ("--trackers", *trackers) if trackers else ()
+        argv = (sys.executable, *command, str(out), *resume_args, "--link-emulation", emulation, *tracker_args)
+        ranks = LocalRankManager(settings, out, argv, network)
+        with ranks.create_supervisor(join, grace_s, stack) as supervisor:
+            if shows_progress:
                 display = stack.enter_context(ProgressDisplay(str(out)))
-                ranks.poll_callbacks.append(RunWatcher(out, display, replacements.notes).look)
+                supervisor.poll_callbacks.append(RunWatcher(out, display, ranks.notes).look)
             if settings.faults:
-                start_rank = None if replacements is None else replacements.start
-                ranks.poll_callbacks.append(FaultInjector(settings.faults, out, ranks, network, start_rank).look)
-            outcome = ranks.wait_ended()
+                injector = FaultInjector(settings.faults, out, supervisor, network, ranks.start_rank)
+                supervisor.poll_callbacks.append(injector.look)
+            outcome = supervisor.wait_ended()
 
-    for end in outcome.ended.values():
-        _keep_traceback(out, end)
-        if end.rank == 0 and end.code < 0:
-            _tidy_terminal()
+    for status in outcome.ended.values():
+        _clean_up_after(status, out)
     faults = read_fault_records(settings.faults, out)
-    reason = None if outcome.cause is None else _reason(outcome.cause, world_size, faults)
-    interrupted = outcome.interrupted or any(end.code == INTERRUPTED for end in outcome.ended.values())
-    if outcome.cause is None and not interrupted:
-        reason = missed_faults_error(faults)
-    _complete_record(
-        out,
-        settings,
-        emulation,
-        interrupted=interrupted,
-        error=reason,
-        earlier_run=earlier_run,
-        faults=faults,
-        notes=[] if replacements is None else replacements.notes,
-    )
-    if reason is not None and outcome.cause is not None:
-        cannot_resume = resume is not None and type(reason) is ConfigurationError  # the checkpoint itself is at fault
-        raise _with_hints(
-            reason, settings, out, outcome.cause.rank, may_go_on=not cannot_resume and has_checkpoint(out)
-        )
-    if reason is not None:
-        raise reason
-    if settings.elastic:
+    interrupted = outcome.interrupted or any(status.code == INTERRUPTED for status in outcome.ended.values())
+    if outcome.cause is not None:
+        error = _rank_error(outcome.cause, settings.world_size, faults)
+    else:
+        error = None if interrupted else missed_faults_error(faults)
+    try:
+        if _file_version(out / "run.json") not in (None, previous_version):
+            _amend_record(out / "run.json", error, faults, ranks.notes)
+        elif error or faults or interrupted or shows_progress:
+            message = str(error or ("interrupted before a clean shutdown" if interrupted else LEFT))
+            values, run_status = settings.model_dump(mode="json"), "failed" if error else "interrupted"
+            write_unfinished(out, values, settings.world_size, emulation, run_status, message, faults)
+    except LasgdError as write_error:
+        print(escape_controls(f"lasgd: {write_error}"), file=sys.stderr)  # must not hide the run's own error
+    if error is not None:
+        raise error if outcome.cause is None else _add_hints(error, settings, out, outcome.cause.rank, resume)
+    if shows_progress:
         run = read_json(out / "run.json")
         if run["error"] == LEFT:
             print_line(LEFT)
@@ -126,112 +104,77 @@ def launch(
 def _open_network(
     settings: Settings, join: str | None, stack: contextlib.ExitStack
 ) -> tuple[links.ShapedNetwork | None, LinkEmulation]:
-    """The emulated network that the condition asks for; None if the ranks use the loopback."""
+    """Returns the network namespaces that emulate the `--condition`, if it needs any, and the kind of emulation."""
     condition = settings.condition
     if join is not None and condition.bandwidth_bytes_per_s is not None:
         raise ConfigurationError("--join: links to other hosts cannot be emulated. Leave link= out of --condition")
-    places = settings.replicas + sum(fault.kind == "join" for fault in settings.faults.planned)
-    if condition.bandwidth_bytes_per_s is None or places == 1:
+    num_links = settings.replicas + sum(fault.kind == "join" for fault in settings.faults.planned)
+    if condition.bandwidth_bytes_per_s is None or num_links == 1:
         return None, "none"
-    why_not = links.namespaces_unavailable_reason(condition.latency_s, places)
-    if why_not is not None:
-        if settings.elastic or settings.nodes is not None:
-            what = "--elastic" if settings.elastic else "--nodes"
-            raise ConfigurationError(f"{what}: links can be emulated only with network namespaces: {why_not}")
-        print(f"lasgd: the link is emulated in user space, not with network namespaces: {why_not}", file=sys.stderr)
+    reason = links.namespaces_unavailable_reason(condition.latency_s, num_links)
+    if reason is not None:
+        message = f"links can be emulated only with network namespaces: {reason}"
+        settings.policy.require(MembershipPolicy.ABORT, f"--elastic: {message}")
+        if settings.nodes is not None:
+            raise ConfigurationError(f"--nodes: {message}")
+        print(f"lasgd: the link is emulated in user space, not with network namespaces: {reason}", file=sys.stderr)
         return None, "user space"
-    shaped = links.ShapedNetwork(places, condition.bandwidth_bytes_per_s, condition.latency_s)
-    return stack.enter_context(shaped), "namespaces"
+    network = links.ShapedNetwork(num_links, condition.bandwidth_bytes_per_s, condition.latency_s)
+    return stack.enter_context(network), "namespaces"
 
 
-def _tidy_terminal() -> None:
-    """Shows the cursor again, which the display of a killed rank 0 may have hidden."""
-    console = Console()
-    if console.is_terminal:
+def _clean_up_after(status: RankExit, out: Path) -> None:
+    """Appends a failed rank's traceback to its log, and restores the cursor that a killed rank 0 may have hidden."""
+    if status.error is not None:
+        with contextlib.suppress(OSError), open(log_path(out, status.rank), "a", encoding="utf-8") as log:
+            log.write(status.error.traceback)
+    if status.rank == 0 and status.code < 0 and (console := Console()).is_terminal:
         console.show_cursor()
         console.line()
 
 
-def _keep_traceback(out: Path, end: RankExit) -> None:
-    if end.error is not None:
-        with contextlib.suppress(OSError), open(log_of(out, end.rank), "a", encoding="utf-8") as log:
-            log.write(end.error.traceback)
+def _rank_error(status: RankExit, world_size: int, faults: Sequence[FaultRecord]) -> LasgdError:
+    """Returns the exception to raise for a failed rank process. A LasgdError that the rank raised keeps its type."""
+    rank = f"rank {status.rank} of {world_size}"
+    if status.error is not None:
+        error_type, message = getattr(lasgd.errors, status.error.kind, None), status.error.text.strip()
+        if isinstance(error_type, type) and issubclass(error_type, LasgdError):
+            return error_type(message if message.startswith("rank ") else f"{rank}: {message}")
+        summary = f"{status.error.kind}: {message.splitlines()[0]}" if message else status.error.kind
+        return LasgdError(f"{rank} failed with an unexpected error: {summary}")
+    description, hint = status.description, ""
+    if status.code >= 0:
+        description += " without reporting an error"
+    elif status.code == -signal.SIGKILL:
+        if injected := [record.fault for record in faults if record.fault.startswith(f"kill={status.rank}@")]:
+            description = f"was killed, as --faults asked ({injected[0]})"
+        else:
+            hint = " The usual cause is running out of memory; reduce --ranks, --workers or --batch-size."
+    return LasgdError(f"{rank} {description}; the other ranks were ended.{hint}")
 
 
-def _reason(end: RankExit, world_size: int, faults: Sequence[FaultRecord]) -> LasgdError:
-    """Why the run failed: the rank's own error if that is one of lasgd's, otherwise a LasgdError."""
-    who = f"rank {end.rank} of {world_size}"
-    if end.error is not None:
-        kind, text = getattr(lasgd.errors, end.error.kind, None), end.error.text.strip()
-        if isinstance(kind, type) and issubclass(kind, LasgdError):
-            return kind(text if text.startswith("rank ") else f"{who}: {text}")
-        summary = f"{end.error.kind}: {text.splitlines()[0]}" if text else end.error.kind
-        return LasgdError(f"{who} failed with an error that lasgd did not expect: {summary}")
-    asked = next((record.fault for record in faults if record.fault.startswith(f"kill={end.rank}@")), None)
-    if end.code == -signal.SIGKILL and asked is not None:
-        return LasgdError(f"{who} was killed, as --faults asked ({asked}); the other ranks were ended.")
-    if end.code < 0:
-        hint = ""
-        if end.code == -signal.SIGKILL:
-            hint = (
-                " The system does this when memory runs out; fewer --ranks or --workers, or a smaller --batch-size, "
-                "need less."
-            )
-        return LasgdError(f"{who} {end.description}; the other ranks were ended.{hint}")
-    return LasgdError(f"{who} {end.description} and gave no reason; the other ranks were ended.")
-
-
-def _with_hints(reason: LasgdError, settings: Settings, out: Path, rank: int, may_go_on: bool) -> LasgdError:
-    """The same error, followed by the rank's log and the command that resumes the run, if there are any."""
-    lines = [str(reason)]
-    log = log_of(out, rank)
+def _add_hints(error: LasgdError, settings: Settings, out: Path, rank: int, resume: Path | None) -> LasgdError:
+    """Returns a copy of `error` that also names the failed rank's log and the command that resumes the run."""
+    lines, log = [str(error)], log_path(out, rank)
     if log.exists() and log.stat().st_size:
         lines.append(f"See {log}")
-    if may_go_on:
-        lines.append(f"The newest checkpoint is kept; go on with: lasgd train {resume_options(settings, out)}")
-    return type(reason)("\n".join(lines))
+    is_checkpoint_unusable = resume is not None and type(error) is ConfigurationError
+    if has_checkpoint(out) and not is_checkpoint_unusable:
+        lines.append(f"The newest checkpoint is kept; resume with: lasgd train {resume_options(settings, out)}")
+    return type(error)("\n".join(lines))
 
 
-def _complete_record(
-    out: Path,
-    settings: Settings,
-    emulation: LinkEmulation,
-    interrupted: bool,
-    error: LasgdError | None,
-    earlier_run: tuple[int, int] | None,
-    faults: Sequence[FaultRecord],
-    notes: Sequence[str],
-) -> None:
-    """Completes run.json if no rank could write it, or did not know why the run ended, or of `faults` and `notes`."""
-    path = out / "run.json"
-    is_written = _stamp(path) not in (None, earlier_run)
-    if error is None and not faults and (not notes if is_written else not interrupted and not settings.elastic):
-        return
-    status, text = ("interrupted", "interrupted before its clean end") if error is None else ("failed", str(error))
-    if error is None and not interrupted:
-        text = LEFT
-    try:
-        if is_written:
-            ended = {} if error is None else {"status": status, "error": text}
-            written = read_json(path)
-            happened = {"faults": [record.model_dump(mode="json") for record in faults]}
-            write_json_atomically(path, written | ended | happened | {"notes": [*written.get("notes", ()), *notes]})
-        else:
-            write_unfinished(
-                out,
-                settings.model_dump(mode="json"),
-                settings.world_size,
-                link_emulation=emulation,
-                status=status,
-                error=text,
-                faults=faults,
-            )
-    except LasgdError as unwritten:
-        print(escape_controls(f"lasgd: {unwritten}"), file=sys.stderr)  # the first error matters more
+def _amend_record(path: Path, error: LasgdError | None, faults: Sequence[FaultRecord], notes: Sequence[str]) -> None:
+    """Adds what only the launcher knows to the run.json that a rank wrote: the root cause, faults and restarts."""
+    if error or faults or notes:
+        record = read_json(path) | ({"status": "failed", "error": str(error)} if error else {})
+        record["faults"] = [fault.model_dump(mode="json") for fault in faults]
+        record["notes"] = [*record.get("notes", ()), *notes]
+        write_json_atomically(path, record)
 
 
-def _stamp(path: Path) -> tuple[int, int] | None:
-    """A value that changes whenever the file is replaced; None if there is no file."""
+def _file_version(path: Path) -> tuple[int, int] | None:
+    """Returns a value that changes whenever the file is replaced, or None if the file does not exist."""
     try:
         status = path.stat()
     except OSError:
