@@ -356,7 +356,7 @@ def test_ranks_that_never_connect_are_tried_together_less_and_less_often():
     tried = []
     for _ in range(800):
         server.now_s += 5.0
-        if len(server.service._together()) == 2:
+        if len(server.service._reachable()) == 2:
             tried.append(server.now_s)
             for rank in server.ranks:
                 rank.ask("unreachable", ranks=[1 - rank.rank])

@@ -22,5 +22,5 @@ class Measured(torch.Tensor):
 
 def test_a_model_of_many_small_tensors_is_not_gone_over_again_for_each_of_them():
     tensors = [torch.zeros(1).as_subclass(Measured) for _ in range(100)]
-    wait_broadcast(ScriptedNetwork(1, deliver_at_once=True).group(0), tensors, LIMIT_S)
+    wait_broadcast(ScriptedNetwork(1, deliver_at_once=True).group(0), tensors, LIMIT_S, source=0)
     assert Measured.times <= 5 * len(tensors)

@@ -252,7 +252,7 @@ def test_a_newcomer_is_sent_only_frozen_weights_that_it_does_not_have_and_as_slo
 def test_a_join_between_forward_and_backward_does_not_touch_the_frozen_weights_of_other_ranks(shape):
     hub = Hub((0, 1, 2))
     frozen = [torch.ones(shape).t(), torch.ones(shape).t(), torch.zeros(shape).t()]
-    members = [Member(hub, rank, 1, not_averaged=(frozen[rank],), is_newcomer=rank == 2) for rank in hub.members]
+    members = [Member(hub, rank, 1, not_averaged=(frozen[rank],), is_joining=rank == 2) for rank in hub.members]
     loss = (torch.ones(1, requires_grad=True) * frozen[0] * frozen[1]).sum()
     with ThreadPoolExecutor(3) as threads:
         list(threads.map(lambda member: member.membership.wait_reconfigured(), members))

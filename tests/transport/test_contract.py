@@ -72,7 +72,7 @@ def test_a_place_that_is_taken_is_refused_and_those_who_are_there_never_hear_of_
         return GlooTransport(dist.PrefixStore("run", store), rank, 2, 20.0)
 
     groups = raise_any(wait_all([lambda: join(0), lambda: join(1)]))
-    with pytest.raises(ConfigurationError, match=r"rank 1 of 2: RANK=1 is taken by process \d+ on .* RANK of its own"):
+    with pytest.raises(ConfigurationError, match=r"rank 1 of 2: RANK=1 is taken by process \d+ on .* its own RANK"):
         join(1)
     sums = [torch.ones(1), torch.ones(1)]
     headers = [torch.zeros(1, dtype=torch.float64) for _ in groups]
@@ -100,7 +100,7 @@ def test_world_sizes_that_differ_are_named_on_the_rank_that_finds_out_and_told_t
 @pytest.mark.parametrize(
     "environment, words",
     [
-        ({"RANK": "two"}, "RANK should be a whole number, got 'two'"),
+        ({"RANK": "two"}, "RANK should be an integer, got 'two'"),
         ({"RANK": "2", "WORLD_SIZE": "2"}, "RANK=2 is not one of 0 to 1, for WORLD_SIZE=2"),
         ({"RANK": "-1", "WORLD_SIZE": "2"}, "RANK=-1 is not one of 0 to 1"),
         ({"RANK": "0", "WORLD_SIZE": "0"}, "WORLD_SIZE=0 should be at least 1"),
