@@ -1,4 +1,4 @@
-"""The packages that `pip install lasgd` leaves out, and the extras of pyproject.toml that install them."""
+"""Optional dependencies, and a check that names the pip extra to install when one is missing."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ EXTRAS = {
     "lightning": ("lightning",),
     "transformers": ("accelerate", "transformers"),
 }
-"""The packages of every extra, by the names under which they are imported. The core needs torch, numpy and zmq."""
+"""The import names of the packages in each pip extra. The base install needs only torch, numpy and zmq."""
 
 
-def require(extra: str, what: str) -> None:
-    """Raises ConfigurationError, which says what to install, if a package of `extra` is missing. `what` needs it.
+def require(extra: str, feature: str) -> None:
+    """Raises ConfigurationError with an install command if a package of `extra`, needed by `feature`, is missing.
 
-    Packages are looked for but not imported, so a broken package raises its own error later, when it is imported.
+    Packages are located but not imported, so a broken package raises its own error when it is imported later.
     """
     for package in EXTRAS[extra]:
         if find_spec(package) is None:
             raise ConfigurationError(
-                f"{what} needs more than the core: pip install 'lasgd[{extra}]' ({package} is missing)"
+                f"{feature} needs more than the core: pip install 'lasgd[{extra}]' ({package} is missing)"
             )

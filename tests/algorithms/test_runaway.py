@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from lasgd.core.health import GROWTH, Health
+from lasgd.core.health import MAX_DRIFT_GROWTH, Health
 from lasgd.core.run_state import HealthIncident
 from scripted_driver import Point, Ranks, vector
 
@@ -49,7 +49,7 @@ def test_a_rank_that_runs_away_contributes_nothing_from_the_round_on_in_which_it
     before = [ranks.z(rank) for rank in (0, 2, 3)]
     recovered = []
     ranks.replicas[1].on_recovery = lambda: recovered.append(True)
-    move(ranks, 1, 1000 * GROWTH)
+    move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
     ranks.cycle()
     assert ranks.run_states[0].health_incidents == [HealthIncident(1, ranks.run_states[0].round - 3, Health.DIVERGED)]
     assert all(ranks.replicas[rank].health is Health.HEALTHY for rank in (0, 2, 3))
@@ -64,7 +64,7 @@ def test_a_rank_that_runs_away_contributes_nothing_from_the_round_on_in_which_it
 def test_it_is_judged_anew_after_that_and_the_others_go_on_together():
     ranks = started()
     for _ in range(2):
-        move(ranks, 1, 1000 * GROWTH)
+        move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
         for _ in range(6):
             cycle(ranks, [1.0] * 4)
     assert [sickness.rank for sickness in ranks.run_states[2].health_incidents] == [1, 1]
@@ -75,7 +75,7 @@ def test_it_is_judged_anew_after_that_and_the_others_go_on_together():
 
 def test_a_step_that_is_merely_large_takes_part():
     ranks = started()
-    move(ranks, 1, 0.5 * GROWTH)
+    move(ranks, 1, 0.5 * MAX_DRIFT_GROWTH)
     sum_before = ranks.sum_of_z()
     ranks.round()
     assert ranks.run_states[0].health_incidents == []
@@ -88,7 +88,7 @@ def test_where_all_ranks_steps_grow_at_once_nobody_ends_and_nobody_loses_a_step(
     """As when the learning rate is raised. Not one has a weight, so there is no mean in that round, and that is all."""
     ranks = started()
     for rank in range(4):
-        move(ranks, rank, 1000 * GROWTH + rank)
+        move(ranks, rank, 1000 * MAX_DRIFT_GROWTH + rank)
     before = [ranks.z(rank) for rank in range(4)]
     ranks.round()
     assert ranks.run_states[0].end is None
@@ -98,16 +98,16 @@ def test_where_all_ranks_steps_grow_at_once_nobody_ends_and_nobody_loses_a_step(
     ranks.boundary()
     ranks.cycle()
     ranks.boundary()
-    assert min(vector(model).min() for model in ranks.models) > 900 * GROWTH
+    assert min(vector(model).min() for model in ranks.models) > 900 * MAX_DRIFT_GROWTH
 
 
 def test_a_rank_in_the_middle_of_its_cycle_goes_on_too_where_the_others_then_run_away():
     ranks = started()
-    move(ranks, 1, 1000 * GROWTH)
+    move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
     ranks.round()
     ranks.round()
     for rank in (0, 2, 3):
-        move(ranks, rank, 1000 * GROWTH)
+        move(ranks, rank, 1000 * MAX_DRIFT_GROWTH)
     ranks.round()
     assert ranks.run_states[0].end is None
     assert not any(replica.is_recovering for replica in ranks.replicas)
@@ -116,7 +116,7 @@ def test_a_rank_in_the_middle_of_its_cycle_goes_on_too_where_the_others_then_run
     for _ in range(6):
         cycle(ranks, [1.0] * 4)
     ranks.boundary()
-    assert max((vector(a) - vector(b)).abs().max() for a in ranks.models for b in ranks.models) < 20 * GROWTH
+    assert max((vector(a) - vector(b)).abs().max() for a in ranks.models for b in ranks.models) < 20 * MAX_DRIFT_GROWTH
 
 
 def test_nan_on_all_ranks_after_that_is_still_the_end():
@@ -143,7 +143,7 @@ def test_the_last_exact_average_takes_all_ranks_that_are_finite():
         ranks.boundary()
         ranks.begin_round()
         for rank in range(4):
-            move(ranks, rank, 1000 * GROWTH + rank)
+            move(ranks, rank, 1000 * MAX_DRIFT_GROWTH + rank)
         ranks.deliver()
     ranks.end()
     assert all(torch.equal(vector(model), vector(ranks.models[0])) for model in ranks.models)
@@ -152,10 +152,10 @@ def test_the_last_exact_average_takes_all_ranks_that_are_finite():
 @pytest.mark.parametrize("n", [1, 2])
 def test_one_rank_alone_never_stops_and_one_of_two_takes_the_other_s(n):
     ranks = started(n=n)
-    move(ranks, 0, 1000 * GROWTH)
+    move(ranks, 0, 1000 * MAX_DRIFT_GROWTH)
     ranks.cycle()
     ranks.boundary()
-    assert (vector(ranks.models[0]).max() > 900 * GROWTH) == (n == 1)
+    assert (vector(ranks.models[0]).max() > 900 * MAX_DRIFT_GROWTH) == (n == 1)
     assert ranks.run_states[0].end is None
 
 
@@ -163,7 +163,7 @@ def test_without_momentum_of_the_mean_there_is_no_mean_to_measure_by():
     ranks = Ranks([Point(torch.zeros(8)) for _ in range(4)], fragments=4)
     for _ in range(6):
         cycle(ranks, [1.0] * 4)
-    move(ranks, 1, 1000 * GROWTH)
+    move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
     ranks.cycle()
     assert ranks.run_states[0].health_incidents == []
 
@@ -171,7 +171,7 @@ def test_without_momentum_of_the_mean_there_is_no_mean_to_measure_by():
 def test_a_large_fragment_is_measured_piece_by_piece(monkeypatch):
     monkeypatch.setattr("lasgd.core.latest_mean.SCRATCH", 3)
     ranks = started(fragments=2)
-    move(ranks, 1, 1000 * GROWTH)
+    move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
     ranks.round()
     assert ranks.replicas[1].health is Health.DIVERGED
 
@@ -193,7 +193,7 @@ def test_it_is_found_in_a_fragment_that_has_just_been_cut_out_of_others_too():
         run_state.fragments = 8
     for _ in range(5):
         ranks.round()
-    move(ranks, 1, 1000 * GROWTH)
+    move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
     ranks.round()
     assert len(ranks.replicas[1].fragments) == 8
     assert ranks.replicas[1].health is Health.DIVERGED
@@ -202,5 +202,5 @@ def test_it_is_found_in_a_fragment_that_has_just_been_cut_out_of_others_too():
 def test_a_rank_whose_steps_are_larger_from_now_on_sits_out_once():
     ranks = started()
     for _ in range(8):
-        cycle(ranks, [1.0, 30 * GROWTH, 1.0, 1.0])
+        cycle(ranks, [1.0, 30 * MAX_DRIFT_GROWTH, 1.0, 1.0])
     assert [sickness.rank for sickness in ranks.run_states[0].health_incidents if sickness.rank == 1] == [1]

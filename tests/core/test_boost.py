@@ -75,7 +75,7 @@ def test_tiles_cover_each_weight_matrix_once_and_nothing_else(fragments):
     covered = torch.zeros(layout.size)
     for fragment in layout.cut(fragments):
         for stack in tile_stacks(fragment, 1 << 16, 4):
-            stack.of(covered[fragment.begin : fragment.end]).add_(1)
+            stack.view(covered[fragment.begin : fragment.end]).add_(1)
     for place in layout.slots:
         assert (covered[place.begin : place.end] == (place.name in ("0.weight", "2.weight"))).all(), place.name
 

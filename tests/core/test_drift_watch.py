@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from lasgd.core.health import GROWTH, DivergenceDetector
+from lasgd.core.health import MAX_DRIFT_GROWTH, DivergenceDetector
 from lasgd.core.layout import Layout
 from scripted_driver import Point
 
@@ -19,8 +19,8 @@ def watched(drifts: list[float], steps: list[int] | None = None) -> list[bool]:
 
 
 def test_a_drift_that_grows_beyond_the_factor_is_a_runaway_and_one_below_it_is_not():
-    assert watched([9.0, 1.0, 0.99 * GROWTH]) == [False] * 3
-    assert watched([9.0, 1.0, 1.01 * GROWTH]) == [False, False, True]
+    assert watched([9.0, 1.0, 0.99 * MAX_DRIFT_GROWTH]) == [False] * 3
+    assert watched([9.0, 1.0, 1.01 * MAX_DRIFT_GROWTH]) == [False, False, True]
 
 
 def test_with_nothing_before_it_nothing_is_a_runaway():
@@ -85,21 +85,21 @@ def test_fragments_cut_anew_are_measured_by_those_they_are_cut_from(to):
     watch.remap_fragments(before, after)
     for fragment in after:
         parts = sum(old.begin < fragment.end and fragment.begin < old.end for old in before)
-        limit = GROWTH * math.sqrt(parts)
+        limit = MAX_DRIFT_GROWTH * math.sqrt(parts)
         assert not watch.has_diverged(fragment.index, 0.5 * limit, 30)
     watch = DivergenceDetector()
     for cycle in range(3):
         for fragment in before:
             watch.has_diverged(fragment.index, 1.0, 10 * cycle)
     watch.remap_fragments(before, after)
-    assert all(watch.has_diverged(fragment.index, 2.1 * GROWTH, 30) for fragment in after)
+    assert all(watch.has_diverged(fragment.index, 2.1 * MAX_DRIFT_GROWTH, 30) for fragment in after)
 
 
 def test_what_was_forgotten_is_no_measure_any_more():
     watch = DivergenceDetector()
     for cycle in range(3):
         watch.has_diverged(0, 1.0, 10 * cycle)
-    watch.forget()
+    watch.reset()
     assert not watch.has_diverged(0, 100.0, 30)
     assert not watch.has_diverged(0, 100.0, 40)
 

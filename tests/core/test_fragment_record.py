@@ -26,11 +26,11 @@ def test_a_move_is_in_the_table_or_raises_and_changes_nothing(holds, event):
     one = record(holds)
     if (holds, event) in MOVES:
         one.move(event)
-        assert one.holds is MOVES[holds, event]
+        assert one.state is MOVES[holds, event]
     else:
         with pytest.raises(ProtocolError, match=f"{event!r} cannot happen when its residual is {holds.name}"):
             one.move(event)
-        assert one.holds is holds
+        assert one.state is holds
 
 
 def test_a_correction_is_as_old_as_the_first_that_has_not_been_shown():
@@ -38,32 +38,32 @@ def test_a_correction_is_as_old_as_the_first_that_has_not_been_shown():
     for step in (3, 7):
         one.sent_step = step
         one.move("correct")
-    assert one.unseen_since_step == 3
-    one.move("show")
+    assert one.pending_since_step == 3
+    one.move("apply")
     one.sent_step = 9
     one.move("correct")
-    assert one.unseen_since_step == 9
+    assert one.pending_since_step == 9
 
 
 @pytest.mark.parametrize(
     "before, after",
     [
         ((ResidualState.EMPTY, ResidualState.EMPTY), ResidualState.EMPTY),
-        ((ResidualState.EMPTY, ResidualState.REST), ResidualState.REST),
-        ((ResidualState.REST, ResidualState.CORRECTION), ResidualState.CORRECTION),
+        ((ResidualState.EMPTY, ResidualState.REMAINDER), ResidualState.REMAINDER),
+        ((ResidualState.REMAINDER, ResidualState.CORRECTION), ResidualState.CORRECTION),
         ((ResidualState.REPLACEMENT, ResidualState.CORRECTION), ResidualState.REPLACEMENT),
     ],
 )
 def test_a_fragment_of_a_new_cut_holds_what_it_was_cut_from(before, after):
     one = record()
     one.continue_from([record(holds) for holds in before])
-    assert one.holds is after
+    assert one.state is after
 
 
 def test_a_fragment_of_a_new_cut_is_as_old_as_the_oldest_correction_within():
     old = [record(ResidualState.CORRECTION), record(ResidualState.CORRECTION), record(ResidualState.EMPTY)]
     for one, step in zip(old, (8, 5, 1), strict=True):
-        one.unseen_since_step = step
+        one.pending_since_step = step
     one = record()
     one.continue_from(old)
-    assert one.unseen_since_step == 5
+    assert one.pending_since_step == 5

@@ -89,7 +89,7 @@ def test_small_bf16_progress_of_many_rounds_is_not_lost_to_rounding():
     ranks = Ranks(models)
     for _ in range(8):  # 8 x 1/1024 is one bf16 step at 1; each alone would be rounded away
         ranks.replicas[0]._residual.add_(1 / 1024)
-        ranks.replicas[0]._records[0].holds = ResidualState.REST
+        ranks.replicas[0]._states[0].state = ResidualState.REMAINDER
         ranks.round()
         ranks.boundary()
     assert ranks.sum_of_z().item() == pytest.approx(2 + 8 / 1024, abs=1e-6)
@@ -122,7 +122,7 @@ def test_one_huge_row_is_never_cut_and_costs_fragments_instead():
             self.small, self.row = nn.Parameter(torch.zeros(4)), nn.Parameter(torch.zeros(1, 1000))
 
     fragments = Layout(Huge()).cut(10)
-    assert [f.size for f in fragments if any(p.place.name == "row" for p in f.rows)] in ([1000], [1004])
+    assert [f.size for f in fragments if any(p.slot.name == "row" for p in f.rows)] in ([1000], [1004])
     assert sum(f.size for f in fragments) == 1004
 
 

@@ -57,7 +57,7 @@ def test_momentum_that_lengthens_no_step_is_left_alone():
     assert local_hyperparameters(muon, 4, 0.8, is_decoupled=True) == {}
 
 
-def of_mean(settings: Settings) -> float:
+def outer_momentum(settings: Settings) -> float:
     return getattr(make_algorithm(settings).settings, "outer_momentum", 0.0)
 
 
@@ -81,7 +81,7 @@ def of_mean(settings: Settings) -> float:
 def test_settings_share_momentum_out_for_lasgd_alone_and_only_where_it_is_cut(given_, ranks, mean):
     settings = Settings.model_validate(given_)
     assert settings.local_momentum == pytest.approx(ranks)
-    assert of_mean(settings) == pytest.approx(mean)
+    assert outer_momentum(settings) == pytest.approx(mean)
 
 
 def test_auto_does_not_go_below_the_least_number_of_fragments_with_it():

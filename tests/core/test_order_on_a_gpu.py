@@ -39,27 +39,27 @@ MOST = 3000
 
 NEEDED = {
     ("__init__", "after_training"),
-    ("_recut", "before_reading"),
-    ("_recut", "after_residual_access"),
+    ("_repartition", "before_reading"),
+    ("_repartition", "after_residual_access"),
     ("correct", "before_reading"),
     ("correct", "after_residual_access"),
-    ("correct", "wait_copied"),
+    ("correct", "wait_side_stream"),
     ("gradient", "before_reading"),
     ("gradient", "after_training"),
     ("merge", "before_merge"),
-    ("merge", "merged"),
-    ("apply_final_average", "merged"),
+    ("merge", "after_merge"),
+    ("apply_final_average", "after_merge"),
     ("snapshot", "before_reading"),
     ("snapshot", "after_residual_access"),
     ("step", "after_training"),
-    ("to_host", "wait_copied"),
+    ("to_host", "wait_side_stream"),
     ("wait_state", "before_saving"),
 }
 """Where fences are called, and which."""
 
 NEEDED_ON_HOST = {
     ("correct", "before_reading"),
-    ("merge", "merged"),
+    ("merge", "after_merge"),
     ("snapshot", "before_reading"),
     ("step", "after_training"),
     ("wait_state", "before_saving"),
@@ -247,10 +247,10 @@ def watched(kind: type[_CudaFences]) -> type[Watched]:
         "after_residual_access",
         "before_merge",
         "after_training",
-        "merged",
+        "after_merge",
         "before_saving",
         "before_reading",
-        "wait_copied",
+        "wait_side_stream",
     )
     made = {fence: carried_out(fence) for fence in fences}
     return type(kind.__name__, (Watched, kind), made | {"side_stream": side_stream})

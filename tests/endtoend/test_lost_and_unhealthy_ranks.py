@@ -258,7 +258,7 @@ def test_a_diverged_rank_is_reported_and_the_run_finishes(models):
         assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     record = finished(models / "run")
     assert {(event.rank, event.found) for event in record.health} == {(1, "diverged")}
-    assert "rank 1 ran away from the mean at round" in ranks.output(0)
+    assert "rank 1 diverged from the mean at round" in ranks.output(0)
     assert record.final is not None
     assert record.final.top1 is not None
     assert record.final.top1 > 0.5

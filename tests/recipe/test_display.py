@@ -197,7 +197,7 @@ def test_warnings_name_unhealthy_ranks_skipped_images_and_differing_replicas():
 def test_warnings_distinguish_divergence_from_nan():
     found = run_warnings(run(health=[{"rank": 2, "round": 17, "found": "diverged"}, {"rank": 1, "round": 3}]))
     assert found == [
-        "rank 2 ran away from the mean at round 17 and was reset to the mean",
+        "rank 2 diverged from the mean at round 17 and was reset to the mean",
         "rank 1 held NaN or Inf at round 3 and was reset to the mean",
     ]
 

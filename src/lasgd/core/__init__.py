@@ -1,1 +1,1 @@
-"""One replica and all that is said about it: no I/O, no threads."""
+"""The state and arithmetic of model averaging, without I/O or threads of its own."""

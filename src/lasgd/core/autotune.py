@@ -1,4 +1,4 @@
-"""How many fragments suit the network, from how long rounds take: `fragments="auto"`."""
+"""Chooses the fragment count and the wire format from measured round times (`fragments="auto"`, `wire="auto"`)."""
 
 from __future__ import annotations
 
@@ -7,126 +7,124 @@ import statistics
 from collections import deque
 
 MAX_FRAGMENTS = 20
-"""The most fragments that `fragments="auto"` chooses."""
+"""The largest fragment count that `fragments="auto"` chooses."""
 
 
 class FragmentCountTuner:
-    """Chooses the number of fragments F from the measured duration of rounds.
+    """Chooses the number of fragments F that minimizes staleness, from the measured duration of rounds.
 
-    A round that carries one of F fragments takes t(F) = a + b/F local steps. a does not shrink with the fragment
-    (latency, and threads that wait for a core), b/F does (bandwidth). If rounds follow each other at once, an element
-    is averaged every F t(F) steps and its mean is t(F) steps late. So what a rank knows of the others is on average
+    A round that carries one of F fragments takes t(F) = a + b/F local steps, where a is due to latency and scheduling
+    and b to bandwidth. With back-to-back rounds, an element is averaged every F t(F) steps and its mean arrives t(F)
+    steps late. So the average age of a rank's information about the other ranks is
 
-        F t(F) / 2 + t(F) = a F/2 + b/2 + a + b/F          steps old, least at F = sqrt(2 b/a)
+        F t(F) / 2 + t(F) = a F/2 + b/2 + a + b/F          steps, which is minimal at F = sqrt(2 b/a)
 
-    More than D = a + b fragments gain nothing, because a mean is never shown before the next step boundary. So
-    F = min(D, sqrt(2 b/a)), rounded up. That is D if bandwidth alone limits rounds, and 1 if latency does.
+    More than D = a + b fragments gain nothing, because a mean is never applied before the next step boundary. So F =
+    min(D, sqrt(2 b/a)), rounded up. That is D if only bandwidth limits rounds, and 1 if only latency does.
 
-    The share q = a/D is learnt when F changes by much, and forgotten when D does. As long as q is not known, F = D, but
-    a vector of several fragments is cut into at most twice as many: with a high latency, too many fragments take long
-    to correct. Delays are medians of the latest rounds with the present F, so one slow round changes nothing, and a
-    link's new speed counts once half of these rounds have had it.
+    The latency fraction q = a/D is estimated after a large change of F and discarded after a large change of D. While q
+    is unknown, F = D, but a count above 1 at most doubles, because too many fragments take long to undo at high
+    latency. Durations are medians of recent rounds with the current F, so a single slow round has no effect.
     """
 
     MIN_ROUNDS = 3
     MIN_COUNT_RATIO = 1.5
-    """The factor by which F must have changed to tell latency from noise."""
-    OTHER_NETWORK = 2.5
-    """If D has changed by this factor since q was learnt, the network is considered another one."""
+    """The factor by which the fragment count must change before latency can be distinguished from noise."""
+    RESET_RATIO = 2.5
+    """The latency estimate is discarded when the transfer time of the model changes by this factor."""
 
-    def __init__(self, least: int = 1) -> None:
-        """There will be at least `least` fragments as soon as the delay is known."""
-        self.least = least
+    def __init__(self, min_fragments: int = 1) -> None:
+        """Creates a tuner that never chooses fewer than `min_fragments` fragments."""
+        self.min_fragments = min_fragments
         self.steps = 0.0
-        """Local steps that the whole vector takes on its way, D; 0: not known yet."""
-        self._parts = 0
-        self._recent: deque[float] = deque()  # rounds of the present cut, in local steps
-        self._before: tuple[int, float] | None = None  # the cut before: F and its delay
-        self._latency_share = 0.0
-        self._learnt_at = 0.0  # D when the share was learnt; 0: it was not
+        """The estimated time D to average the whole model in one round, in local steps; 0 until it is known."""
+        self._count = 0
+        self._recent: deque[float] = deque()  # round times at the current F, in local steps
+        self._previous: tuple[int, float] | None = None  # the previous F and its round time
+        self._latency_fraction = 0.0
+        self._estimated_at = 0.0  # D when q was estimated; 0 if it has not been
 
-    def fragments(self, asked: int, parts: int, round_steps: float) -> int:
-        """Takes in a round that lasted `round_steps` local steps with `parts` fragments; returns the F to ask for.
+    def fragments(self, requested: int, actual: int, round_steps: float) -> int:
+        """Records a round that took `round_steps` local steps and returns the fragment count to request next.
 
-        `asked` is the F asked for so far. `parts` may differ from it, because a new F takes effect when a cycle is
-        complete, and because long rows may allow fewer fragments.
+        The `actual` count in that round may differ from the `requested` one, because a change takes effect only between
+        cycles and because long rows may allow fewer fragments.
         """
-        if parts != self._parts:
+        if actual != self._count:
             if len(self._recent) >= self.MIN_ROUNDS:
-                self._before = (self._parts, statistics.median(self._recent))
-            self._parts = parts
-            self._recent = deque(maxlen=max(9, 2 * parts))
+                self._previous = (self._count, statistics.median(self._recent))
+            self._count = actual
+            self._recent = deque(maxlen=max(9, 2 * actual))
         self._recent.append(round_steps)
-        if len(self._recent) < max(self.MIN_ROUNDS, parts):
-            return asked
-        wanted = self._wanted(parts, statistics.median(self._recent))
-        # A band around the present number, so that noise does not recut the vector again and again.
-        if asked * 0.8 - 1 <= wanted <= asked * 1.1 + 0.2:
-            return max(self.least, asked)
-        return min(MAX_FRAGMENTS, max(self.least, math.ceil(wanted)))
+        if len(self._recent) < max(self.MIN_ROUNDS, actual):
+            return requested
+        optimum = self._optimal_count(actual, statistics.median(self._recent))
+        # Hysteresis, so that noise does not cause repeated repartitioning.
+        if requested * 0.8 - 1 <= optimum <= requested * 1.1 + 0.2:
+            return max(self.min_fragments, requested)
+        return min(MAX_FRAGMENTS, max(self.min_fragments, math.ceil(optimum)))
 
-    def _wanted(self, parts: int, delay: float) -> float:
-        before, self._before = self._before, None
-        if before is not None and _factor(before[0], parts) >= self.MIN_COUNT_RATIO:
-            self._latency_share = _latency_share(*before, parts, delay)
-            self._learnt_at = self._whole(parts, delay)
-        elif self._learnt_at and _factor(self._whole(parts, delay), self._learnt_at) >= self.OTHER_NETWORK:
-            self._latency_share = self._learnt_at = 0.0
-        whole, share = self._whole(parts, delay), self._latency_share
-        self.steps = whole
-        if not self._learnt_at and parts > 1:
-            return min(whole, 2.0 * parts)
-        return min(whole, math.sqrt(2 * (1 - share) / share)) if share else whole
+    def _optimal_count(self, actual: int, delay: float) -> float:
+        previous, self._previous = self._previous, None
+        if previous is not None and _ratio(previous[0], actual) >= self.MIN_COUNT_RATIO:
+            self._latency_fraction = _latency_fraction(*previous, actual, delay)
+            self._estimated_at = self._model_delay(actual, delay)
+        elif self._estimated_at and _ratio(self._model_delay(actual, delay), self._estimated_at) >= self.RESET_RATIO:
+            self._latency_fraction = self._estimated_at = 0.0
+        model_delay, fraction = self._model_delay(actual, delay), self._latency_fraction
+        self.steps = model_delay
+        if not self._estimated_at and actual > 1:
+            return min(model_delay, 2.0 * actual)
+        return min(model_delay, math.sqrt(2 * (1 - fraction) / fraction)) if fraction else model_delay
 
-    def _whole(self, parts: int, delay: float) -> float:
-        """D, from the delay of a round with one of `parts` fragments."""
-        return delay / (self._latency_share + (1 - self._latency_share) / parts)
-
-
-def _factor(one: float, other: float) -> float:
-    """By how much two positive numbers differ, at least 1."""
-    return max(one / other, other / one)
+    def _model_delay(self, actual: int, delay: float) -> float:
+        """Returns the time to average the whole model, given the duration of a round with one of `actual` fragments."""
+        return delay / (self._latency_fraction + (1 - self._latency_fraction) / actual)
 
 
-def _latency_share(f0: int, t0: float, f1: int, t1: float) -> float:
-    """q = a/(a+b), from the delays t0 and t1 of rounds with f0 and f1 fragments."""
+def _ratio(a: float, b: float) -> float:
+    """Returns the ratio of the larger to the smaller of two positive numbers."""
+    return max(a / b, b / a)
+
+
+def _latency_fraction(f0: int, t0: float, f1: int, t1: float) -> float:
+    """Returns the fraction of transfer time due to latency, from round times t0 and t1 at fragment counts f0 and f1."""
     b = (t0 - t1) / (1 / f0 - 1 / f1)
     a = t0 - b / f0
     return min(1.0, max(0.0, a / (a + b))) if a + b > 0 else 0.0
 
 
 LATE = 5.0
-"""Local steps that the whole vector takes on its way in fp32, from which on a coarse format is tried. Below, younger
-averages gain nothing that could be measured (docs/experiments.md), and coding them takes time."""
+"""Quantization is tried once averaging the model in fp32 takes this many local steps. Below that, lower staleness has
+no measurable benefit (docs/experiments.md), and encoding costs time."""
 
-GAIN = 0.7
-"""The largest share of the delay that may be left with a coarse format. If more is left, latency makes averages late,
-not bytes, and fp32 does as well."""
+MAX_DELAY_RATIO = 0.7
+"""Quantization is kept only if it cuts the delay to this fraction. Otherwise latency dominates, and fp32 is as good."""
 
-EARLY = 0.5
-"""Local steps below which a coarse format is given up again, because the link has become faster."""
+UNQUANTIZE_DELAY_STEPS = 0.5
+"""Quantization is turned off again when averaging the model takes fewer local steps than this."""
 
 
-LOW_PRECISION = "int8"
+AUTO_WIRE = "int8"
 
 
 class WireFormatTuner:
-    """Changes its mind rarely: a format is tried once for a network, and kept if it helps."""
+    """Switches between fp32 and int8: tries quantization once on a slow network and keeps it if it helps."""
 
     def __init__(self) -> None:
         self.wire = "fp32"
-        self._in_fp32 = 0.0  # the delay that made it try a coarse format
-        self._useless_at = 0.0  # the delay at which a coarse format did not help; 0: not known
+        self._fp32_delay = 0.0  # the delay that triggered quantization
+        self._rejected_delay = 0.0  # the fp32 delay at which quantization did not help; 0 if there is none
 
     def take(self, delay: float) -> bool:
-        """Takes in how many local steps the whole vector is on its way at present. Returns whether to change format."""
-        before = self.wire
-        if before == "fp32":
-            is_new = not self._useless_at or delay > 2 * self._useless_at
+        """Records how many local steps it takes to average the model, and returns whether the wire format changed."""
+        previous = self.wire
+        if previous == "fp32":
+            is_new = not self._rejected_delay or delay > 2 * self._rejected_delay
             if delay >= LATE and is_new:
-                self.wire, self._in_fp32 = LOW_PRECISION, delay
-        elif delay > GAIN * self._in_fp32:
-            self.wire, self._useless_at = "fp32", self._in_fp32
-        elif delay < EARLY:
-            self.wire, self._useless_at = "fp32", 0.0
-        return self.wire != before
+                self.wire, self._fp32_delay = AUTO_WIRE, delay
+        elif delay > MAX_DELAY_RATIO * self._fp32_delay:
+            self.wire, self._rejected_delay = "fp32", self._fp32_delay
+        elif delay < UNQUANTIZE_DELAY_STEPS:
+            self.wire, self._rejected_delay = "fp32", 0.0
+        return self.wire != previous

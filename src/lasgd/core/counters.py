@@ -1,4 +1,4 @@
-"""What a rank counts about itself. Its training thread writes the counts, its communicator sends them."""
+"""Per-rank counters and step timing. The training thread updates them, and the communicator sends them to all ranks."""
 
 from __future__ import annotations
 
@@ -8,26 +8,26 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 RECENT_STEPS = 9
-"""Number of latest local steps whose median says how long a local step takes."""
+"""The step time is the median over this many recent local steps."""
 
 RECENT_MERGES = 10
-"""Over about so many of the latest merges the recent staleness is averaged."""
+"""The approximate window, in merges, of the moving average of staleness."""
 
 
 @dataclass(slots=True)
 class Staleness:
-    """Local steps between a snapshot and the merge of its correction, over all merges so far."""
+    """Statistics of staleness: the number of local steps between taking a snapshot and applying its correction."""
 
     merges: int = 0
     total_steps: int = 0
     max_steps: int = 0
     recent_steps: float = 0.0
-    """Moving average over the latest merges."""
+    """The moving average of staleness over recent merges, in local steps."""
     histogram: dict[int, int] = field(default_factory=dict)
-    """Number of merges by their staleness."""
+    """Maps each staleness, in local steps, to the number of merges that had it."""
 
     def add(self, steps: int) -> None:
-        """Counts one merge of one fragment."""
+        """Records that a correction was applied `steps` local steps after its snapshot."""
         self.histogram[steps] = self.histogram.get(steps, 0) + 1
         self.recent_steps += (steps - self.recent_steps) / min(self.merges + 1, RECENT_MERGES)
         self.merges += 1
@@ -36,13 +36,13 @@ class Staleness:
 
     @property
     def mean_steps(self) -> float:
-        """Average staleness; 0 before the first merge."""
+        """The average staleness in local steps, or 0 before the first merge."""
         return self.total_steps / self.merges if self.merges else 0.0
 
 
 @dataclass(slots=True)
 class RankCounters:
-    """One rank's counters. They are plain numbers, so another thread reads either the old or the new value."""
+    """One rank's progress counters and status flags. They are plain values that any thread may read without a lock."""
 
     batch_size: int
     rank: int = 0
@@ -52,34 +52,33 @@ class RankCounters:
     """Seconds for which the training thread has waited for the network, a lock or another rank."""
     staleness: Staleness = field(default_factory=Staleness)
     exchanges: int = 0
-    """How often the replica has been mixed with others through messages. If that happens in the background, the
-    exchanger's thread writes this count instead of the training thread."""
+    """The number of point-to-point averaging exchanges. Written by the thread that performs them."""
     loss: float = math.nan
-    """Mean of the losses that this rank has logged lately; NaN before the first one."""
+    """The mean of the losses that this rank logged recently, or NaN before the first one."""
     has_left: bool = False
-    """The rank takes no more local steps; its replica still takes part in rounds."""
+    """True once the rank's training loop has ended. Its replica still participates in rounds."""
     wants_stop: bool = False
-    """The rank asks all ranks to end early (Ctrl-C)."""
+    """True if this rank requests that all ranks stop early, for example after Ctrl-C."""
     wants_change: bool = False
-    """The rank knows of somebody who wants to come or go."""
+    """True if this rank requests a membership change because some rank is waiting to join or leave."""
     is_leaving: bool = False
-    """The rank will go soon, without the others."""
+    """True if this rank is about to leave the run while the others continue."""
     saved_checkpoint: int = 0
     """Number of the newest checkpoint that this rank has on disk, free of NaN and Inf."""
 
     first_batch: int = 0
-    """A number that stands for the batch that this rank has begun with; 0: not known."""
+    """A hash of this rank's first batch, used to detect duplicate data; 0 if unknown."""
     checksum: int = 0
-    """A number that stands for the bytes of the latest average, as this rank has received them; 0: none."""
+    """The checksum of the latest average that this rank received; 0 if there is none."""
 
     started_s: float | None = None
-    """time.monotonic() of the start; None before it."""
+    """The time.monotonic() at which training started, or None before that."""
     earlier_s: float = 0.0
-    """Seconds that a resumed run had taken up to its checkpoint."""
+    """The seconds of training before the checkpoint that this run resumed from."""
     boundary_s: float = 0.0
     """time.monotonic() of the latest step boundary, or of the start."""
     recent_s: array[float] = field(default_factory=lambda: array("d", [0.0] * RECENT_STEPS), repr=False)
-    """Seconds from boundary to boundary of the latest local steps, in no order; 0 for steps not taken yet."""
+    """A ring buffer of the durations of recent local steps, in seconds; 0 for steps not yet taken."""
 
     def count_step(self, now_s: float) -> None:
         """Counts a local step that ends at `now_s`."""
@@ -90,14 +89,14 @@ class RankCounters:
 
     @property
     def step_s(self) -> float:
-        """Seconds of a local step: the lower median of the latest ones; 0 before the first."""
+        """The median duration of recent local steps in seconds, or 0 before the first step."""
         ordered = sorted(self.recent_s)
         if not ordered[0]:
             ordered = [seconds for seconds in ordered if seconds] or [0.0]
         return ordered[(len(ordered) - 1) // 2]
 
     def start_clock(self, now_s: float) -> None:
-        """Says that the next local step begins at `now_s`."""
+        """Sets the start time of the next local step to `now_s`."""
         self.boundary_s = now_s
         if self.started_s is None:
             self.started_s = now_s
@@ -108,36 +107,36 @@ class RankCounters:
         return self.earlier_s + (0.0 if self.started_s is None else self.boundary_s - self.started_s)
 
     def resume(self, local_steps: int, samples: int, checkpoint: int, elapsed_s: float = 0.0) -> None:
-        """Continues with the counts of a checkpoint."""
+        """Restores the counters from a checkpoint."""
         self.local_steps, self.samples, self.saved_checkpoint = local_steps, samples, checkpoint
         self.earlier_s = elapsed_s
 
 
 IntervalCallback = Callable[[str, float, float], None]
-"""Called with (kind, begin_s, end_s) of an interval, on the driver's clock."""
+"""A callback that receives (kind, begin_s, end_s) of each timeline interval, in real or simulated time."""
 
 
 class StepTimer:
-    """Divides the time of one training thread into intervals. For that thread alone."""
+    """Splits the training thread's time into "compute", "wait" and "update" intervals, and totals the waiting time."""
 
     __slots__ = ("_record", "_since_s", "counters", "has_gradient")
 
     def __init__(self, counters: RankCounters, record: IntervalCallback | None):
         self.counters = counters
         self.has_gradient = False
-        """The gradient of the present local step is complete, but not its update."""
+        """True between the end of the backward pass and the end of the optimizer step."""
         self._record = record
-        self._since_s: float | None = None  # the end of the latest wait within the present step
+        self._since_s: float | None = None  # the end of the latest wait within the current step
 
     def record_wait(self, begin_s: float, end_s: float, before: str | None = None, *, drops_step: bool = False) -> None:
-        """Counts the time from `begin_s` to `end_s` as waiting.
+        """Records the time from `begin_s` to `end_s` as waiting. A wait between two steps belongs to neither.
 
-        `before` names the interval before it, if not as in the picture above. `drops_step` says that the present local
-        step will not be finished.
+        `before` overrides the kind of the preceding interval, which is "compute" before a step's first wait and
+        "update" after it. `drops_step` means that the current local step will not be completed.
         """
         self.counters.waited_s += end_s - begin_s
         if self.has_gradient:
-            self._note_until(begin_s, before)
+            self._record_until(begin_s, before)
             self._since_s = end_s
         if self._record is not None:
             self._record("wait", begin_s, end_s)
@@ -147,11 +146,11 @@ class StepTimer:
 
     def step_done(self, now_s: float) -> None:
         """Counts a local step that ends at `now_s`."""
-        self._note_until(now_s)
+        self._record_until(now_s)
         self.has_gradient, self._since_s = False, None
         self.counters.count_step(now_s)
 
-    def _note_until(self, now_s: float, kind: str | None = None) -> None:
+    def _record_until(self, now_s: float, kind: str | None = None) -> None:
         if self._record is None:
             return
         if self._since_s is None:

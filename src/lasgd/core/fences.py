@@ -1,10 +1,10 @@
-"""Fences keep the training thread's and the communicator's work on a GPU in order.
+"""Synchronization between the CUDA streams of the training thread and the communicator thread.
 
-On a CPU, program order and the replica's lock are enough, so every fence is empty. On a GPU both threads only enqueue
-work. The communicator's work runs on a side stream, and events, never a device-wide synchronise, order the two streams.
+On a CPU, program order and the replica's lock are sufficient, so every fence is a no-op. On a GPU both threads only
+enqueue work. The communicator uses a side stream, and events order the two streams without a device-wide synchronize.
 
-The residual and the latest mean of a model on a GPU may also lie in the host's memory. There the communicator's work is
-done at once, but the training thread's copies to and from that memory are still only enqueued.
+If the residual and the latest mean are offloaded to host memory, the communicator's arithmetic is synchronous, but the
+training thread's copies to and from that memory are still asynchronous.
 """
 
 from __future__ import annotations
@@ -17,54 +17,54 @@ from torch import Tensor
 
 
 class StreamFences:
-    """The fences of a model in CPU memory, where there is nothing to order."""
+    """Synchronization points between the training stream and the communicator's stream. No-ops for a CPU model."""
 
     is_on_host = True
-    """The residual and the latest mean lie in CPU memory."""
-    is_apart = False
-    """The model lies in another memory than these."""
+    """True if the residual and the latest mean are in CPU memory."""
+    is_offloaded = False
+    """True if the residual and the latest mean are in CPU memory while the model is on a GPU."""
 
     def side_stream(self) -> contextlib.AbstractContextManager[None]:
-        """Returns the context in which the communicator's tensor operations run."""
+        """Returns a context manager that runs tensor operations on the communicator's CUDA stream."""
         return contextlib.nullcontext()
 
     def after_residual_access(self) -> None:
-        """The communicator, under the lock, marks that it has read or changed the residual."""
+        """Records an event after the communicator has read or written the residual. Call it under the lock."""
 
     def before_merge(self) -> None:
-        """The training thread, under the lock, orders the merge after the latest of those marks."""
+        """Makes the training stream wait for the communicator's last access to the residual. Call it under the lock."""
 
     def after_training(self) -> None:
-        """The training thread marks what it has asked for until now: a gradient, a local step, a merge."""
+        """Records an event on the training stream after a backward pass or an optimizer step."""
 
-    def merged(self) -> None:
-        """The training thread, under the lock, marks that it has asked for a merge, which uses the residual."""
+    def after_merge(self) -> None:
+        """Records an event on the training stream after it has applied the residual. Call it under the lock."""
 
     def before_saving(self) -> None:
-        """The training thread, under the lock, orders its next reading of the residual after all that changes it."""
+        """Orders a checkpoint's read of the residual after all enqueued writes to it. Call it under the lock."""
 
     def before_reading(self) -> None:
-        """The communicator orders its next operations after the latest of those marks."""
+        """Makes the communicator's stream wait for the last event recorded on the training stream."""
 
     def host_buffer(self, size: int, dtype: torch.dtype) -> Tensor:
-        """Returns an uninitialised flat CPU tensor that copies to and from the device fast."""
+        """Returns an uninitialized flat CPU tensor, in pinned memory if the model is on a GPU."""
         return torch.empty(size, dtype=dtype)
 
-    def wait_copied(self) -> None:
-        """The communicator waits until all copies that it has asked for are done. They do not depend on other ranks."""
+    def wait_side_stream(self) -> None:
+        """Blocks until all work on the communicator's stream is complete. That work never depends on other ranks."""
 
 
 class _CudaFences(StreamFences):
-    """The fences of a model on one CUDA device."""
+    """Orders the training and communicator streams with CUDA events, for a model and residual on one GPU."""
 
     is_on_host = False
 
     def __init__(self, device: torch.device):
         self.device = device
         self._stream = torch.cuda.Stream(device)
-        self._used_residual = torch.cuda.Event()
-        self._trained = torch.cuda.Event()
-        self._copied = torch.cuda.Event(blocking=True)  # blocking: the waiting communicator leaves its core to others
+        self._residual_event = torch.cuda.Event()
+        self._training_event = torch.cuda.Event()
+        self._side_event = torch.cuda.Event(blocking=True)  # sleeps instead of spinning on a CPU core
         self._stream.wait_stream(torch.cuda.current_stream(device))
 
     @contextlib.contextmanager
@@ -73,66 +73,66 @@ class _CudaFences(StreamFences):
             yield
 
     def after_residual_access(self) -> None:
-        self._used_residual.record(self._stream)
+        self._residual_event.record(self._stream)
 
     def before_merge(self) -> None:
-        torch.cuda.current_stream(self.device).wait_event(self._used_residual)
+        torch.cuda.current_stream(self.device).wait_event(self._residual_event)
 
     def after_training(self) -> None:
-        self._trained.record(torch.cuda.current_stream(self.device))
+        self._training_event.record(torch.cuda.current_stream(self.device))
 
-    def merged(self) -> None:
-        self._trained.record(torch.cuda.current_stream(self.device))
+    def after_merge(self) -> None:
+        self._training_event.record(torch.cuda.current_stream(self.device))
 
     def before_saving(self) -> None:
-        torch.cuda.current_stream(self.device).wait_event(self._used_residual)
+        torch.cuda.current_stream(self.device).wait_event(self._residual_event)
 
     def before_reading(self) -> None:
-        self._stream.wait_event(self._trained)
+        self._stream.wait_event(self._training_event)
 
     def host_buffer(self, size: int, dtype: torch.dtype) -> Tensor:
         return torch.empty(size, dtype=dtype, pin_memory=True)
 
-    def wait_copied(self) -> None:
-        self._copied.record(self._stream)
-        self._copied.synchronize()
+    def wait_side_stream(self) -> None:
+        self._side_event.record(self._stream)
+        self._side_event.synchronize()
 
 
 class _OffloadFences(_CudaFences):
-    """The fences of a model on a CUDA device whose residual and latest mean lie in the host's memory."""
+    """Stream synchronization for a GPU model whose residual and latest mean are offloaded to host memory."""
 
-    is_on_host = is_apart = True
+    is_on_host = is_offloaded = True
 
     def __init__(self, device: torch.device):
         super().__init__(device)
-        self._merged = torch.cuda.Event(blocking=True)
+        self._merge_event = torch.cuda.Event(blocking=True)
 
     @contextlib.contextmanager
     def side_stream(self) -> Iterator[None]:
         with super().side_stream():
-            self._merged.synchronize()  # before the lock is taken, so that it is held for a short time only
+            self._merge_event.synchronize()  # wait before taking the lock, so that the lock is held only briefly
             yield
 
     def after_residual_access(self) -> None:
-        """Does nothing, because the communicator's work is complete."""
+        """Records no event, because the communicator accesses a residual in host memory synchronously."""
 
     def before_merge(self) -> None:
-        """Does nothing, for the same reason."""
+        """Waits for no event, because the communicator's writes to host memory are already complete."""
 
-    def merged(self) -> None:
-        super().merged()
-        self._merged.record(torch.cuda.current_stream(self.device))
+    def after_merge(self) -> None:
+        super().after_merge()
+        self._merge_event.record(torch.cuda.current_stream(self.device))
 
     def before_saving(self) -> None:
-        self._merged.synchronize()
+        self._merge_event.synchronize()
 
     def before_reading(self) -> None:
         super().before_reading()
-        self._merged.synchronize()
+        self._merge_event.synchronize()
 
 
 def create_fences(device: torch.device, averages_on_host: bool = False) -> StreamFences:
-    """Returns new fences for models on `device`; see `Replica` for `averages_on_host`."""
+    """Returns the stream fences for a model on `device`. `averages_on_host` means that its residual is offloaded."""
     if device.type != "cuda":
         return StreamFences()
     return _OffloadFences(device) if averages_on_host else _CudaFences(device)

@@ -1,12 +1,12 @@
-"""What a replica remembers of one fragment: where its elements lie, and what the residual r holds for them.
+"""The state machine and the arithmetic of one fragment's residual.
 
-              correct                 show
-    empty ──────────────> correction ──────> empty, or `rest` where the parameters are too coarse to show all of r
-    rest  ──────────────> correction
-    any   ─replace──────> replacement ─show─> empty
+                 correct                 apply
+    empty     ────────────> correction ─────────> empty, or remainder if low-precision parameters cannot absorb all of r
+    remainder ────────────> correction
+    any       ──replace───> replacement ─apply──> empty
 
-x are the rank's parameters, z is what the rank contributes to a mean. The communicator corrects and replaces, the
-training thread shows, and each holds the replica's lock while it does.
+x is the rank's parameters, r the residual, z the value that the rank contributes to a mean, s a snapshot of z, and m
+the mean. The communicator thread corrects and replaces, and the training thread applies, each under the replica's lock.
 """
 
 from __future__ import annotations
@@ -15,69 +15,128 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-from lasgd.core.fragment_views import FragmentViews
+import torch
+from torch import Tensor
+
+from lasgd.core.fragment_views import FragmentViews, SavedWeights
 from lasgd.errors import ProtocolError
 
 
 class ResidualState(Enum):
-    """What r holds in a fragment."""
+    """How to interpret a fragment's residual r, relative to the parameters x and the rank's contribution z."""
 
     EMPTY = "r counts as 0, whatever its memory contains"
-    CORRECTION = "z = x + r, and x does not show the latest correction yet"
-    REST = "z = x + r, and x shows as much of r as its precision allows"
+    CORRECTION = "z = x + r, and the latest correction has not been applied to x yet"
+    REMAINDER = "z = x + r, and r is the rounding error that the precision of x cannot hold"
     REPLACEMENT = "z = r, and x will become r"
 
 
 MOVES: dict[tuple[ResidualState, str], ResidualState] = {
     (ResidualState.EMPTY, "correct"): ResidualState.CORRECTION,
     (ResidualState.CORRECTION, "correct"): ResidualState.CORRECTION,
-    (ResidualState.REST, "correct"): ResidualState.CORRECTION,
+    (ResidualState.REMAINDER, "correct"): ResidualState.CORRECTION,
     (ResidualState.REPLACEMENT, "correct"): ResidualState.REPLACEMENT,
-    **{(holds, "replace"): ResidualState.REPLACEMENT for holds in ResidualState},
-    (ResidualState.CORRECTION, "show"): ResidualState.EMPTY,
-    (ResidualState.CORRECTION, "show in part"): ResidualState.REST,
-    (ResidualState.REPLACEMENT, "show"): ResidualState.EMPTY,
-    (ResidualState.EMPTY, "load"): ResidualState.REST,
-    (ResidualState.REST, "load"): ResidualState.REST,
+    **{(state, "replace"): ResidualState.REPLACEMENT for state in ResidualState},
+    (ResidualState.CORRECTION, "apply"): ResidualState.EMPTY,
+    (ResidualState.CORRECTION, "apply partially"): ResidualState.REMAINDER,
+    (ResidualState.REPLACEMENT, "apply"): ResidualState.EMPTY,
+    (ResidualState.EMPTY, "load"): ResidualState.REMAINDER,
+    (ResidualState.REMAINDER, "load"): ResidualState.REMAINDER,
 }
-"""Every legal move. Any other raises ProtocolError."""
+"""The legal transitions of a residual: (state, event) -> next state."""
 
-_UNSEEN = (ResidualState.CORRECTION, ResidualState.REPLACEMENT)
+_PENDING = (ResidualState.CORRECTION, ResidualState.REPLACEMENT)
 
 
 @dataclass(slots=True)
 class FragmentState:
-    """One fragment of one replica."""
+    """One fragment of a replica: the state of its residual and the operations that read or update it."""
 
-    window: FragmentViews
-    holds: ResidualState = ResidualState.EMPTY
+    views: FragmentViews
+    state: ResidualState = ResidualState.EMPTY
     sent_step: int = 0
-    """Local steps when the latest snapshot was taken."""
-    unseen_since_step: int = 0
-    """Local steps at the snapshot of the oldest correction that x does not show yet."""
+    """The local step count when the latest snapshot was taken."""
+    pending_since_step: int = 0
+    """The local step count at the snapshot of the oldest correction that has not been applied yet."""
     awaits_mean: bool = False
-    """The rank sits out, and has not taken the others' mean of this fragment yet."""
+    """True while the rank is recovering and has not yet received the other ranks' mean of this fragment."""
 
     @property
-    def is_unseen(self) -> bool:
-        """The residual holds something that the next step boundary can show."""
-        return self.holds in _UNSEEN
+    def is_pending(self) -> bool:
+        """True if the residual holds an update that the next step boundary can apply to the model."""
+        return self.state in _PENDING
 
     def move(self, event: str) -> None:
-        """Makes a legal move. Raises ProtocolError for any other, and changes nothing then."""
-        after = MOVES.get((self.holds, event))
-        if after is None:
-            where = self.window.fragment.index
-            raise ProtocolError(f"fragment {where}: {event!r} cannot happen when its residual is {self.holds.name}")
-        if after in _UNSEEN and not self.is_unseen:
-            self.unseen_since_step = self.sent_step
-        self.holds = after
+        """Makes the state transition for `event`. An illegal one raises ProtocolError and leaves the state
+        unchanged."""
+        next_state = MOVES.get((self.state, event))
+        if next_state is None:
+            index = self.views.fragment.index
+            raise ProtocolError(f"fragment {index}: {event!r} cannot happen when its residual is {self.state.name}")
+        if next_state in _PENDING and not self.is_pending:
+            self.pending_since_step = self.sent_step
+        self.state = next_state
 
-    def continue_from(self, before: Sequence[FragmentState]) -> None:
-        """Takes over the state of the fragments that covered these elements before the vector was cut anew."""
-        found = {record.holds for record in before}
-        # If only some fragments hold a replacement, the rank is sitting out, and takes the others' mean of every new
-        # fragment anyway. An empty one may be joined with others, because its r has been set to 0.
-        order = (ResidualState.REPLACEMENT, ResidualState.CORRECTION, ResidualState.REST, ResidualState.EMPTY)
-        self.holds = next(holds for holds in order if holds in found)
-        self.unseen_since_step = min((record.unseen_since_step for record in before if record.is_unseen), default=0)
+    def read_sum(self, saved: SavedWeights) -> None:
+        """Writes parameters plus a non-empty residual into the send buffer. Buffers get the newer of the two."""
+        views = self.views
+        if self.state is ResidualState.REPLACEMENT:
+            views.sent.copy_(views.residual)
+            return
+        views.read_model(views.parameter_groups, saved)
+        views.sent_parameters.add_(views.residual_parameters)
+        if self.state is ResidualState.CORRECTION:
+            views.sent_buffers.copy_(views.residual_buffers)
+        else:
+            views.read_model(views.buffer_groups, saved)
+
+    def add_correction(self, mean: Tensor) -> None:
+        """Adds the difference between `mean` and the snapshot to the residual: r <- r + (m - s). Buffers get m."""
+        views = self.views
+        parameter_mean = mean[: views.parameter_end] if views.buffer_groups else mean
+        if self.state is ResidualState.EMPTY:
+            torch.sub(parameter_mean, views.sent_parameters, out=views.residual_parameters)
+        else:
+            views.residual_parameters.add_(parameter_mean).sub_(views.sent_parameters)
+        if views.buffer_groups:
+            views.residual_buffers.copy_(mean[views.parameter_end :])
+        self.move("correct")
+
+    def replace(self, mean: Tensor) -> None:
+        """Stores `mean` in the residual, to overwrite the model's values when it is applied."""
+        self.views.residual.copy_(mean)
+        self.move("replace")
+        self.awaits_mean = False
+
+    def catch_up(self, mean: Tensor, previous_mean: Tensor, fraction: float, saved: SavedWeights) -> None:
+        """Moves a returning rank to the current `mean`, plus a `fraction` of its progress since `previous_mean`.
+
+        z <- m + fraction (z - m'). Outer momentum beta amplifies every change of the mean by 1 / (1 - beta), so a
+        fraction of 1 - beta makes the progress made while disconnected count exactly once (docs/experiments.md).
+        """
+        views = self.views
+        if self.state is ResidualState.EMPTY:
+            views.residual_parameters.zero_()
+        views.read_model(views.parameter_groups, saved)
+        views.sent_parameters.add_(views.residual_parameters)  # s = z; may be torn, as in a snapshot
+        views.residual_parameters.add_(mean[: views.parameter_end]).sub_(previous_mean, alpha=fraction)
+        views.residual_parameters.sub_(views.sent_parameters, alpha=1.0 - fraction)
+        views.residual_buffers.copy_(mean[views.parameter_end :])
+        self.move("correct")
+        self.awaits_mean = False
+
+    @torch.no_grad()
+    def apply(self) -> None:
+        """Applies the pending correction or replacement to the model, in place."""
+        replace = self.state is ResidualState.REPLACEMENT
+        self.views.write_model(replace=replace)
+        self.move("apply partially" if self.views.has_low_precision and not replace else "apply")
+
+    def continue_from(self, previous: Sequence[FragmentState]) -> None:
+        """Inherits the state of the fragments that covered these elements before the model was repartitioned."""
+        states = {old.state for old in previous}
+        # If only some fragments hold a replacement, the rank is recovering and will receive the mean of every new
+        # fragment anyway. An empty fragment can be combined with others because its r has been zeroed.
+        order = (ResidualState.REPLACEMENT, ResidualState.CORRECTION, ResidualState.REMAINDER, ResidualState.EMPTY)
+        self.state = next(state for state in order if state in states)
+        self.pending_since_step = min((old.pending_since_step for old in previous if old.is_pending), default=0)

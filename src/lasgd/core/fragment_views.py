@@ -1,89 +1,108 @@
-"""Views of one fragment in the model, in the residual and in the buffer of a round."""
+"""Tensor views of one fragment in the model, the residual and the send buffer, and the copies between them."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from lasgd.core.layout import Fragment, Section, TensorSlot
+from lasgd.core.layout import Fragment, RowRange, Section, TensorSlot
 from lasgd.errors import ConfigurationError, counted
+
+SavedWeights = Mapping[TensorSlot, Tensor]
+"""Copies of the training weights to read while the model temporarily holds other weights; empty otherwise."""
+
+
+class ForeachGroup(NamedTuple):
+    """Model tensors that one `torch._foreach_*` call handles together, with matching views of the flat buffers."""
+
+    section: Section
+    rows: list[RowRange]
+    sent: list[Tensor]
+    residual: list[Tensor]
+    device_residual: list[Tensor]  # the same memory as `residual`, unless that is offloaded to the host
+
+    def tensors(self, saved: SavedWeights | None = None) -> list[Tensor]:
+        """Returns views of the model's tensors in this group, or of their `saved` copies if there are any."""
+        return [rows.view(saved[rows.slot] if saved else rows.slot.tensor()) for rows in self.rows]
 
 
 class FragmentViews:
-    """One fragment's views, sorted by section of the vector. Owns no memory."""
+    """Precomputed views of one fragment in the model, the residual and the send buffer. Owns no memory."""
 
-    def __init__(self, fragment: Fragment, residual: Tensor, buffer: Tensor, shown: Tensor | None = None):
-        """`shown` is there where `residual` lies in another memory than the model; see `bring`."""
+    def __init__(self, fragment: Fragment, residual: Tensor, send_buffer: Tensor, device_buffer: Tensor | None = None):
+        """Builds the views. A `residual` offloaded to the host reaches the model through `device_buffer`."""
         self.fragment = fragment
         self.residual = residual[fragment.begin : fragment.end]
-        self.sent = buffer[: fragment.size]
-        self.rows = {s: [p for p in fragment.rows if p.place.section is s] for s in Section}
-        self.parameter_end = sum(p.end - p.begin for s in (Section.EXACT, Section.LOW_PRECISION) for p in self.rows[s])
-        self.exact_end = sum(p.end - p.begin for p in self.rows[Section.EXACT])
-        self.has_buffers = self.parameter_end < fragment.size
-        self.residual_parameters, self.residual_buffers = self._split(self.residual)
-        self.sent_parameters, self.sent_buffers = self._split(self.sent)
-        self.residual_views = {s: self._views(residual, 0, s) for s in Section}
-        self.sent_views = {s: self._views(buffer, fragment.begin, s) for s in Section}
-        self._is_apart = shown is not None
-        self.shown = self.residual if shown is None else shown[: fragment.size]
-        """The residual on the model's device, after `bring`."""
-        self.shown_views = (
-            self.residual_views if shown is None else {s: self._views(shown, fragment.begin, s) for s in Section}
-        )
+        self.sent = send_buffer[: fragment.size]
+        self._device_residual = self.residual if device_buffer is None else device_buffer[: fragment.size]
+        sizes = {s: sum(rows.end - rows.begin for rows in fragment.rows if rows.slot.section is s) for s in Section}
+        self._exact_end = sizes[Section.EXACT]
+        self.parameter_end = end = fragment.size - sizes[Section.BUFFER]
+        self.has_low_precision = self._exact_end < end
+        self.residual_parameters, self.residual_buffers = self.residual[:end], self.residual[end:]
+        self.sent_parameters, self.sent_buffers = self.sent[:end], self.sent[end:]
 
-    def _views(self, flat: Tensor, shift: int, section: Section) -> list[Tensor]:
-        return [flat[p.begin - shift : p.end - shift].view(p.live().shape) for p in self.rows[section]]
+        grouped: dict[object, list[RowRange]] = {}
+        for rows in fragment.rows:
+            grouped.setdefault(rows.slot.section, []).append(rows)
+        self.groups = [self._create_group(rows) for rows in grouped.values()]
+        self.parameter_groups = [group for group in self.groups if group.section is not Section.BUFFER]
+        self.buffer_groups = [group for group in self.groups if group.section is Section.BUFFER]
 
-    def _split(self, values: Tensor) -> tuple[Tensor, Tensor]:
-        return values[: self.parameter_end], values[self.parameter_end :]
+    def _create_group(self, ranges: list[RowRange]) -> ForeachGroup:
+        def views(flat: Tensor) -> list[Tensor]:
+            offset = self.fragment.begin
+            return [flat[rows.begin - offset : rows.end - offset].view(rows.live().shape) for rows in ranges]
 
-    def bring(self) -> None:
-        """Copies the residual into `shown`, where that is another memory. The host does not wait for the copy."""
-        if self._is_apart:
-            self.shown.copy_(self.residual, non_blocking=True)
+        residual = views(self.residual)
+        on_device = residual if self._device_residual is self.residual else views(self._device_residual)
+        return ForeachGroup(ranges[0].slot.section, ranges, views(self.sent), residual, on_device)
 
-    def take_back(self) -> None:
-        """Copies `shown` back into the residual."""
-        if self._is_apart:
-            self.residual.copy_(self.shown, non_blocking=True)
+    def read_model(self, groups: Sequence[ForeachGroup], saved: SavedWeights, *, into_residual: bool = False) -> None:
+        """Copies the model's tensors in `groups`, or their `saved` copies, into the send buffer or the residual."""
+        for group in groups:
+            try:
+                torch._foreach_copy_(group.residual if into_residual else group.sent, group.tensors(saved))
+            except RuntimeError:
+                _check_shapes(group)
+                raise
 
-    def live(self, section: Section) -> list[Tensor]:
-        """Returns views of the model's own tensors."""
-        return [rows.live() for rows in self.rows[section]]
+    def write_model(self, *, replace: bool) -> None:
+        """Adds the residual r to the parameters x in place, or overwrites them with it. Buffers are always overwritten.
 
-    def copy_parts(
-        self, into: dict[Section, list[Tensor]], sections=tuple(Section), *, own: Mapping[TensorSlot, Tensor]
-    ):
-        """Copies the model's tensors, or `own` ones where they stand for these, into views of buffer or residual."""
-        try:
-            for section in sections:
-                if self.rows[section]:
-                    tensors = [rows.of(own[rows.place]) for rows in self.rows[section]] if own else self.live(section)
-                    torch._foreach_copy_(into[section], tensors)
-        except RuntimeError:
-            self._check_shapes()
-            raise
+        Low-precision parameters leave their rounding error in r:  x <- round(x + r) ; r <- (x + r) - round(x + r).
+        In a fragment without such parameters, r is not zeroed: the caller marks it as empty.
+        """
+        is_offloaded = self._device_residual is not self.residual
+        if is_offloaded:
+            self._device_residual.copy_(self.residual, non_blocking=True)
+        for group in self.groups:
+            tensors, residuals = group.tensors(), group.device_residual
+            if replace or group.section is Section.BUFFER:
+                torch._foreach_copy_(tensors, residuals)
+            elif group.section is Section.EXACT:
+                torch._foreach_add_(tensors, residuals)
+            else:
+                torch._foreach_add_(residuals, tensors)
+                torch._foreach_copy_(tensors, residuals)
+                torch._foreach_sub_(residuals, tensors)
+        if self.has_low_precision and not replace:
+            self._device_residual[: self._exact_end].zero_()
+            if is_offloaded:
+                self.residual.copy_(self._device_residual, non_blocking=True)
 
-    def _check_shapes(self) -> None:
-        """Raises ConfigurationError if a tensor's shape is not the one for which the vector has room."""
-        for section, all_rows in self.rows.items():
-            for rows, view in zip(all_rows, self.sent_views[section], strict=True):
-                place, shape = rows.place, tuple(rows.place.tensor().shape)
-                size = place.end - place.begin
-                if math.prod(shape) != size or shape[1:] != view.shape[1:]:
-                    raise ConfigurationError(
-                        f"{place.name!r} has changed its shape since lasgd.attach was called, from "
-                        f"{counted(size, 'element')} to {shape}, and cannot be averaged any more. Some layers, such as "
-                        "those of quantization-aware training, settle their shapes in the first forward pass: run one "
-                        "before attach"
-                    )
 
-    def show_parts(self, out_of: dict[Section, list[Tensor]], sections=tuple(Section)) -> None:
-        """Copies views of `shown` or of the residual into the model's tensors, in place."""
-        for section in sections:
-            if self.rows[section]:
-                torch._foreach_copy_(self.live(section), out_of[section])
+def _check_shapes(group: ForeachGroup) -> None:
+    """Raises ConfigurationError if a model tensor no longer has the shape that it had at `attach`."""
+    for rows, view in zip(group.rows, group.sent, strict=True):
+        size, shape = rows.slot.end - rows.slot.begin, tuple(rows.slot.tensor().shape)
+        if math.prod(shape) != size or shape[1:] != view.shape[1:]:
+            raise ConfigurationError(
+                f"{rows.slot.name!r} has changed its shape since lasgd.attach was called, from "
+                f"{counted(size, 'element')} to {shape}, and cannot be averaged any more. Some layers, such as those "
+                "of quantization-aware training, set their shapes in the first forward pass: run one before attach"
+            )

@@ -1,9 +1,9 @@
-"""What can be wrong with a replica: it holds NaN or Inf, or its drift has grown out of all proportion.
+"""Health states of a replica, and early detection of divergence.
 
-A rank whose local steps diverge ends with NaN or Inf. Before that its values are finite, and a few rounds with them in
-the mean spoil all ranks. Its drift tells in time: the distance of its contribution from the previous mean, measured for
-each fragment. A drift is compared with earlier ones of the same rank. Ranks may well differ from each other (in speed,
-batch size, data), but one rank's drift seldom changes much from one cycle of fragments to the next.
+A diverging rank eventually holds NaN or Inf, but a few rounds with its large, finite values in the mean already damage
+all ranks. Its drift, the distance of a fragment's snapshot from the previous mean, reveals the problem in time. Drift
+is compared with earlier values of the same rank: ranks may differ in speed, batch size and data, but one rank's drift
+rarely changes much from one cycle to the next.
 """
 
 from __future__ import annotations
@@ -18,103 +18,105 @@ if TYPE_CHECKING:  # displays import this module, and must not load torch for it
 
 
 class Health(IntEnum):
-    """The state of a rank's replica, as its header says it."""
+    """Whether a rank contributes to the mean, and if not, why. It is sent in the round header."""
 
     HEALTHY = 0
     NOT_FINITE = 1  # the replica holds NaN or Inf
-    DIVERGED = 2  # its drift has grown out of all proportion
-    JOINING = 3  # it has not trained in this run, or not for long
-    RETURNING = 4  # it has missed rounds, and keeps what it has learnt meanwhile
+    DIVERGED = 2  # its distance from the mean has grown abruptly
+    JOINING = 3  # it is new to the run and copies the mean
+    RETURNING = 4  # it missed rounds and keeps the progress that it made meanwhile
 
     @property
     def is_joining(self) -> bool:
-        """The rank sits out because it has missed rounds, not because anything is wrong with it."""
+        """True if the rank is catching up because it missed rounds, rather than because it diverged."""
         return self >= Health.JOINING
 
     @property
     def description(self) -> str:
-        """The end of a sentence that begins with the rank."""
+        """A verb phrase for log messages that describes this state, as in "rank 3 held NaN or Inf"."""
         return {
-            Health.HEALTHY: "was well",
+            Health.HEALTHY: "was healthy",
             Health.NOT_FINITE: "held NaN or Inf",
-            Health.DIVERGED: "ran away from the mean",
+            Health.DIVERGED: "diverged from the mean",
             Health.JOINING: "joined",
-            Health.RETURNING: "came back",
+            Health.RETURNING: "rejoined",
         }[self]
 
 
 class NodeHealth(Enum):
-    """What a rank's health depends on, where the ranks of a node train the same model in the same step."""
+    """The combined health of the ranks in a node, which train synchronously and must therefore recover together."""
 
-    NONE = "there are none"
-    HEALTHY = "nothing is wrong with any of them"
-    UNHEALTHY = "one of them takes the others' mean, so all have to, and show it when the last one has it"
-    READY = "all of them have the others' mean, and show it at the next step boundary"
+    NONE = "the rank does not train synchronously with others"
+    HEALTHY = "all ranks of the node are healthy"
+    UNHEALTHY = "one rank is recovering, so all must collect the mean and apply it together"
+    READY = "all ranks have collected the mean, and apply it at the next step boundary"
 
     def allows_merge(self, is_healthy: bool) -> bool:
-        """Whether a rank may show what it has received. One that has become sick since they told waits for them."""
+        """Returns whether a rank may apply pending corrections. An unhealthy rank waits until its node is ready."""
         return self in (NodeHealth.NONE, NodeHealth.READY) or (self is NodeHealth.HEALTHY and is_healthy)
 
 
-GROWTH = 4.0
-"""A rank has run away when its drift per local step is this many times the largest before. Changes of the learning rate
-or of the network make less of a difference: benchmarks/runaway.py measures how much."""
+MAX_DRIFT_GROWTH = 4.0
+"""A rank has diverged when its drift per local step exceeds its recent maximum by this factor. Changes of the learning
+rate or of the network cause smaller increases (docs/experiments.md)."""
 
-KEPT = 0.9
-"""The share of a fragment's largest drift, and of its divisor (see DivergenceDetector), that is kept from cycle to cycle."""
+DECAY = 0.9
+"""The decay per cycle of a fragment's maximum drift and of the step count by which drift is normalized."""
 
 
 class DivergenceDetector:
-    """Detects that a rank has run away, from the drift of its fragments. For one thread.
+    """Detects divergence from a sudden growth of a rank's drift, its distance from the mean. Not thread-safe.
 
-    A drift is divided by the local steps since the fragment's previous round. Part of it is the mean's own momentum,
-    which stems from earlier steps: after a network outage of a thousand steps, the mean moves on at that pace for a
-    while. The divisor is therefore at least `KEPT` times the previous one. A cycle in which that raises the divisor
-    says too little about the usual drift, so the largest drift does not shrink in it. A rank that has taken no local
-    step has not run away: only that momentum has moved what it contributes, and may still do so when it trains again.
+    Drift is divided by the local steps since the fragment's previous round. Some drift is outer momentum from earlier
+    steps: after an outage of a thousand steps, the mean keeps moving fast for a while. The divisor is therefore at
+    least `DECAY` times the previous one, and the maximum does not decay in a cycle in which that bound applies. A rank
+    that took no local step is never flagged, because only outer momentum has moved it.
 
-    A fragment that has hardly moved yet, as behind weights that begin with zero, may drift as far as fragments usually
-    do.
+    A fragment that has barely moved yet, for example behind zero-initialized weights, may drift as far as a typical
+    one.
     """
 
     def __init__(self) -> None:
-        self._before: dict[int, tuple[int, float, float]] = {}
-        """By fragment: local steps at its latest round, the divisor then, the largest drift per local step."""
-        self.largest_growth = 0.0
-        """The largest ratio of a drift per local step to the largest before it, among those that were not too much."""
+        self._history: dict[int, tuple[int, float, float]] = {}
+        """Per fragment: the local step count and the divisor at its last round, and its maximum drift per step."""
 
     def has_diverged(self, fragment: int, drift: float, local_steps: int) -> bool:
-        """Takes in one fragment's drift after `local_steps`: a distance, or NaN where it is not known yet.
+        """Records a fragment's distance from the previous mean and returns whether it has grown too fast.
 
-        A drift is always too much if its square overflows.
+        A `drift` of NaN means unknown and is ignored. An infinite one always counts as divergence.
         """
         if math.isnan(drift):
             return False
-        if fragment not in self._before:
-            self._before[fragment] = (local_steps, 0.0, 0.0)
+        if fragment not in self._history:
+            self._history[fragment] = (local_steps, 0.0, 0.0)
             return drift == math.inf
-        steps_before, divisor, largest = self._before[fragment]
-        steps, least = local_steps - steps_before, KEPT * divisor
-        divisor = max(1.0, steps, least)
+        steps_before, divisor, largest = self._history[fragment]
+        steps, min_divisor = local_steps - steps_before, DECAY * divisor
+        divisor = max(1.0, steps, min_divisor)
         drift /= divisor
-        if drift == math.inf or (steps > 0 and largest > 0 and drift > max(GROWTH * largest, self._usual())):
+        if drift == math.inf or (
+            steps > 0 and largest > 0 and drift > max(MAX_DRIFT_GROWTH * largest, self._typical_drift())
+        ):
             return True
-        self.largest_growth = max(self.largest_growth, drift / largest if largest else 0.0)
-        self._before[fragment] = (local_steps, divisor, max(drift, KEPT * largest if steps >= least else largest))
+        self._history[fragment] = (
+            local_steps,
+            divisor,
+            max(drift, DECAY * largest if steps >= min_divisor else largest),
+        )
         return False
 
-    def _usual(self) -> float:
-        return math.sqrt(math.fsum(largest**2 for _, _, largest in self._before.values()) / len(self._before))
+    def _typical_drift(self) -> float:
+        return math.sqrt(math.fsum(largest**2 for _, _, largest in self._history.values()) / len(self._history))
 
     def remap_fragments(self, before: Sequence[Fragment], after: Sequence[Fragment]) -> None:
-        """Derives what is known of the new fragments `after` from the old ones `before` of the same vector."""
-        known, self._before = self._before, {}
+        """Carries the drift history over from the fragments `before` a repartition to those `after` it."""
+        history, self._history = self._history, {}
         for fragment in after:
-            within = [old.index for old in before if old.overlaps(fragment)]
-            if all(index in known for index in within):
-                steps, divisors, largest = zip(*(known[index] for index in within), strict=True)
-                self._before[fragment.index] = min(steps), max(divisors), math.hypot(*largest)
+            overlapping = [old.index for old in before if old.overlaps(fragment)]
+            if all(index in history for index in overlapping):
+                steps, divisors, largest = zip(*(history[index] for index in overlapping), strict=True)
+                self._history[fragment.index] = min(steps), max(divisors), math.hypot(*largest)
 
-    def forget(self) -> None:
-        """Forgets all drifts, because the rank will continue from the others' mean."""
-        self._before.clear()
+    def reset(self) -> None:
+        """Clears the drift history, because the rank will continue from the other ranks' mean."""
+        self._history.clear()

@@ -1,7 +1,7 @@
-"""The latest mean of every parameter, from which the mean's momentum, its boost and a rank's drift are measured.
+"""The latest mean of every parameter: the reference point for outer momentum, the boost and divergence detection.
 
-When the mean m of a fragment arrives, m' is the mean before it. As long as m' is not known, in the first cycle, there
-is none of the three.
+m is the mean of a fragment that has just arrived, and m' the previous one. All three features are inactive in the first
+cycle, while m' is unknown.
 """
 
 from __future__ import annotations
@@ -17,109 +17,110 @@ from lasgd.core.boost import Boost
 from lasgd.core.fragment_views import FragmentViews
 from lasgd.core.layout import Fragment
 
-SCRATCH = 1 << 16
-"""Number of elements for which a fragment's drift is computed at a time."""
+CHUNK_SIZE = 1 << 16
+"""The number of elements per chunk when computing a snapshot's distance from the previous mean."""
 
 
 class LatestMean:
-    """A vector (D,) of means, in which buffers' elements have no meaning.
+    """A flat vector that holds the most recent all-rank mean of each parameter. Elements of buffers are unused.
 
-    It belongs to the communicator; other threads only copy it, for checkpoints, under the replica's lock. Such a copy
-    may hold a part of a boost that the residual lacks. A run that resumes from it has less momentum for once.
+    The communicator owns it; other threads only copy it for checkpoints, under the replica's lock. Such a copy may
+    include a boost that the residual still lacks, in which case a resumed run has less momentum for one cycle.
     """
 
     def __init__(self, values: Tensor):
-        """Takes over `values` (D,) as memory; their content does not matter."""
+        """Takes ownership of the flat tensor `values` as storage. Its contents are ignored."""
         self._values = values
         self._known: set[int] = set()
-        """Fragments of whose parameters `_values` holds the mean."""
+        """The indices of the fragments that have been averaged at least once."""
         self._fragments: Sequence[Fragment] = ()
         self._boost: Boost | None = None
-        self._before: Tensor | None = None
-        """m' of the fragment whose round is under way; only if `share` was called."""
+        self._previous: Tensor | None = None
+        """The previous mean of the fragment being averaged. Needed only if the averager overwrites `_values`."""
 
-    def cut(self, fragments: Sequence[Fragment], largest: int) -> None:
-        """Prepares for a vector that is cut anew, into `fragments` of at most `largest` elements."""
-        is_whole = self._is_whole()
+    def set_fragments(self, fragments: Sequence[Fragment], largest: int) -> None:
+        """Resizes the scratch buffers for a new partition into `fragments` of at most `largest` elements."""
+        is_complete = self._is_complete()
         self._fragments, self._boost = fragments, None
-        self._known = set(range(len(fragments))) if is_whole else set()
-        self._before = None if self._before is None else self._values.new_empty(largest)
-        self._scratch = self._values.new_empty(min(largest, SCRATCH))
+        self._known = set(range(len(fragments))) if is_complete else set()
+        self._previous = None if self._previous is None else self._values.new_empty(largest)
+        self._scratch = self._values.new_empty(min(largest, CHUNK_SIZE))
 
     def share(self, values: Tensor, largest: int) -> None:
         """Uses `values` (D,), into which the averager writes every mean between `note` and `add_momentum`."""
         assert values.device == self._values.device
         self._values = values
-        self._before = self._values.new_empty(largest)
+        self._previous = self._values.new_empty(largest)
 
-    def note(self, window: FragmentViews) -> None:
-        """Called when a round begins: copies m' of its fragment if the averager will overwrite it."""
-        if self._before is not None:
-            self._before[: window.parameter_end].copy_(self._of(window))
+    def save_previous(self, views: FragmentViews) -> None:
+        """Saves a fragment's previous mean at the start of a round, if the averager is going to overwrite it."""
+        if self._previous is not None:
+            self._previous[: views.parameter_end].copy_(self._slice(views))
 
-    def boosted(
-        self, window: FragmentViews, mean: Tensor, shared: dict[str, Any] | None, *, strength: float, momentum: float
+    def apply_boost(
+        self, views: FragmentViews, mean: Tensor, shared: dict[str, Any] | None, *, strength: float, momentum: float
     ) -> Tensor:
-        """m' <- m' + b, and returns m + b, in `mean` itself unless that is `shared` (see Mean). Needs no lock.
+        """Adds the boost to the new and the previous mean, and returns the new one. Needs no lock.
 
-        A `strength` of 0 forgets all earlier rounds, so that ranks that have missed some get the same b afterwards.
+        `mean` is modified in place unless simulated ranks share it (`Mean.shared`). A `strength` of 0 resets the
+        boost's history, so that ranks that missed rounds compute the same boost as the others afterwards.
         """
-        before = self.before(window) if strength else None
-        if before is None:
+        if not strength or not self.is_known(views):
             self._boost = None
             return mean
+        previous = self.previous(views)
         if shared and "boost" in shared:
-            self._boost, mean, boosted_before = shared["boost"]
-            before.copy_(boosted_before)
+            self._boost, mean, boosted_previous = shared["boost"]
+            previous.copy_(boosted_previous)
             return mean
         self._boost = self._boost or Boost(self._fragments, mean.device)
         mean = mean if shared is None else mean.clone()
-        self._boost.add(window.fragment, mean, before, strength=strength, momentum=momentum)
+        self._boost.add(views.fragment, mean, previous, strength=strength, momentum=momentum)
         if shared is not None:
-            shared["boost"] = self._boost, mean, before.clone()
+            shared["boost"] = self._boost, mean, previous.clone()
         return mean
 
-    def add_momentum(self, window: FragmentViews, mean: Tensor, momentum: float) -> None:
-        """r <- r + momentum (m - m') ; m' <- m, for the parameters of one fragment."""
-        latest = self._of(window)
-        before = latest if self._before is None else self._before[: window.parameter_end]
-        if momentum and window.fragment.index in self._known:
-            window.residual_parameters.add_(mean, alpha=momentum).sub_(before, alpha=momentum)
-        if self._before is None:
-            latest.copy_(mean)
-        self._known.add(window.fragment.index)
+    def add_momentum(self, views: FragmentViews, mean: Tensor, momentum: float) -> None:
+        """Adds outer momentum, `momentum * (mean - previous mean)`, to a fragment's residual and stores `mean`."""
+        if momentum and self.is_known(views):
+            views.residual_parameters.add_(mean, alpha=momentum).sub_(self.previous(views), alpha=momentum)
+        if self._previous is None:
+            self._slice(views).copy_(mean)
+        self._known.add(views.fragment.index)
 
-    def before(self, window: FragmentViews) -> Tensor | None:
-        """Returns m' of the parameters of one fragment, between `note` and `add_momentum`; None if it is not known."""
-        if window.fragment.index not in self._known:
-            return None
-        return self._of(window) if self._before is None else self._before[: window.parameter_end]
+    def is_known(self, views: FragmentViews) -> bool:
+        """Returns whether this fragment has been averaged before, so that its previous mean is available."""
+        return views.fragment.index in self._known
 
-    def drift(self, window: FragmentViews) -> float:
-        """Returns |s - m'| for the snapshot s in the window; NaN where m' is not known."""
-        if window.fragment.index not in self._known:
+    def previous(self, views: FragmentViews) -> Tensor:
+        """Returns a view of the previous mean of the parameters that are being averaged in the current round."""
+        return self._slice(views) if self._previous is None else self._previous[: views.parameter_end]
+
+    def drift(self, views: FragmentViews) -> float:
+        """Returns the L2 distance between a fragment's snapshot and its previous mean, or NaN if there is none yet."""
+        if not self.is_known(views):
             return math.nan
-        latest, length = self._of(window), self._scratch.numel()
+        latest, length = self._slice(views), self._scratch.numel()
         squares = 0.0
-        for at in range(0, window.parameter_end, length):
-            end = min(at + length, window.parameter_end)
-            part = torch.sub(window.sent[at:end], latest[at:end], out=self._scratch[: end - at])
-            squares = squares + torch.dot(part, part)
+        for begin in range(0, views.parameter_end, length):
+            end = min(begin + length, views.parameter_end)
+            difference = torch.sub(views.sent[begin:end], latest[begin:end], out=self._scratch[: end - begin])
+            squares = squares + torch.dot(difference, difference)
         return math.sqrt(squares)
 
     def copy(self) -> Tensor:
-        """Returns a copy (D,) on the CPU, all NaN until every fragment has a mean."""
-        return self._values.to("cpu", copy=True) if self._is_whole() else torch.full(self._values.shape, math.nan)
+        """Returns a flat CPU copy of the latest mean, filled with NaN until every fragment has been averaged."""
+        return self._values.to("cpu", copy=True) if self._is_complete() else torch.full(self._values.shape, math.nan)
 
     def load(self, latest: Tensor) -> None:
-        """Copies a vector that `copy` returned. Before the first round only."""
+        """Restores the latest mean from a checkpointed `copy`. Call it before the first round."""
         self._values.copy_(latest)
-        # Buffers' elements have no meaning, so a vector may be known although some of them are NaN.
+        # The elements of buffers are unused, so a valid vector may contain some NaN.
         self._known = set() if bool(latest.isnan().all()) else set(range(len(self._fragments)))
 
-    def _is_whole(self) -> bool:
+    def _is_complete(self) -> bool:
         return 0 < len(self._known) == len(self._fragments)
 
-    def _of(self, window: FragmentViews) -> Tensor:
-        begin = window.fragment.begin
-        return self._values[begin : begin + window.parameter_end]
+    def _slice(self, views: FragmentViews) -> Tensor:
+        begin = views.fragment.begin
+        return self._values[begin : begin + views.parameter_end]

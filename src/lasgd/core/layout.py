@@ -1,10 +1,9 @@
-"""The flat vector of everything that is averaged, and how it is cut into fragments.
+"""Maps a model's averaged tensors to one flat vector, and partitions that vector into fragments.
 
-The vector holds, in this order, the trainable parameters of the vector's own precision, the trainable parameters of a
-lower precision (bf16 in a float32 vector), and the floating-point buffers. Those that hold infinity have no mean and
-stay out: masks, or a best loss that is not known yet. Offsets follow the tensors' logical order, not their memory
-format, so ranks agree on every element's place. The vector is cut between rows of a tensor's first dimension, because a
-range of rows is a view whatever the strides are.
+The vector holds, in this order, the trainable parameters of its own dtype, those of a lower precision (bf16 in a
+float32 vector), and the floating-point buffers. Buffers that contain infinity, such as attention masks, are excluded.
+Offsets follow each tensor's logical order rather than its memory format, so they are equal on all ranks. Fragment
+boundaries fall between rows (indices of the first dimension), because a range of rows is a view for any strides.
 """
 
 from __future__ import annotations
@@ -22,21 +21,21 @@ from torch.nn.parameter import is_lazy
 
 from lasgd.errors import ConfigurationError
 
-HUGE = 1e30
-"""What is larger counts as infinite, because masks may hold the lowest number of float32 or bfloat16 instead."""
+MAX_FINITE = 1e30
+"""Larger magnitudes count as infinite, because masks often hold `torch.finfo(dtype).min` instead of -inf."""
 
 
 class Section(IntEnum):
-    """The three parts of the vector, in their order."""
+    """The three kinds of tensor in the flat vector, in storage order."""
 
     EXACT = 0  # parameters of the vector's precision
-    LOW_PRECISION = 1  # parameters of a lower precision: the residual keeps what rounding them loses
+    LOW_PRECISION = 1  # parameters of a lower precision: the residual keeps their rounding error
     BUFFER = 2  # floating-point buffers: the mean replaces them
 
 
 @dataclass(frozen=True, eq=False)
 class TensorSlot:
-    """One tensor of the model and its place in the vector."""
+    """One parameter or buffer of the model and its range of offsets in the flat vector."""
 
     name: str
     owner: nn.Module
@@ -46,24 +45,24 @@ class TensorSlot:
     end: int
 
     def tensor(self) -> Tensor:
-        """Returns the model's tensor. Looks it up each time, because the model's code may put another in its place.
+        """Returns the parameter or buffer, looked up on each call because the module may have reassigned it.
 
-        Raises ConfigurationError if it is gone.
+        Raises ConfigurationError if it has been removed.
         """
         for tensors in (self.owner._parameters, self.owner._buffers):
-            if (found := tensors.get(self.key)) is not None:
-                return found
+            if (tensor := tensors.get(self.key)) is not None:
+                return tensor
         raise ConfigurationError(
             f"{self.name!r} has been renamed or removed since lasgd.attach was called (pruning and other "
-            "reparametrisations do that), and cannot be averaged any more. Attach after changing the model"
+            "reparametrizations do that), and cannot be averaged any more. Attach after changing the model"
         )
 
 
 @dataclass(frozen=True, eq=False)
 class RowRange:
-    """The rows of one tensor that lie in a fragment."""
+    """The slice of one tensor, along its first dimension, that belongs to a fragment."""
 
-    place: TensorSlot
+    slot: TensorSlot
     first_row: int
     n_rows: int
     is_whole: bool
@@ -71,17 +70,17 @@ class RowRange:
     end: int
 
     def live(self) -> Tensor:
-        """Returns a view of these rows in the model."""
-        return self.of(self.place.tensor())
+        """Returns a view of this row range in the model's current tensor."""
+        return self.view(self.slot.tensor())
 
-    def of(self, tensor: Tensor) -> Tensor:
-        """Returns a view of these rows in a tensor of the same shape."""
+    def view(self, tensor: Tensor) -> Tensor:
+        """Returns a view of this row range in `tensor`, which has the shape of the model's tensor."""
         return tensor if self.is_whole else tensor.narrow(0, self.first_row, self.n_rows)
 
 
 @dataclass(frozen=True, eq=False)
 class Fragment:
-    """A part of the vector that is averaged in one round: elements `begin` to `end`."""
+    """A contiguous range of the flattened model, elements `begin` to `end`, that is averaged in one round."""
 
     index: int
     begin: int
@@ -90,83 +89,87 @@ class Fragment:
 
     @property
     def size(self) -> int:
-        """Number of elements."""
+        """The number of elements in the fragment."""
         return self.end - self.begin
 
     def overlaps(self, other: Fragment) -> bool:
-        """The two have elements in common, which they can if the vector was cut anew between them."""
+        """Returns whether this fragment shares elements with `other`, a fragment of a different partition."""
         return self.begin < other.end and other.begin < self.end
 
 
 class Layout:
-    """Where each averaged tensor of `model` lies in the vector."""
+    """The position of each averaged parameter and buffer of `model` in one flat vector."""
 
     def __init__(self, model: nn.Module):
         parameters, buffers, frozen = _averaged_tensors(model)
         if not parameters:
             raise ConfigurationError("the model has no trainable floating-point parameter; there is nothing to average")
-        _check_separate(parameters + buffers)
-        self.device = _one_device(parameters + buffers)
+        _check_no_overlap(parameters + buffers)
+        self.device = _common_device(parameters + buffers)
         if self.device.type not in ("cpu", "cuda"):
-            raise ConfigurationError(f"the model lies on device {self.device}; lasgd averages models on cpu or cuda")
+            raise ConfigurationError(f"the model is on device {self.device}; lasgd averages models on cpu or cuda")
         self.dtype = torch.float64 if any(p[3].dtype == torch.float64 for p in parameters) else torch.float32
         self.frozen: tuple[nn.Parameter, ...] = tuple(frozen)
 
         exact = [p for p in parameters if p[3].dtype == self.dtype]
-        coarse = [p for p in parameters if p[3].dtype != self.dtype]
-        places, offset = [], 0
-        for section, members in ((Section.EXACT, exact), (Section.LOW_PRECISION, coarse), (Section.BUFFER, buffers)):
+        low_precision = [p for p in parameters if p[3].dtype != self.dtype]
+        slots, offset = [], 0
+        for section, members in (
+            (Section.EXACT, exact),
+            (Section.LOW_PRECISION, low_precision),
+            (Section.BUFFER, buffers),
+        ):
             for name, owner, key, tensor in members:
-                places.append(TensorSlot(name, owner, key, section=section, begin=offset, end=offset + tensor.numel()))
+                slots.append(TensorSlot(name, owner, key, section=section, begin=offset, end=offset + tensor.numel()))
                 offset += tensor.numel()
-        self.slots: tuple[TensorSlot, ...] = tuple(places)
+        self.slots: tuple[TensorSlot, ...] = tuple(slots)
         self.size = offset
-        """Elements of the vector."""
+        """The number of elements in the flat vector, written D in shapes."""
 
     def cut(self, fragments: int) -> list[Fragment]:
-        """Cuts the vector into `fragments` parts of about equal size, or into fewer if rows are too long for that."""
+        """Partitions the flat vector into `fragments` ranges of similar size, or fewer if rows are too long."""
         if fragments < 1:
             raise ConfigurationError(f"fragments must be at least 1, got {fragments}")
-        cuts = [0]
+        boundaries = [0]
         for k in range(1, fragments):
-            at = self._nearest_row(round(k * self.size / fragments))
-            if cuts[-1] < at < self.size:
-                cuts.append(at)
-        cuts.append(self.size)
+            offset = self._nearest_row(round(k * self.size / fragments))
+            if boundaries[-1] < offset < self.size:
+                boundaries.append(offset)
+        boundaries.append(self.size)
         return [
             Fragment(index, begin, end, rows=tuple(self.rows_within(begin, end)))
-            for index, (begin, end) in enumerate(itertools.pairwise(cuts))
+            for index, (begin, end) in enumerate(itertools.pairwise(boundaries))
         ]
 
-    def _nearest_row(self, at: int) -> int:
-        place = next((place for place in self.slots if at < place.end), self.slots[-1])
-        row = _row_size(place.tensor())
-        return place.begin + round((at - place.begin) / row) * row
+    def _nearest_row(self, offset: int) -> int:
+        slot = next((slot for slot in self.slots if offset < slot.end), self.slots[-1])
+        row = _row_size(slot.tensor())
+        return slot.begin + round((offset - slot.begin) / row) * row
 
     def rows_within(self, begin: int, end: int) -> Iterator[RowRange]:
-        """Yields the rows of all tensors between two offsets, which lie between rows."""
-        for place in self.slots:
-            first, last = max(begin, place.begin), min(end, place.end)
+        """Yields each tensor's row range between two offsets of the flat vector, which must be row boundaries."""
+        for slot in self.slots:
+            first, last = max(begin, slot.begin), min(end, slot.end)
             if first >= last:
                 continue
-            row = _row_size(place.tensor())
+            row = _row_size(slot.tensor())
             yield RowRange(
-                place,
-                first_row=(first - place.begin) // row,
+                slot,
+                first_row=(first - slot.begin) // row,
                 n_rows=(last - first) // row,
-                is_whole=(first, last) == (place.begin, place.end),
+                is_whole=(first, last) == (slot.begin, slot.end),
                 begin=first,
                 end=last,
             )
 
     def state_dict(self, model: nn.Module, vector: Tensor | None, copies_frozen: bool = False) -> dict[str, Tensor]:
-        """Returns the model's state dict. A `vector` (D,) replaces the values of the averaged tensors.
+        """Returns a copy of the model's state dict, with the averaged tensors taken from the flat `vector` if given.
 
-        The caller owns its tensors, which are copies. Only frozen parameters, which may be large, are the model's own
-        unless `copies_frozen`: read them at once, and change nothing in them.
+        Frozen parameters, which may be large, are copied only with `copies_frozen`. Otherwise they alias the model's
+        and must not be modified.
         """
-        averaged = {memory_key(place.tensor()): place for place in self.slots}
-        lent = set() if copies_frozen else {memory_key(parameter) for parameter in self.frozen} - averaged.keys()
+        averaged = {memory_key(slot.tensor()): slot for slot in self.slots}
+        aliased = set() if copies_frozen else {memory_key(parameter) for parameter in self.frozen} - averaged.keys()
         copies: dict[Hashable, Tensor] = {}  # tied tensors stay tied
         state = {}
         for name, tensor in model.state_dict(keep_vars=True).items():
@@ -174,33 +177,33 @@ class Layout:
                 continue
             key = memory_key(tensor)
             if key not in copies:
-                copy, place = tensor.detach() if key in lent else tensor.detach().clone(), averaged.get(key)
-                if vector is not None and place is not None:
-                    local_tensor(copy).copy_(vector[place.begin : place.end].view(local_tensor(tensor).shape))
+                copy, slot = tensor.detach() if key in aliased else tensor.detach().clone(), averaged.get(key)
+                if vector is not None and slot is not None:
+                    local_tensor(copy).copy_(vector[slot.begin : slot.end].view(local_tensor(tensor).shape))
                 copies[key] = copy
             state[name] = copies[key]
         return state
 
     def names(self, model: nn.Module) -> dict[str, TensorSlot]:
-        """Returns each averaged tensor's place by its name in the model's state dict; tied tensors have several."""
-        averaged = {memory_key(place.tensor()): place for place in self.slots}
+        """Returns the slot of each averaged tensor by its state dict key. Tied tensors appear under several keys."""
+        averaged = {memory_key(slot.tensor()): slot for slot in self.slots}
         tensors = model.state_dict(keep_vars=True).items()
         keys = {name: memory_key(tensor) for name, tensor in tensors if isinstance(tensor, Tensor)}
         return {name: averaged[key] for name, key in keys.items() if key in averaged}
 
     def describe(self) -> list[tuple[str, list[int], str]]:
-        """Returns name, shape and dtype of every averaged tensor, in the vector's order, which all ranks must share."""
-        return [described(place.name, place.tensor()) for place in self.slots]
+        """Returns the name, shape and dtype of every averaged tensor, in order. It must be equal on all ranks."""
+        return [described(slot.name, slot.tensor()) for slot in self.slots]
 
     def digest(self) -> str:
-        """Returns the SHA-256 of `describe()`."""
+        """Returns the SHA-256 of the names, shapes and dtypes of the averaged tensors."""
         return hashlib.sha256(json.dumps(self.describe()).encode()).hexdigest()
 
     def content_digest(self) -> str:
         """Returns the SHA-256 of the averaged values, each tensor in its own dtype and logical order."""
         sha = hashlib.sha256()
-        for place in self.slots:
-            values = place.tensor().detach().contiguous().cpu()
+        for slot in self.slots:
+            values = slot.tensor().detach().contiguous().cpu()
             sha.update(values.view(-1).view(torch.uint8).numpy().tobytes())
         return sha.hexdigest()
 
@@ -243,12 +246,12 @@ def _averaged_tensors(model: nn.Module):
 
 
 def described(name: str, tensor: Tensor) -> tuple[str, list[int], str]:
-    """Returns name, shape and dtype of a tensor, for ranks to compare."""
+    """Returns the name, shape and dtype of a tensor, for comparison across ranks."""
     return name, list(tensor.shape), str(tensor.dtype).removeprefix("torch.")
 
 
 def local_tensor(tensor: Tensor) -> Tensor:
-    """Returns this rank's shard of a tensor that ranks share out (a DTensor), and any other as it is."""
+    """Returns the local shard of a DTensor, or a plain tensor unchanged."""
     return getattr(tensor, "_local_tensor", tensor)
 
 
@@ -269,34 +272,34 @@ def check_not_expanded(name: str, tensor: Tensor) -> None:
         )
 
 
-def _check_separate(tensors) -> None:
+def _check_no_overlap(tensors) -> None:
     """Raises ConfigurationError for tensors that overlap in memory, because the overlap would be corrected twice."""
-    end, before = 0, ""
+    end, previous_name = 0, ""
     for name, _, _, tensor in sorted(tensors, key=lambda averaged: averaged[3].data_ptr()):
         check_not_expanded(name, tensor)
         begin = tensor.data_ptr()
         if begin < end:
             raise ConfigurationError(
-                f"{before!r} and {name!r} share a part of their memory, which would be averaged twice. Tie whole "
-                "tensors, or give each its own memory"
+                f"{previous_name!r} and {name!r} share a part of their memory, which would be averaged twice. "
+                "Tie whole tensors, or give each its own memory"
             )
         last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
         if begin:
-            end, before = begin + (last + 1) * tensor.element_size(), name
+            end, previous_name = begin + (last + 1) * tensor.element_size(), name
 
 
-def _one_device(tensors) -> torch.device:
+def _common_device(tensors) -> torch.device:
     devices = {tensor.device for _, _, _, tensor in tensors}
     if len(devices) > 1:
         raise ConfigurationError(
-            f"the model's tensors lie on {len(devices)} devices ({', '.join(sorted(map(str, devices)))}); "
+            f"the model's tensors are on {len(devices)} devices ({', '.join(sorted(map(str, devices)))}); "
             "lasgd needs one device per rank"
         )
     return devices.pop()
 
 
 def _has_infinity(buffer: Tensor) -> bool:
-    return not buffer.is_meta and bool((buffer.detach().abs() > HUGE).any())
+    return not buffer.is_meta and bool((buffer.detach().abs() > MAX_FINITE).any())
 
 
 def _row_size(tensor: Tensor) -> int:

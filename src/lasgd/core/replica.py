@@ -1,13 +1,13 @@
-"""One rank's replica x and its residual r. What the rank contributes to a mean is z = x + r.
+"""One rank's copy of the model (x) and its residual (r), which holds the corrections not yet applied to x.
 
-Two threads meet here, and nowhere else:
+The rank contributes z = x + r to each mean m. This is the only module in which two threads share tensors:
 
-    thing                        written by                                    hands over
-    model's tensors (x)          training thread                               never; the communicator only reads
-    residual (r), its records    communicator corrects, training thread shows  under `_lock`
-    latest mean                  communicator                                  copied under `_lock`, for checkpoints
-    copy of x (`other_values`)   training thread, before x holds others        under `_snapshotting` and `_lock`
-    flat buffers of a round      communicator                                  never
+    data                          written by                                      synchronization
+    model tensors (x)             training thread                                 none; the communicator only reads
+    residual (r) and its states   communicator corrects, training thread applies  `_lock`
+    latest mean                   communicator                                    copied under `_lock` for checkpoints
+    saved copy of x               training thread, in `swapped_weights`           `_snapshot_lock` and `_lock`
+    send and staging buffers      communicator                                    none
 
 Why an unlocked, torn snapshot s of x is harmless:
  1. Each element of s was the element of x at some moment during the snapshot.
@@ -16,8 +16,8 @@ Why an unlocked, torn snapshot s of x is harmless:
     during the snapshot, and is in s half or whole, stays in x.
 
 Why r needs the lock: s = x + r is read in two passes. If the training thread moved r into x between them, r would be
-counted twice or not at all. The lock is held for one pass over a fragment. The training thread only *tries* it: if the
-communicator is in that pass, the correction is shown at the next step boundary instead, and nobody waits.
+counted twice or not at all. The lock is held for one pass over a fragment. The training thread never blocks on it: if
+the lock is taken, the correction is applied at the next step boundary instead.
 
 Why a fragment whose r is EMPTY is read without the lock: s = x is a single pass, and only the communicator could write
 a correction to r, but it is busy reading.
@@ -35,23 +35,22 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lasgd.core import merge
 from lasgd.core.counters import RankCounters
 from lasgd.core.fences import create_fences
 from lasgd.core.fragment_state import FragmentState, ResidualState
-from lasgd.core.fragment_views import FragmentViews
+from lasgd.core.fragment_views import FragmentViews, SavedWeights
 from lasgd.core.health import DivergenceDetector, Health, NodeHealth
 from lasgd.core.latest_mean import LatestMean
-from lasgd.core.layout import Fragment, Layout, Section, TensorSlot
+from lasgd.core.layout import Fragment, Layout
 from lasgd.core.requests import Contribution, Failure, Mean
 from lasgd.core.staging import Staging
 from lasgd.errors import ConfigurationError, PeerError
 
 
 class Replica:
-    """A model as the algorithms see it.
+    """Wraps one rank's model for the averaging algorithms: takes snapshots, stores corrections and applies them.
 
-    It refers to the model's own tensors, and changes them in `merge`, `apply_final_average` and `set_gradient` only.
+    The model's tensors are modified in place, and only by `merge`, `apply_final_average` and `set_gradient`.
     """
 
     def __init__(
@@ -63,41 +62,41 @@ class Replica:
         keeps_mean: bool = False,
         averages_on_host: bool = False,
     ):
-        """With `keeps_mean`, corrections may have momentum. That takes one more vector, the latest mean.
+        """Allocates the residual and, with `keeps_mean`, a copy of the latest mean, which outer momentum needs.
 
-        `averages_on_host`: residual and latest mean take memory of the host, not of the model's GPU. There remains a
-        buffer for one fragment, and the communicator's arithmetic is done by the host's processor.
+        `averages_on_host` offloads both to CPU memory and does the communicator's arithmetic there. Only a buffer for
+        one fragment then stays on the GPU.
         """
         self.layout = Layout(model)
         self.counters = counters
         self.fences = create_fences(self.layout.device, averages_on_host)
         self.on_recovery: Callable[[], None] = lambda: None
-        """The training thread calls this when the model holds the others' mean after NaN, Inf or running away."""
+        """Called on the training thread after a diverged model has been overwritten with the other ranks' mean."""
         self.on_apply: Callable[[Fragment], None] = lambda fragment: None
-        """The same for each fragment that a merge has changed in x."""
+        """Called on the training thread for each fragment whose correction a merge applies to the model."""
         self.node_health = NodeHealth.NONE
-        """The other ranks of this node."""
+        """The combined health of the ranks that train this model synchronously within a node."""
         self.may_merge = True
-        """Whether those hear of it if the next merge changes x. Else what has arrived waits for a later one."""
+        """False defers pending corrections, at steps after which the ranks of a node do not synchronize weights."""
         self.sends_from_device = False
-        """Contributions, and means, stay where the residual is, because the averager encodes them there."""
+        """If True, snapshots and means stay on the residual's device, because the averager quantizes them there."""
         self.deferred_merges = 0
-        """How often `merge` found the lock taken."""
+        """The number of merges that were postponed because the communicator held the lock."""
         self.is_frozen = False
-        """Merges show nothing any more, because the last exact average will replace x. Read only."""
+        """True once merges are disabled because the final average will overwrite the model. Read only."""
         self._lock = threading.Lock()
-        self._own: dict[TensorSlot, Tensor] = {}  # copies of x while it holds other values
-        self._snapshotting = threading.Lock()  # held by the communicator during a snapshot
+        self._saved_weights: SavedWeights = {}
+        self._snapshot_lock = threading.Lock()  # held by the communicator during a snapshot
         self._residual = self.vector().zero_()
         self._latest = LatestMean(self.vector().zero_()) if keeps_mean else None
         self._extremes = tuple(self._residual.new_zeros(()) for _ in range(2))
-        self._sickness = Health.HEALTHY  # why the rank sits out, until x shows the others' mean
-        self._watch = DivergenceDetector()
-        self._cut(fragments)
-        self.fences.after_training()  # orders the communicator's first reading after this set-up
+        self._health = Health.HEALTHY  # the reason for a recovery, until the mean is applied to x
+        self._divergence = DivergenceDetector()
+        self._partition(fragments)
+        self.fences.after_training()  # orders the communicator's first read after this initialization
 
     def vector(self) -> Tensor:
-        """Returns a new, uninitialised vector (D,) in the memory in which the residual lies."""
+        """Returns an uninitialized flat tensor with one element per averaged value, on the residual's device."""
         layout = self.layout
         if self.fences.is_on_host:
             return self.fences.host_buffer(layout.size, layout.dtype)
@@ -105,237 +104,184 @@ class Replica:
 
     @property
     def keeps_mean(self) -> bool:
-        """The latest mean is kept, so corrections may have momentum."""
+        """True if the replica stores the latest mean, which outer momentum and the boost need."""
         return self._latest is not None
 
     @property
     def has_swapped_weights(self) -> bool:
-        """The training thread is within `other_values`."""
-        return bool(self._own)
+        """True inside a `swapped_weights` block, while the model may hold weights other than the training weights."""
+        return bool(self._saved_weights)
 
     @property
     def is_recovering(self) -> bool:
-        """This rank is taking the others' mean, for one cycle of fragments, and merges show nothing meanwhile."""
-        return any(record.awaits_mean for record in self._records)
+        """True while this rank contributes nothing and collects the other ranks' mean, one fragment per round."""
+        return any(entry.awaits_mean for entry in self._states)
 
     @property
     def is_healthy(self) -> bool:
-        """This rank neither takes the others' mean, nor has one that x does not show yet."""
-        return self._sickness is Health.HEALTHY
+        """False from the start of a recovery until the other ranks' mean has been applied to the model."""
+        return self._health is Health.HEALTHY
 
     @property
     def health(self) -> Health:
-        """Why this rank is sitting out; HEALTHY if it is not."""
-        return self._sickness if self.is_recovering else Health.HEALTHY
+        """The reason why this rank is recovering, or HEALTHY if it is not."""
+        return self._health if self.is_recovering else Health.HEALTHY
 
-    # The communicator's side
+    # Communicator thread
 
     def next_fragment(self, fragments: int) -> Fragment:
-        """Returns the fragment whose turn it is. A new number of `fragments` takes effect when a cycle is complete."""
-        self._turn = (self._turn + 1) % len(self.fragments)
-        if self._turn == 0 and fragments != self._asked_fragments:
-            self._recut(fragments)
-        return self.fragments[self._turn]
+        """Returns the next fragment in round-robin order. A new count of `fragments` takes effect between cycles."""
+        self._index = (self._index + 1) % len(self.fragments)
+        if self._index == 0 and fragments != self._requested_fragments:
+            self._repartition(fragments)
+        return self.fragments[self._index]
 
     @torch.no_grad()
     def snapshot(self, fragment: Fragment) -> Contribution:
-        """Returns a copy s = z of one fragment, or zeros of weight 0 if this rank sits out.
+        """Returns a copy of one fragment's parameters plus residual, or zeros of weight 0 if this rank is recovering.
 
-        Never waits for the training thread's step; the module's docstring proves that this is safe.
+        It does not wait for the optimizer step in progress. The module docstring proves that this is safe.
         """
-        record = self._records[fragment.index]
-        window = record.window
-        with self._snapshotting, self.fences.side_stream():
+        entry = self._states[fragment.index]
+        views = entry.views
+        with self._snapshot_lock, self.fences.side_stream():
             with self._lock:
                 self.fences.before_reading()
-                if record.holds is not ResidualState.EMPTY:
-                    self._copy_sum(record)
+                is_empty = entry.state is ResidualState.EMPTY
+                if not is_empty:
+                    entry.read_sum(self._saved_weights)
                     self.fences.after_residual_access()
-                is_empty = record.holds is ResidualState.EMPTY
-                record.sent_step = self.counters.local_steps
+                entry.sent_step = self.counters.local_steps
             if is_empty:
-                window.copy_parts(window.sent_views, own=self._own)
+                views.read_model(views.groups, self._saved_weights)
             if not self.is_recovering:
-                self._examine(record)
-            sits_out = self.is_recovering
-            if sits_out:
-                window.sent.zero_()
+                self._check_health(entry)
+            is_recovering = self.is_recovering
+            if is_recovering:
+                views.sent.zero_()
             if self._latest is not None:
-                self._latest.note(window)
-            values = window.sent if self.sends_from_device else self._staging.to_host(fragment.size)
-        return Contribution(values, weight=0.0 if sits_out else 1.0, begin=fragment.begin)
+                self._latest.save_previous(views)
+            values = views.sent if self.sends_from_device else self._staging.to_host(fragment.size)
+        return Contribution(values, weight=0.0 if is_recovering else 1.0, begin=fragment.begin)
 
     @torch.no_grad()
     def correct(
         self, fragment: Fragment, sent: Contribution, outcome: Mean | Failure, momentum: float = 0.0, boost: float = 0.0
     ) -> None:
-        """r <- r + (m - s) + momentum (m - m'), where m' is the mean before m; r <- m + ... if s had weight 0.
+        """Turns a round's mean m into a pending correction: r <- r + (m - s) + momentum (m - m').
 
-        There is no momentum for buffers, or as long as m' is not known. A Failure changes nothing. If every rank ran
-        away, there is no mean, and all continue with their own values. `boost` is the strength of the boost (boost.py),
-        which moves m and m' first. It must be the same on all ranks.
+        r is the residual, s the snapshot `sent`, and m' the previous mean. If s had weight 0, m replaces the rank's
+        values. Momentum is skipped for buffers and while m' is unknown. `boost` is the strength of the boost
+        (boost.py), which shifts m and m' first and must be equal on all ranks. A Failure changes nothing. If every rank
+        has diverged, there is no mean, and each continues with its own values.
         """
         if isinstance(outcome, Failure):
             return
         if outcome.values is None:
-            if self._sickness is Health.DIVERGED:
+            if self._health is Health.DIVERGED:
                 self._set_health(Health.HEALTHY)
             return
-        record = self._records[fragment.index]
-        window = record.window
+        entry = self._states[fragment.index]
+        views = entry.views
         with self.fences.side_stream():
             mean = outcome.values if self.sends_from_device else self._staging.from_host(outcome.values)
             if self._latest is not None:
-                mean = self._latest.boosted(window, mean, outcome.shared, strength=boost, momentum=momentum)
+                mean = self._latest.apply_boost(views, mean, outcome.shared, strength=boost, momentum=momentum)
             with self._lock:
                 self.fences.before_reading()
-                if sent.weight == 0 and self._sickness is Health.RETURNING:
-                    self._catch_up(record, mean, kept=1.0 - momentum)
-                elif sent.weight == 0:
-                    self._replace(record, mean)
+                if sent.weight:
+                    entry.add_correction(mean)
+                elif self._health is Health.RETURNING and self._latest and self._latest.is_known(views):
+                    entry.catch_up(mean, self._latest.previous(views), 1.0 - momentum, self._saved_weights)
                 else:
-                    self._add_difference(record, mean)
-                if sent.weight == 0 and self._sickness.is_joining:
-                    momentum = 0.0  # the mean that it knows is of long ago
+                    entry.replace(mean)
+                if sent.weight == 0 and self._health.is_joining:
+                    momentum = 0.0  # this rank's previous mean is outdated
                 assert not momentum or self._latest is not None, "created without keeps_mean"
                 if self._latest is not None:
-                    self._latest.add_momentum(window, mean[: window.parameter_end], momentum)
+                    self._latest.add_momentum(views, mean[: views.parameter_end], momentum)
                 self.fences.after_residual_access()
-            self.fences.wait_copied()
+            self.fences.wait_side_stream()
 
     def empty_contribution(self) -> Contribution:
-        """Returns a contribution without values, of weight 0 if this rank sits out. For rounds of the header alone."""
+        """Returns a contribution without values, for header-only rounds. Its weight is 0 while recovering."""
         return Contribution(self._staging.sent[:0], weight=float(not self.is_recovering))
 
     def freeze(self) -> None:
-        """Makes merges show nothing from now on, because the last exact average will replace x."""
+        """Stops applying corrections to the model, because the final average will overwrite it."""
         with self._lock:
             self.is_frozen = True
 
     @torch.no_grad()
     def adopt(self, fragment: Fragment, outcome: Mean | Failure) -> None:
-        """r <- m, which `apply_final_average` will move into x. A Failure changes nothing.
+        """Stores a round's mean for `apply_final_average` to overwrite the model with. A Failure changes nothing.
 
-        For rounds during which no local step counts: at the agreed end, and in algorithms that wait.
+        Local steps taken since the snapshot are discarded, so this suits the final average and blocking algorithms.
         """
         if isinstance(outcome, Failure) or outcome.values is None:
             return
         with self.fences.side_stream(), self._lock:
-            self._replace(self._records[fragment.index], outcome.values)  # the host waits for this copy
+            self._states[fragment.index].replace(outcome.values)  # the host waits for this copy
 
-    def _copy_sum(self, record: FragmentState) -> None:
-        """s <- x + r, or s <- r if r will replace x. For buffers, s is the newer of the two."""
-        window = record.window
-        if record.holds is ResidualState.REPLACEMENT:
-            window.sent.copy_(window.residual)
-            return
-        window.copy_parts(window.sent_views, (Section.EXACT, Section.LOW_PRECISION), own=self._own)
-        window.sent_parameters.add_(window.residual_parameters)
-        if record.holds is ResidualState.CORRECTION:
-            window.sent_buffers.copy_(window.residual_buffers)
-        else:
-            window.copy_parts(window.sent_views, (Section.BUFFER,), own=self._own)
-
-    def _add_difference(self, record: FragmentState, mean: Tensor) -> None:
-        """r <- r + (m - s) for parameters, r <- m for buffers."""
-        window = record.window
-        of_parameters = mean[: window.parameter_end] if window.has_buffers else mean
-        if record.holds is ResidualState.EMPTY:
-            torch.sub(of_parameters, window.sent_parameters, out=window.residual_parameters)
-        else:
-            window.residual_parameters.add_(of_parameters).sub_(window.sent_parameters)
-        if window.has_buffers:
-            window.residual_buffers.copy_(mean[window.parameter_end :])
-        record.move("correct")
-
-    def _replace(self, record: FragmentState, mean: Tensor) -> None:
-        """r <- m, which will replace x."""
-        record.window.residual.copy_(mean)
-        record.move("replace")
-        record.awaits_mean = False
-
-    def _catch_up(self, record: FragmentState, mean: Tensor, kept: float) -> None:
-        """z <- m + kept (z - m'), where m' is the latest mean that this rank knows: what it has learnt since then.
-
-        The mean's momentum beta makes 1 / (1 - beta) of whatever the mean takes in. What was learnt far from it shall
-        count once, so `kept` is 1 - beta (docs/experiments.md). Without a latest mean, z <- m.
-        """
-        assert self._latest is not None, "created without keeps_mean"
-        before = self._latest.before(record.window)
-        if before is None:
-            self._replace(record, mean)
-            return
-        window = record.window
-        if record.holds is ResidualState.EMPTY:
-            window.residual_parameters.zero_()
-        window.copy_parts(window.sent_views, (Section.EXACT, Section.LOW_PRECISION), own=self._own)
-        window.sent_parameters.add_(window.residual_parameters)  # s = z; may be torn, as in a snapshot
-        window.residual_parameters.add_(mean[: window.parameter_end]).sub_(before, alpha=kept)
-        window.residual_parameters.sub_(window.sent_parameters, alpha=1.0 - kept)
-        if window.has_buffers:
-            window.residual_buffers.copy_(mean[window.parameter_end :])
-        record.move("correct")
-        record.awaits_mean = False
-
-    def _examine(self, record: FragmentState) -> None:
-        """Makes the rank sit out if the snapshot is not finite, or has drifted too far."""
-        if not self._is_finite(record.window.sent):
+    def _check_health(self, entry: FragmentState) -> None:
+        """Starts a recovery if the snapshot holds NaN or Inf, or has drifted too far from the previous mean."""
+        if not self._is_finite(entry.views.sent):
             self._set_health(Health.NOT_FINITE)
         elif self.node_health is NodeHealth.UNHEALTHY and self.is_healthy:
             self._set_health(Health.DIVERGED)
-        elif self._latest is not None and not self.is_frozen:  # the last average must not fail because all ran away
-            drift = self._latest.drift(record.window)
-            if self._watch.has_diverged(record.window.fragment.index, drift, record.sent_step):
+        elif self._latest is not None and not self.is_frozen:  # divergence must not make the final average fail
+            drift = self._latest.drift(entry.views)
+            if self._divergence.has_diverged(entry.views.fragment.index, drift, entry.sent_step):
                 self._set_health(Health.DIVERGED)
 
     def _set_health(self, health: Health) -> None:
-        """Begins to sit out, or ends it if `health` is HEALTHY."""
-        self._watch.forget()
+        """Starts a recovery for the reason `health`, or cancels it if `health` is HEALTHY."""
+        self._divergence.reset()
         with self._lock:
-            self._sickness = health
-            for record in self._records:
-                record.awaits_mean = health is not Health.HEALTHY
+            self._health = health
+            for entry in self._states:
+                entry.awaits_mean = health is not Health.HEALTHY
 
     def _is_finite(self, values: Tensor) -> bool:
         # Both extremes are NaN if any value is. This is far quicker than a norm, and allocates nothing.
         torch.aminmax(values, out=self._extremes)
         return all(math.isfinite(extreme.item()) for extreme in self._extremes)
 
-    # Where members come and go
+    # Membership changes
 
     @property
     def cycle_position(self) -> tuple[int, int]:
-        """The number of fragments that was asked for, and the fragment of the latest round: equal on all ranks."""
-        return self._asked_fragments, self._turn
+        """The requested fragment count and the index of the last fragment averaged. Equal on all ranks."""
+        return self._requested_fragments, self._index
 
-    def rejoin(self, turn: tuple[int, int], health: Health) -> None:
-        """Goes on from another member's `turn`, and sits out a cycle first, because this rank has missed rounds.
+    def rejoin(self, position: tuple[int, int], health: Health) -> None:
+        """Continues at another member's cycle `position` after missed rounds, and only receives means for one cycle.
 
-        With RETURNING it then has the others' mean and what it has learnt alone, with JOINING the mean only.
+        A RETURNING rank adds the progress that it made while disconnected to the mean. A JOINING rank just copies it.
         """
-        self.resume_from(turn)
+        self.resume_from(position)
         self._set_health(health)
 
-    def resume_from(self, turn: tuple[int, int]) -> None:
-        """Takes the fragments' next turn to be what it is on the other members."""
-        fragments, latest = turn
-        if fragments != self._asked_fragments:
-            self._recut(fragments)
-        self._turn = latest
+    def resume_from(self, position: tuple[int, int]) -> None:
+        """Sets the fragment count and the round-robin position to another member's `cycle_position`."""
+        fragments, index = position
+        if fragments != self._requested_fragments:
+            self._repartition(fragments)
+        self._index = index
 
     @torch.no_grad()
     def adopted_mean(self, fragment: Fragment) -> Contribution:
-        """Returns a copy of the mean that `adopt` has taken, for members that have missed it."""
-        window = self._records[fragment.index].window
+        """Returns a copy of the mean stored by `adopt`, to resend it to members that missed it."""
+        views = self._states[fragment.index].views
         with self.fences.side_stream(), self._lock:
-            window.sent.copy_(window.residual)
+            views.sent.copy_(views.residual)
             return Contribution(self._staging.to_host(fragment.size), weight=1.0, begin=fragment.begin)
 
-    # The training thread's side
+    # Training thread
 
     def merge(self) -> None:
-        """Shows in x, at a step boundary, what has arrived since the last one. Never waits, and allocates nothing."""
-        if not any(record.is_unseen for record in self._records):
+        """Applies all pending corrections to the model at a step boundary, without blocking or allocating."""
+        if not any(entry.is_pending for entry in self._states):
             return
         if not self.may_merge or not self.node_health.allows_merge(self.is_healthy):
             return
@@ -345,13 +291,15 @@ class Replica:
         try:
             if self.is_frozen or self.is_recovering:
                 return
-            has_recovered = all(record.holds is ResidualState.REPLACEMENT for record in self._records)
+            has_recovered = all(entry.state is ResidualState.REPLACEMENT for entry in self._states)
             self.fences.before_merge()
-            for record in self._records:
-                if record.is_unseen:
-                    self._show(record)
-            self.fences.merged()
-            self._sickness = Health.HEALTHY
+            for entry in self._states:
+                if entry.is_pending:
+                    self.on_apply(entry.views.fragment)
+                    self.counters.staleness.add(self.counters.local_steps - entry.pending_since_step)
+                    entry.apply()
+            self.fences.after_merge()
+            self._health = Health.HEALTHY
         finally:
             self._lock.release()
         if has_recovered:
@@ -359,112 +307,88 @@ class Replica:
 
     @contextlib.contextmanager
     def swapped_weights(self) -> Iterator[None]:
-        """Within the block x may hold anything, because the communicator reads a copy of what it held before.
+        """Context manager in which the model's weights may be changed without affecting the averaging.
 
-        For the time between two local steps. Waits for a snapshot that is under way.
+        The communicator reads a saved copy meanwhile. Use it between local steps. It waits for a snapshot in progress.
         """
         with torch.no_grad():
-            own = {place: place.tensor().detach().clone() for place in self.layout.slots}
+            saved = {slot: slot.tensor().detach().clone() for slot in self.layout.slots}
         self.fences.after_training()
-        with self._snapshotting, self._lock:
-            self._own = own
+        with self._snapshot_lock, self._lock:
+            self._saved_weights = saved
         try:
             yield
         finally:
             self.fences.after_training()
-            with self._snapshotting, self._lock:
-                self._own = {}
+            with self._snapshot_lock, self._lock:
+                self._saved_weights = {}
 
     @torch.no_grad()
     def apply_final_average(self) -> None:
-        """x <- r ; r <- 0 for all that `adopt` has taken. x is then the exact average, bit for bit."""
+        """Overwrites the model with the means stored by `adopt`, which are bit-identical on all ranks."""
         with self._lock:
-            for record in self._records:
-                if record.holds is ResidualState.REPLACEMENT:
-                    record.window.bring()
-                    record.window.show_parts(record.window.shown_views)
-                    record.move("show")
-            self.fences.merged()
-            was_sick, self._sickness = self._sickness is not Health.HEALTHY, Health.HEALTHY
-        if was_sick:
+            for entry in self._states:
+                if entry.state is ResidualState.REPLACEMENT:
+                    entry.apply()
+            self.fences.after_merge()
+            was_unhealthy, self._health = self._health is not Health.HEALTHY, Health.HEALTHY
+        if was_unhealthy:
             self.on_recovery()
 
     @torch.no_grad()
-    def _show(self, record: FragmentState) -> None:
-        window = record.window
-        self.on_apply(window.fragment)
-        self.counters.staleness.add(self.counters.local_steps - record.unseen_since_step)
-        window.bring()
-        if record.holds is ResidualState.REPLACEMENT:
-            window.show_parts(window.shown_views)
-            record.move("show")
-            return
-        if window.rows[Section.EXACT]:
-            merge.show(window.live(Section.EXACT), window.shown_views[Section.EXACT])
-        if window.rows[Section.LOW_PRECISION]:
-            merge.show_coarse(window.live(Section.LOW_PRECISION), window.shown_views[Section.LOW_PRECISION])
-            window.shown[: window.exact_end].zero_()
-            window.take_back()
-        window.show_parts(window.shown_views, (Section.BUFFER,))
-        record.move("show in part" if window.rows[Section.LOW_PRECISION] else "show")
-
-    @torch.no_grad()
     def parameters(self, flat: Tensor | None = None) -> Tensor:
-        """Returns a copy (D,) of x, in `flat` or else on the CPU. For the training thread."""
+        """Returns a flat copy of the averaged tensors, in `flat` or else on the CPU. Training thread only."""
         flat = torch.empty(self.layout.size, dtype=self.layout.dtype) if flat is None else flat
-        for place in self.layout.slots:
-            tensor = place.tensor()
-            flat[place.begin : place.end].view(tensor.shape).copy_(tensor)
+        for slot in self.layout.slots:
+            tensor = slot.tensor()
+            flat[slot.begin : slot.end].view(tensor.shape).copy_(tensor)
         return flat
 
     @torch.no_grad()
     def gradient(self) -> Contribution:
-        """Returns a copy (D,) of all gradients, with zeros for missing ones, and of the buffers behind them.
+        """Returns a flat copy of all gradients (zeros for missing ones), followed by the model's buffers.
 
-        If anything is NaN or Inf, returns zeros of weight 0. For the training thread, and an uncut vector.
+        Returns zeros of weight 0 if any value is NaN or Inf. Training thread only; requires a single fragment.
         """
-        window = self._whole_views()
-        self.fences.after_training()  # orders the reading after the backward pass
+        (views,) = (entry.views for entry in self._states)
+        self.fences.after_training()  # orders the read after the backward pass
         with self.fences.side_stream():
             self.fences.before_reading()
-            for section in (Section.EXACT, Section.LOW_PRECISION):
-                for view, parameter in zip(window.sent_views[section], window.live(section), strict=True):
+            for group in views.parameter_groups:
+                for view, parameter in zip(group.sent, group.tensors(), strict=True):
                     view.zero_() if parameter.grad is None else view.copy_(parameter.grad)
-            window.copy_parts(window.sent_views, (Section.BUFFER,), own=self._own)
-            is_finite = self._is_finite(window.sent)
+            views.read_model(views.buffer_groups, self._saved_weights)
+            is_finite = self._is_finite(views.sent)
             if not is_finite:
-                window.sent.zero_()
-            values = self._staging.to_host(window.fragment.size)
+                views.sent.zero_()
+            values = self._staging.to_host(views.fragment.size)
         return Contribution(values, weight=float(is_finite), is_gradient=True)
 
     @torch.no_grad()
     def set_gradient(self, outcome: Mean | Failure) -> None:
-        """Puts the mean into the model's gradients, missing ones too, and buffers. A Failure changes nothing."""
+        """Writes a round's mean into every parameter's `.grad` and into the buffers. A Failure changes nothing."""
         if isinstance(outcome, Failure) or outcome.values is None:
             return
-        window = self._whole_views()
+        (views,) = (entry.views for entry in self._states)
         with self.fences.side_stream():
-            window.residual.copy_(outcome.values)  # the host waits for this copy
-        for section in (Section.EXACT, Section.LOW_PRECISION):
-            for mean, parameter in zip(window.residual_views[section], window.live(section), strict=True):
+            views.residual.copy_(outcome.values)  # the host waits for this copy
+        for group in views.parameter_groups:
+            for mean, parameter in zip(group.residual, group.tensors(), strict=True):
                 if parameter.grad is None:
                     parameter.grad = torch.empty_like(parameter)
                 parameter.grad.copy_(mean)
-        window.show_parts(window.residual_views, (Section.BUFFER,))
+        for group in views.buffer_groups:
+            torch._foreach_copy_(group.tensors(), group.residual)
 
-    def _whole_views(self) -> FragmentViews:
-        (record,) = self._records
-        return record.window
-
-    # Before the first round, and for checkpoints
+    # Initialization and checkpoints
 
     @torch.no_grad()
     def wait_state(self, timeout_s: float) -> dict[str, Any]:
-        """Returns a copy of what a checkpoint needs beside x, for `load_state`. Call it at a step boundary.
+        """Returns a copy of the averaging state that a checkpoint needs. Call it at a step boundary.
 
-        residual         z - x, (D,) on the CPU; zeros where r will replace x
-        latest_mean      (D,) on the CPU, all NaN until every fragment has one; only with `keeps_mean`
-        is_recovering   this rank was taking the others' mean
+            residual        corrections not yet applied, (D,) on the CPU; zeros where a replacement is pending
+            latest_mean     (D,) on the CPU, all NaN until every fragment has one; only with `keeps_mean`
+            is_recovering   whether this rank was collecting the other ranks' mean
 
         Raises PeerError if the communicator does not release the residual within `timeout_s`.
         """
@@ -478,12 +402,12 @@ class Replica:
         try:
             self.fences.before_saving()
             residual = self._residual.to("cpu", copy=True)
-            for record in self._records:
-                fragment = record.window.fragment
-                if record.holds in (ResidualState.EMPTY, ResidualState.REPLACEMENT):
+            for entry in self._states:
+                fragment = entry.views.fragment
+                if entry.state in (ResidualState.EMPTY, ResidualState.REPLACEMENT):
                     residual[fragment.begin : fragment.end].zero_()
                 else:
-                    residual[fragment.begin + record.window.parameter_end : fragment.end].zero_()
+                    residual[fragment.begin + entry.views.parameter_end : fragment.end].zero_()
             state = {"residual": residual, "is_recovering": self.is_recovering}
             return state if self._latest is None else state | {"latest_mean": self._latest.copy()}
         finally:
@@ -491,7 +415,7 @@ class Replica:
 
     @torch.no_grad()
     def load_state(self, state: dict[str, Any]) -> None:
-        """Copies what `wait_state` returned, with the same latest mean on all ranks. Before the first round only."""
+        """Restores the result of `wait_state` before the first round. The latest mean must be equal on all ranks."""
         if state["residual"].shape != self._residual.shape:
             raise ConfigurationError(
                 f"the checkpoint's residual has {state['residual'].numel()} elements, "
@@ -499,8 +423,8 @@ class Replica:
             )
         with self._lock:
             self._residual.copy_(state["residual"])
-            for record in self._records:
-                record.move("load")
+            for entry in self._states:
+                entry.move("load")
             if self._latest is not None and "latest_mean" in state:
                 self._latest.load(state["latest_mean"])
             self.fences.after_training()
@@ -516,34 +440,34 @@ class Replica:
         assert self._latest is not None, "created without keeps_mean"
         self._latest.share(latest, self._staging.sent.numel())
 
-    def _cut(self, fragments: int) -> None:
-        """Cuts the vector into `fragments`, whose records begin as EMPTY."""
-        self._asked_fragments = fragments
+    def _partition(self, fragments: int) -> None:
+        """Partitions the flat vector into `fragments` fragments with empty residuals."""
+        self._requested_fragments = fragments
         self.fragments = self.layout.cut(fragments)
         largest = max(fragment.size for fragment in self.fragments)
         self._staging = Staging(largest, self.layout.dtype, self.layout.device, self.fences)
         buffers = self._residual, self._staging.sent, self._staging.shown
-        self._records = [FragmentState(FragmentViews(fragment, *buffers)) for fragment in self.fragments]
+        self._states = [FragmentState(FragmentViews(fragment, *buffers)) for fragment in self.fragments]
         if self._latest is not None:
-            self._latest.cut(self.fragments, largest)
-        self._turn = len(self.fragments) - 1
+            self._latest.set_fragments(self.fragments, largest)
+        self._index = len(self.fragments) - 1
 
     @torch.no_grad()
-    def _recut(self, fragments: int) -> None:
-        """Cuts the vector anew between two cycles, and keeps what the residual holds."""
+    def _repartition(self, fragments: int) -> None:
+        """Changes the number of fragments between two cycles, preserving pending corrections."""
         with self.fences.side_stream(), self._lock:
             self.fences.before_reading()
-            before, sits_out = self._records, self.is_recovering
-            for record in before:
-                window = record.window
-                if record.holds is ResidualState.EMPTY:
-                    window.residual[: window.parameter_end].zero_()
-                if not record.is_unseen:  # a new fragment takes all its buffers from r
-                    window.copy_parts(window.residual_views, (Section.BUFFER,), own=self._own)
-            self._cut(fragments)
-            self._watch.remap_fragments([record.window.fragment for record in before], self.fragments)
-            self._turn = 0
-            for record in self._records:
-                record.continue_from([old for old in before if old.window.fragment.overlaps(record.window.fragment)])
-                record.awaits_mean = sits_out  # the rank sits out a whole cycle
+            old_states, is_recovering = self._states, self.is_recovering
+            for entry in old_states:
+                views = entry.views
+                if entry.state is ResidualState.EMPTY:
+                    views.residual[: views.parameter_end].zero_()
+                if not entry.is_pending:  # a new fragment takes all its buffers from r
+                    views.read_model(views.buffer_groups, self._saved_weights, into_residual=True)
+            self._partition(fragments)
+            self._divergence.remap_fragments([entry.views.fragment for entry in old_states], self.fragments)
+            self._index = 0
+            for entry in self._states:
+                entry.continue_from([old for old in old_states if old.views.fragment.overlaps(entry.views.fragment)])
+                entry.awaits_mean = is_recovering  # a recovery restarts, and lasts one full cycle
             self.fences.after_residual_access()

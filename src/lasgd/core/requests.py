@@ -1,11 +1,10 @@
-"""What an algorithm may ask of its driver, and what the driver answers.
+"""The requests that an algorithm's coroutines yield to their driver, and the responses that they receive.
 
-An algorithm consists of one to three generators: `compute`, `communicate`, and `exchange` if its ranks write to each
-other. They yield the requests below, and receive the answer that each request names. A driver (for real ranks, for
-virtual time, or a test's script) carries the requests out. Failures are answers too: nothing is thrown into an
-algorithm.
+An algorithm consists of up to three generator-based coroutines: `compute`, `communicate`, and `exchange` for
+point-to-point messages. A driver (the runtime, the simulator or a test) executes each request and sends the response
+back. Failures are responses too: no exception is thrown into an algorithm.
 
-When `compute` asks for anything but Gradient, Update, Begin and Send, the rank waits.
+Training blocks whenever `compute` yields anything other than Gradient, Update, StartAllReduce or Send.
 """
 
 from __future__ import annotations
@@ -20,72 +19,71 @@ from torch import Tensor
 
 @dataclass(frozen=True)
 class Gradient:
-    """Computes the gradient of the next batch. Answer: None."""
+    """Requests the forward and backward pass of the next batch. The response is None."""
 
 
 @dataclass(frozen=True)
 class Update:
-    """Takes the optimizer's step. Answer: None."""
+    """Requests an optimizer step. The response is None."""
 
 
 @dataclass(slots=True)
 class NextRound:
-    """Waits until the next round is due. Answer: None, or Stop."""
+    """Requests a wait until the next averaging round is due. The response is None, or Stop on shutdown."""
 
     not_before_s: float
-    """Seconds after the end of the latest round, equal on every rank; before the first round, after this request."""
+    """The seconds to wait after the end of the previous round, or after this request if there was none."""
 
 
 @dataclass(frozen=True)
 class Contribution:
-    """What one rank contributes to a round: `values` that count with `weight`. They are zeros if the weight is 0."""
+    """One rank's input to a weighted average: flat `values` and their `weight`. The values are zero at weight 0."""
 
     values: Tensor
-    """(d,) flat, owned by the replica, valid until its next snapshot; on the CPU unless `Replica.sends_from_device`.
-
-    An average in a wire format leaves here what has counted of them."""
+    """A flat tensor that is valid until the replica's next snapshot; on the CPU unless `Replica.sends_from_device`. A
+    quantized all-reduce overwrites it with the values that were effectively sent."""
     weight: float
-    begin: int = 0  # where in the whole vector the values lie
-    is_gradient: bool = False  # else a replica, or a part of one
+    begin: int = 0  # the offset of the values in the flattened model
+    is_gradient: bool = False  # otherwise the values are model weights
 
 
 @dataclass(slots=True)
 class AllReduceMean:
-    """Averages all members' contributions by their weights, and adds up their headers. Answer: Mean or Failure."""
+    """Requests the weighted mean of all contributions and the sum of all headers. The response is Mean or Failure."""
 
     sent: Contribution
     exact: bool = False
-    """The mean travels in full precision whatever the wire format, as at the agreed end."""
+    """If True, the round uses full precision regardless of the wire format, as the final average does."""
 
 
 @dataclass(slots=True)
 class StartAllReduce:
-    """Starts an AllReduceMean, one at a time, without waiting for the mean. Answer: None."""
+    """Requests an asynchronous AllReduceMean. Only one may be in flight. The response is None."""
 
     request: AllReduceMean
 
 
 @dataclass(frozen=True)
 class WaitAllReduce:
-    """Waits for the mean that Begin has asked for. Answer: Mean or Failure."""
+    """Requests the result of the preceding StartAllReduce, and blocks for it. The response is Mean or Failure."""
 
 
 @dataclass(frozen=True)
 class Mean:
-    """The answer to AllReduceMean and Join: the mean, and what all ranks now know of each other.
+    """The result of an averaging round: the mean values and the header with every rank's status.
 
-    Algorithms whose ranks write to each other create their own, from a few ranks' values and without a header.
+    Point-to-point algorithms construct their own from the values of a few ranks, without a header.
     """
 
     values: Tensor | None  # (d,) flat, owned by the driver, valid until the next request; None if all weights were 0
     header: Tensor | None = None  # (world_size, columns) float64, every row filled
     shared: dict[str, Any] | None = None
-    """There if several ranks get this very object, as in virtual time. Then they only read `values`, and the first one
-    leaves here what all would work out alike. Otherwise the rank may change `values`."""
+    """A cache for results that every rank would compute identically, set if simulated ranks share this object. `values`
+    is then read-only; otherwise the rank may modify it."""
 
 
 class Channel(IntEnum):
-    """The generator of the receiving rank that a message is for."""
+    """Selects which coroutine of the receiving rank gets a point-to-point message."""
 
     COMPUTE = 0
     EXCHANGE = 1
@@ -93,30 +91,30 @@ class Channel(IntEnum):
 
 @dataclass(slots=True)
 class Send:
-    """Sends a message to rank `peer`, which may be the sender. Answer: None, at once; `values` may change from then on.
+    """Requests a non-blocking send to rank `peer`, which may be the sender itself. The response is None.
 
-    Nobody waits for a message to arrive. Messages from one generator to another arrive in the order of sending.
+    `values` may be modified immediately afterwards. Messages between two coroutines arrive in the order sent.
     """
 
     peer: int
     to: Channel
     values: Tensor | None = None  # (d,) flat, copied by the driver
     weight: float = 1.0
-    note: int = 0  # a number whose meaning the algorithm defines
+    note: int = 0  # an integer tag whose meaning the algorithm defines
 
 
 @dataclass(frozen=True)
 class Receive:
-    """Waits for the next message from `peer`, or from any rank if `peer` is None. Answer: Message or Stop."""
+    """Requests the next message from `peer`, or from any rank if `peer` is None. The response is Message or Stop."""
 
     peer: int | None = None
     until_end: bool = False
-    """Once the end is agreed, the answer is Stop unless a message has already arrived."""
+    """If True, the response is Stop once the run has ended, unless a message has already arrived."""
 
 
 @dataclass(frozen=True)
 class Message:
-    """The answer to Receive."""
+    """A point-to-point message from rank `source`, delivered as the response to Receive."""
 
     source: int
     values: Tensor | None  # (d,) flat, owned by the receiver
@@ -126,27 +124,27 @@ class Message:
 
 @dataclass(slots=True)
 class NextExchange:
-    """Waits until the next exchange is due. Answer: None, or Stop once the end is agreed."""
+    """Requests a wait until the next gossip exchange is due. The response is None, or Stop once the run has ended."""
 
     not_before_s: float
-    """Seconds after the latest exchange was due; the first one is due with the rank's first gradient."""
+    """The seconds to wait after the previous exchange was due. The first is due with the rank's first gradient."""
 
 
 @dataclass(frozen=True)
 class WaitExchangeEnd:
-    """Waits until this rank's `exchange` has ended. Answer: None."""
+    """Requests a wait until this rank's `exchange` coroutine has returned. The response is None."""
 
 
 @dataclass(frozen=True)
 class Failure:
-    """The answer if a request could not be carried out."""
+    """The response to a request that failed, with the exception that caused it."""
 
     cause: Exception
 
 
 @dataclass(frozen=True)
 class Stop:
-    """The answer if the generator should end: the rank is being closed by force, or the end is agreed."""
+    """The response that makes a coroutine return, because the rank is shutting down or the run has ended."""
 
 
 Request = (
@@ -161,6 +159,6 @@ Request = (
     | NextExchange
     | WaitExchangeEnd
 )
-Answer = Any  # None, Mean, Failure, Message or Stop, as each request says
+Answer = Any  # None, Mean, Failure, Message or Stop, depending on the request
 Requests = Generator[Request, Answer, None]
-"""What each of an algorithm's generators returns."""
+"""The type of an algorithm's coroutine: a generator that yields requests and receives their responses."""

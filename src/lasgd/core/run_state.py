@@ -1,12 +1,12 @@
-"""What the ranks agree on: the header that travels with every round, and what each rank concludes from it.
+"""The run state that all ranks share, derived from the header that is all-reduced in every round.
 
-The header is a float64 table (world_size, columns). Each rank fills its own row (header.py) and leaves the others zero,
-so the sum over all ranks tells every rank every row. (Float32 would lose integers above 2^24.) All conclusions are pure
-functions of the summed tables, and therefore equal on all ranks: when the next round is due, how far the run is, how
-many fragments there are, when a checkpoint is saved or the mean evaluated, and the end.
+The header is a float64 table (world_size, columns); float32 would lose integers above 2^24. Each rank fills its own row
+(header.py) and leaves the others zero, so the sum gives every rank every row. All decisions are pure functions of the
+summed tables and therefore equal on all ranks: the time of the next round, the progress, the fragment count, when to
+checkpoint or evaluate, and when to finish.
 
-Where members come and go (`RunState.set_members`), the header has a row for each of those who are in. A newcomer takes over a
-member's `clock`. What those who are gone had counted stays counted.
+The header has one row per current member. A joining rank loads a member's `state_dict`, and the samples of departed
+ranks remain counted.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ from lasgd.errors import ConfigurationError
 
 
 class EndReason(Enum):
-    """Why the run ends."""
+    """The reason why a training run ended."""
 
     SAMPLES = "the budget of samples or seconds is reached"
     LEFT = "every rank has left"
-    STOP = "a rank asked for an early end"
+    STOP = "a rank requested an early stop"
     DIVERGED = "every rank holds NaN or Inf"
-    DEPARTED = "this rank has left, and the others go on"
+    DEPARTED = "this rank has left, and the others continue"
 
 
 @dataclass(frozen=True)
 class HealthIncident:
-    """A rank was found to hold NaN or Inf, or to have run away, in `round`, and takes the others' mean from then on."""
+    """Records that `rank` became unhealthy in `round` and started to recover from the other ranks' mean."""
 
     rank: int
     round: int
@@ -51,7 +51,7 @@ class HealthIncident:
 
 @dataclass(frozen=True)
 class MembershipChange:
-    """After `round`, the ranks `joined` began to take part, and the ranks `lost` did no longer."""
+    """Records which ranks joined the run and which were lost after `round`."""
 
     round: int
     joined: tuple[int, ...]
@@ -59,20 +59,20 @@ class MembershipChange:
 
 
 INITIAL_ROUND_INTERVAL_S = 0.05
-"""Seconds between rounds while no rank knows yet how long a local step takes."""
+"""The seconds between rounds until some rank has measured its step time."""
 
 MAX_FIRST_STEP_S = 2.0
-"""A first local step that takes longer says little of the next ones: it may have compiled the model."""
+"""The cap on the measured duration of a rank's first local step, which may include model compilation."""
 
 MAX_ROUND_INTERVAL_S = 30.0
-"""The longest pause between rounds in seconds, unless a single local step takes longer. Only rounds tell the ranks that
-one of them is lost or wants to stop, or that the end is reached."""
+"""The maximum seconds between rounds, unless one local step takes longer. Lost ranks, stop requests and the end of the
+run are only detected in rounds."""
 
 FIRST_CHECKPOINT_S = 15.0
-"""With checkpoints by time, the first one is due after so many seconds. From there the time between two doubles."""
+"""The seconds until the first time-based checkpoint. The interval then doubles up to `checkpoint_every_s`."""
 
 
-_CLOCK = (
+_SHARED_ATTRIBUTES = (
     "round",
     "elapsed_s",
     "due_s",
@@ -86,11 +86,11 @@ _CLOCK = (
     "_checkpoint_due_s",
     "_wire",
 )
-"""What a newcomer takes over as it is."""
+"""The attributes of RunState that a joining rank copies unchanged from a member."""
 
 
 class RunState:
-    """What the ranks have agreed on so far. Any thread may read the plain attributes."""
+    """The progress, schedule and membership of a run, identical on all ranks. Any thread may read the attributes."""
 
     def __init__(
         self,
@@ -105,114 +105,110 @@ class RunState:
         min_fragments: int = 1,
         wire: str = "fp32",
     ):
-        """The budget is either `samples` of all ranks together, or `seconds` from the start of the run.
+        """Creates the state of a run whose budget is either `samples`, summed over all ranks, or `seconds`.
 
-        Each of `checkpoints` equal parts of the budget ends with a checkpoint, except the last one. Another is due if
-        there has been none for `checkpoint_every_s` (0: never), or for as long as the run took up to the latest.
+        The budget is divided into `checkpoints` equal intervals, and each but the last ends with a checkpoint. With a
+        nonzero `checkpoint_every_s`, one is also due after that long without any, and sooner early in the run.
 
-        With `fragments="auto"`, a run begins with `min_fragments` and never has fewer. With `wire="auto"`, it begins
-        in fp32.
+        `fragments="auto"` starts at `min_fragments` and never goes below it. `wire="auto"` starts in fp32.
         """
         if (samples is None) == (seconds is None):
             raise ConfigurationError("the budget is either a number of samples or one of seconds; give one of the two")
         self.members: Sequence[int] = range(world_size)
-        """The ranks whose rows the header has, ascending."""
+        """The ranks that currently participate, in ascending order. Each has one row in the header."""
         self.change_due = False
-        """Members want to come or go: all form the group anew before the next round."""
+        """True if the group must be reconfigured before the next round because ranks want to join or leave."""
         self.budget, self.budget_s = samples, seconds
         self.steps_per_round = steps_per_round
         self.fragments = min_fragments if fragments == "auto" else fragments
         self.round = 0
-        """Finished rounds."""
+        """The number of completed averaging rounds."""
         self.samples = 0
         self.resumed_samples = 0
-        """Samples at which the run continues from a checkpoint; 0 for a new run."""
+        """The sample count of the checkpoint that the run resumed from; 0 for a new run."""
         self.elapsed_s = 0.0
         """Seconds from the start of the run to the latest step boundary of any rank."""
         self.due_s = 0.0
         """The next round begins no earlier than this many seconds after the latest one has ended."""
         self.round_interval_s = INITIAL_ROUND_INTERVAL_S
-        """Seconds from the beginning of one round to that of the next, if the first is over by then."""
+        """The target time in seconds between the starts of two consecutive rounds."""
         self.end: EndReason | None = None
         self.checkpoint = 0
-        """Number of the newest checkpoint that is to be saved; 0: none yet."""
+        """The number of the newest checkpoint that is due; 0 before the first."""
         self.durable_checkpoint = 0
         """Every rank has this checkpoint or a newer one on disk, free of NaN and Inf."""
         self.evaluation = 0
         """Number of the newest evaluation that is due; 0: none yet."""
         self.health_incidents: list[HealthIncident] = []
         self.changes: list[MembershipChange] = []
-        """Who has come and gone, where ranks do."""
+        """The history of ranks joining and leaving the run."""
         self._checkpoints, self._evaluations = checkpoints, evaluations
         self._passed_checkpoints = 0
         self._checkpoint_every_s = checkpoint_every_s or math.inf
         self._checkpoint_due_s = self._next_checkpoint_s()
         self._wire = "fp32" if wire == "auto" else wire
-        self._chooses_fragments = fragments == "auto"
-        self._wire_choice = WireFormatTuner() if wire == "auto" else None
-        self._delay = FragmentCountTuner(min_fragments) if self._chooses_fragments or self._wire_choice else None
-        self._header: Tensor | None = None  # made when first needed: ranks that agree on nothing never need it
-        self._was_sick: frozenset[int] = frozenset()
-        self._agreed_on: Mean | None = None
-        self._counted: Any = ()  # samples of each member, as of the latest round
-        self._gone: dict[int, int] = {}  # samples of those who are no longer members, by rank
+        self._tunes_fragments = fragments == "auto"
+        self._wire_tuner = WireFormatTuner() if wire == "auto" else None
+        self._fragment_tuner = FragmentCountTuner(min_fragments) if self._tunes_fragments or self._wire_tuner else None
+        self._header: Tensor | None = None  # allocated lazily: algorithms that never communicate do not need it
+        self._unhealthy: frozenset[int] = frozenset()
+        self._last_outcome: Mean | None = None
+        self._member_samples: Any = ()  # samples of each member, as of the latest round
+        self._departed: dict[int, int] = {}  # samples of former members, by rank
         self.departed_samples = 0
-        """Samples of those who are no longer members."""
+        """The total samples processed by ranks that are no longer members."""
         self.has_joining_ranks = False
-        """Some members sit out because they have missed rounds, and do not know the latest mean."""
+        """True while some members are catching up on missed rounds and do not have the latest mean."""
 
     @property
     def world_size(self) -> int:
-        """How many ranks there are at present."""
+        """The current number of ranks."""
         return len(self.members)
 
     @property
     def samples_by_rank(self) -> dict[int, int]:
-        """The samples of every rank that has ever been in, as of its latest round. They add up to `samples`."""
-        return self._gone | dict(zip(self.members, map(int, self._counted), strict=False))
+        """The samples processed by each current or former member, as of its last round. They sum to `samples`."""
+        return self._departed | dict(zip(self.members, map(int, self._member_samples), strict=False))
 
     @property
     def wire(self) -> str:
-        """The format in which averages travel from the next round on.
-
-        It is fp32 while a newcomer sits out, who cannot decode differences from a mean that it does not know.
-        """
+        """The wire format of the next round. It is fp32 while a joining rank lacks the mean needed for decoding."""
         return "fp32" if self.has_joining_ranks else self._wire
 
     @property
     def local_steps_between_rounds(self) -> int:
-        """`steps_per_round` as a whole number, for algorithms that count their own local steps."""
+        """`steps_per_round` rounded to a positive integer, for algorithms that average after a fixed step count."""
         return max(1, round(self.steps_per_round))
 
     @property
     def progress(self) -> float:
-        """The share of the budget that all ranks together had used at the latest round, 0 to 1."""
-        return min(1.0, self._used(1))
+        """The fraction of the budget used by all ranks together as of the latest round, from 0 to 1."""
+        return min(1.0, self._used_budget(1))
 
     @property
     def expected_samples(self) -> int:
-        """The samples of the whole run. For a budget in seconds this is an estimate, and 0 at the start."""
+        """The total samples of the run. For a time budget this is an extrapolation, and 0 at the start."""
         if self.budget is not None:
             return self.budget
         return round(self.samples / self.progress) if self.progress else 0
 
-    def _used(self, parts: int) -> float:
-        """How many of `parts` equal parts of the budget are used."""
+    def _used_budget(self, intervals: int) -> float:
+        """Returns the used budget, measured in units of 1 / `intervals` of the whole budget."""
         if self.budget is not None:
-            return self.samples * parts / self.budget
+            return self.samples * intervals / self.budget
         assert self.budget_s is not None
-        return self.elapsed_s * parts / self.budget_s
+        return self.elapsed_s * intervals / self.budget_s
 
     def header(
         self, rank: int, counters: RankCounters, weight: float, health: Health, round_s: float, parts: int
     ) -> Tensor:
-        """Returns this rank's table for the next round, valid until the next call.
+        """Returns the header to all-reduce in the next round, with only this rank's row filled. The tensor is reused.
 
-        `round_s` and `parts` are the duration of the latest round and the number of fragments in it.
+        `round_s` and `parts` are the duration and the fragment count of the previous round.
         """
         if self._header is None:
             self._header = torch.zeros(self.world_size, HEADER_COLUMNS, dtype=torch.float64)
-        # NumPy keeps the interpreter lock. Torch releases it at every operation, and on a machine with more busy
+        # NumPy holds the GIL. PyTorch releases it in every operation, and on a machine with more busy
         # threads than cores the communicator would wait milliseconds to get it back.
         table = self._header.numpy()
         table.fill(0.0)
@@ -220,181 +216,186 @@ class RunState:
         return self._header
 
     def agree(self, outcome: Mean | Failure) -> None:
-        """Draws every conclusion from one round's summed header. A Failure changes nothing.
+        """Updates progress, schedule, health and the end of the run from a round's summed header. Ignores a Failure.
 
-        Each Mean counts once, so ranks in one process, which receive the same Mean, may share one Pace.
+        Repeated calls with the same Mean have no effect, so simulated ranks can share one RunState.
         """
-        if isinstance(outcome, Failure) or outcome is self._agreed_on:
+        if isinstance(outcome, Failure) or outcome is self._last_outcome:
             return
-        self._agreed_on = outcome
+        self._last_outcome = outcome
         assert outcome.header is not None
         table = outcome.header.numpy()
         self.round += 1
-        self._counted = table[:, Column.SAMPLES].copy()
-        self.samples = self.departed_samples + int(self._counted.sum())
+        self._member_samples = table[:, Column.SAMPLES].copy()
+        self.samples = self.departed_samples + int(self._member_samples.sum())
         self.elapsed_s = max(self.elapsed_s, float(table[:, Column.ELAPSED_S].max()))
         self.durable_checkpoint = int(table[:, Column.SAVED].min())
-        self._agree_on_time(table)
-        self._agree_on_marks()
-        self._agree_on_health(table[:, Column.UNHEALTHY])
+        self._update_schedule(table)
+        if _is_requested(table, RankRequest.NO_PAUSE):
+            self.due_s = 0.0
+        self._update_milestones()
+        self._update_health(table[:, Column.UNHEALTHY])
         if self.end is None:
             self.end = self._reason_to_end(table)
-        self.change_due = self.end is None and _is_asked(table, RankRequest.CHANGE)
+        self.change_due = self.end is None and _is_requested(table, RankRequest.CHANGE)
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns what a newcomer has to know, for JSON: all that follows from rounds in which it took no part."""
-        return {name: getattr(self, name) for name in _CLOCK} | {
+        """Returns the JSON-serializable run state that a joining rank needs in place of the rounds that it missed."""
+        return {name: getattr(self, name) for name in _SHARED_ATTRIBUTES} | {
             "members": list(self.members),
             "counted": list(self.samples_by_rank.items()),
             "changes": [astuple(change) for change in self.changes],
-            "wire_choice": None if self._wire_choice is None else vars(self._wire_choice),
-            "sick": sorted(self._was_sick),
+            "wire_choice": None if self._wire_tuner is None else vars(self._wire_tuner),
+            "unhealthy": sorted(self._unhealthy),
             "end": None if self.end is None else self.end.name,
         }
 
-    def load_state_dict(self, clock: Mapping[str, Any]) -> None:
-        """Takes over a member's `clock`, before `enter`."""
-        for name in _CLOCK:
-            setattr(self, name, clock[name])
-        counted = self._gone = dict(map(tuple, clock["counted"]))
-        self.members = tuple(clock["members"])
-        self._counted = [counted.get(rank, 0) for rank in self.members]
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Loads another member's `state_dict` on a joining rank. Call it before `set_members`."""
+        for name in _SHARED_ATTRIBUTES:
+            setattr(self, name, state[name])
+        counts = self._departed = dict(map(tuple, state["counted"]))
+        self.members = tuple(state["members"])
+        self._member_samples = [counts.get(rank, 0) for rank in self.members]
         self.changes = [
-            MembershipChange(round_, tuple(joined), tuple(lost)) for round_, joined, lost in clock["changes"]
+            MembershipChange(round_, tuple(joined), tuple(lost)) for round_, joined, lost in state["changes"]
         ]
-        self._was_sick = frozenset(clock["sick"])
-        self.end = EndReason[clock["end"]] if clock["end"] else None
-        if self._wire_choice is not None:
-            vars(self._wire_choice).update(clock["wire_choice"])
+        self._unhealthy = frozenset(state["unhealthy"])
+        self.end = EndReason[state["end"]] if state["end"] else None
+        if self._wire_tuner is not None:
+            vars(self._wire_tuner).update(state["wire_choice"])
 
     def set_members(self, members: Sequence[int], has_joining_ranks: bool) -> None:
-        """From the next round on, the ranks `members` take part. All of them call it after the same round.
+        """Sets the ranks that participate from the next round on. All of them must call it after the same round.
 
-        `has_joining_ranks`: some of them sit out a cycle first, because they have missed rounds.
+        `has_joining_ranks` means that some of them missed rounds and spend one cycle catching up.
         """
-        counted = self.samples_by_rank
-        self._gone = {rank: samples for rank, samples in counted.items() if rank not in members}
-        self.departed_samples = sum(self._gone.values())
+        counts = self.samples_by_rank
+        self._departed = {rank: samples for rank, samples in counts.items() if rank not in members}
+        self.departed_samples = sum(self._departed.values())
         joined, lost = (tuple(sorted(set(a) - set(b))) for a, b in ((members, self.members), (self.members, members)))
         if joined or lost:
             self.changes.append(MembershipChange(self.round, joined, lost))
-        self.members, self._counted, self._header = tuple(members), [counted.get(rank, 0) for rank in members], None
+        self.members, self._member_samples, self._header = (
+            tuple(members),
+            [counts.get(rank, 0) for rank in members],
+            None,
+        )
         self.has_joining_ranks, self.change_due = has_joining_ranks, False
-        if self._delay is not None:
-            self._delay = FragmentCountTuner(self._delay.least)  # between other ranks the network is another one
+        if self._fragment_tuner is not None:
+            self._fragment_tuner = FragmentCountTuner(self._fragment_tuner.min_fragments)  # new members mean new links
 
     def diverge(self) -> None:
-        """Ends the run as diverged, because no rank could contribute to the last exact average. All ranks see this."""
+        """Ends the run as diverged, because no rank had finite values to contribute to the final average."""
         self.end = EndReason.DIVERGED
 
     def update_locally(self, counters: RankCounters) -> None:
-        """Concludes the same from this rank's own counts, for ranks that agree on nothing."""
+        """Updates progress and the end of the run from this rank's counters, for algorithms that never communicate."""
         if self.end is not None:
             return
         self.samples, self.elapsed_s = counters.samples * self.world_size, counters.elapsed_s
-        self._agree_on_marks()
+        self._update_milestones()
         if counters.wants_stop or counters.has_left:
             self.checkpoint += counters.wants_stop
             self.end = EndReason.STOP if counters.wants_stop else EndReason.LEFT
-        elif self._used(1) >= 1:
+        elif self._used_budget(1) >= 1:
             self.end = EndReason.SAMPLES
 
     def resume(self, round_: int, samples: int, checkpoint: int, evaluation: int, elapsed_s: float = 0.0) -> None:
-        """Continues with what the ranks had agreed on at a checkpoint. All ranks pass the same values."""
+        """Restores the run's progress from a checkpoint. All ranks must pass the same values."""
         self.round, self.samples, self.elapsed_s = round_, samples, elapsed_s
         self.resumed_samples = samples
         self.checkpoint, self.evaluation, self.durable_checkpoint = checkpoint, evaluation, checkpoint
-        self._passed_checkpoints = self._passed(self._checkpoints)
+        self._passed_checkpoints = self._completed_intervals(self._checkpoints)
         self._checkpoint_due_s = self._next_checkpoint_s()
 
-    def _agree_on_time(self, table: np.ndarray) -> None:
-        self._agree_on_pause(table)
-        if _is_asked(table, RankRequest.HASTE):
-            self.due_s = 0.0
-
-    def _agree_on_pause(self, table: np.ndarray) -> None:
-        durations_s, rounds_s = table[:, Column.STEP_S], _known(table[:, Column.ROUND_S])
-        at_first = table[:, Column.LOCAL_STEPS] == 1
-        steps_s = _known(np.where(at_first, np.minimum(durations_s, MAX_FIRST_STEP_S), durations_s))
+    def _update_schedule(self, table: np.ndarray) -> None:
+        durations_s, rounds_s = table[:, Column.STEP_S], _measured_values(table[:, Column.ROUND_S])
+        is_first_step = table[:, Column.LOCAL_STEPS] == 1
+        steps_s = _measured_values(np.where(is_first_step, np.minimum(durations_s, MAX_FIRST_STEP_S), durations_s))
         if not steps_s:
             self.round_interval_s = self.due_s = INITIAL_ROUND_INTERVAL_S
             return
         # The median, because a straggler would raise the mean; the lower one, because one of two may be a straggler.
         step_s = statistics.median_low(steps_s)
-        # The least, because the rank that joined last waited for nobody: its time is the round's own.
+        # The minimum, because the rank that entered the round last did not wait for any other.
         round_s = min(rounds_s, default=0.0)
-        longest_s = max(step_s, min(MAX_ROUND_INTERVAL_S, self._until_next_mark_s(table)))
+        longest_s = max(step_s, min(MAX_ROUND_INTERVAL_S, self._next_milestone_s(table)))
         self.round_interval_s = min(self.steps_per_round * step_s, longest_s)
         self.due_s = max(0.0, self.round_interval_s - round_s)
-        if self._delay and round_s:
-            parts = int(table[:, Column.FRAGMENTS].max())  # equal on all ranks that know it
-            wanted = self._delay.fragments(self.fragments, parts, round_s / step_s)
-            self.fragments = wanted if self._chooses_fragments else self.fragments
-            if self._wire_choice and self._delay.steps and self._wire_choice.take(self._delay.steps):
-                self._wire = self._wire_choice.wire
-                self._delay = FragmentCountTuner(
-                    self._delay.least
-                )  # to averages of another size the network is another one
+        if self._fragment_tuner and round_s:
+            actual = int(table[:, Column.FRAGMENTS].max())  # equal on all ranks that know it
+            count = self._fragment_tuner.fragments(self.fragments, actual, round_s / step_s)
+            self.fragments = count if self._tunes_fragments else self.fragments
+            if self._wire_tuner and self._fragment_tuner.steps and self._wire_tuner.take(self._fragment_tuner.steps):
+                self._wire = self._wire_tuner.wire
+                self._fragment_tuner = FragmentCountTuner(
+                    self._fragment_tuner.min_fragments
+                )  # earlier timings no longer apply
 
-    def _until_next_mark_s(self, table: np.ndarray) -> float:
-        """Seconds until the next checkpoint, evaluation or the end is due, at the ranks' present speeds."""
-        left = min(
-            (math.floor(self._used(n)) + 1 - self._used(n)) / n for n in (1, self._checkpoints, self._evaluations) if n
+    def _next_milestone_s(self, table: np.ndarray) -> float:
+        """Returns the seconds until the next checkpoint, evaluation or the end of the run, at current throughput."""
+        remaining = min(
+            (math.floor(self._used_budget(n)) + 1 - self._used_budget(n)) / n
+            for n in (1, self._checkpoints, self._evaluations)
+            if n
         )
         if self.budget is None:
             assert self.budget_s is not None
-            return left * self.budget_s
+            return remaining * self.budget_s
         steps, duration_s = table[:, Column.LOCAL_STEPS], table[:, Column.STEP_S]
         working = (steps > 0) & (duration_s > 0) & (table[:, Column.LEFT] == 0)
         samples_per_s = float((table[working, Column.SAMPLES] / steps[working] / duration_s[working]).sum())
-        return left * self.budget / samples_per_s if samples_per_s else math.inf
+        return remaining * self.budget / samples_per_s if samples_per_s else math.inf
 
-    def _agree_on_marks(self) -> None:
-        passed = self._passed(self._checkpoints)
-        is_late = self.elapsed_s >= self._checkpoint_due_s and self._used(1) < 1
-        if passed > self._passed_checkpoints or is_late:  # Ctrl-C and time add some, so their number is not `passed`
+    def _update_milestones(self) -> None:
+        passed = self._completed_intervals(self._checkpoints)
+        is_late = self.elapsed_s >= self._checkpoint_due_s and self._used_budget(1) < 1
+        if passed > self._passed_checkpoints or is_late:  # Ctrl-C and timers add checkpoints beyond `passed`
             self.checkpoint += 1
             self._passed_checkpoints = passed
             self._checkpoint_due_s = self._next_checkpoint_s()
-        self.evaluation = max(self.evaluation, self._passed(self._evaluations))
+        self.evaluation = max(self.evaluation, self._completed_intervals(self._evaluations))
 
     def _next_checkpoint_s(self) -> float:
-        """When a checkpoint is due by time, if one is saved now: seconds from the start of the run."""
+        """Returns the elapsed time at which the next time-based checkpoint is due if one is saved now."""
         if self._checkpoint_every_s == math.inf:
             return math.inf
         return self.elapsed_s + min(self._checkpoint_every_s, max(FIRST_CHECKPOINT_S, self.elapsed_s))
 
-    def _passed(self, marks: int) -> int:
-        """How many of `marks` equal parts of the budget are complete, not counting the last one."""
-        used = self.samples * marks // self.budget if self.budget is not None else int(self._used(marks))
-        return min(max(marks - 1, 0), used)
+    def _completed_intervals(self, intervals: int) -> int:
+        """Returns how many of `intervals` equal intervals of the budget are complete, excluding the last one."""
+        used = self.samples * intervals // self.budget if self.budget is not None else int(self._used_budget(intervals))
+        return min(max(intervals - 1, 0), used)
 
-    def _agree_on_health(self, found: np.ndarray) -> None:
-        told = {self.members[row]: Health(int(found[row])) for row in found.nonzero()[0].tolist()}
+    def _update_health(self, column: np.ndarray) -> None:
+        unhealthy = {self.members[row]: Health(int(column[row])) for row in column.nonzero()[0].tolist()}
         self.health_incidents += [
-            HealthIncident(rank, self.round, health) for rank, health in told.items() if rank not in self._was_sick
+            HealthIncident(rank, self.round, health)
+            for rank, health in unhealthy.items()
+            if rank not in self._unhealthy
         ]
-        self._was_sick = frozenset(told)
-        self.has_joining_ranks = any(health.is_joining for health in told.values())
+        self._unhealthy = frozenset(unhealthy)
+        self.has_joining_ranks = any(health.is_joining for health in unhealthy.values())
 
     def _reason_to_end(self, table: np.ndarray) -> EndReason | None:
         if not table[:, Column.WEIGHT].any() and not (table[:, Column.UNHEALTHY] == Health.DIVERGED).any():
             return EndReason.DIVERGED
-        if _is_asked(table, RankRequest.END):
+        if _is_requested(table, RankRequest.END):
             self.checkpoint += 1
             return EndReason.STOP
-        if self._used(1) >= 1:
+        if self._used_budget(1) >= 1:
             return EndReason.SAMPLES
         if table[:, Column.LEFT].all():
             return EndReason.LEFT
         return None
 
 
-def _is_asked(table: np.ndarray, what: RankRequest) -> bool:
-    asked = table[:, Column.REQUESTS]
-    return bool(asked.any()) and any(int(word) & what for word in asked.tolist())
+def _is_requested(table: np.ndarray, request: RankRequest) -> bool:
+    requests = table[:, Column.REQUESTS]
+    return bool(requests.any()) and any(int(flags) & request for flags in requests.tolist())
 
 
-def _known(values: np.ndarray) -> list[float]:
-    """The values without zeros, which stand for "not known yet"."""
+def _measured_values(values: np.ndarray) -> list[float]:
+    """Returns the positive values of a header column, in which 0 means "not measured yet"."""
     return [value for value in values.tolist() if value > 0]

@@ -15,7 +15,7 @@ class Staging:
         is_on_host = fences.is_on_host
         self.sent = fences.host_buffer(size, dtype) if is_on_host else torch.empty(size, dtype=dtype, device=device)
         """(size,), where the residual is."""
-        self.shown = torch.empty(size, dtype=dtype, device=device) if fences.is_apart else None
+        self.shown = torch.empty(size, dtype=dtype, device=device) if fences.is_offloaded else None
         """(size,), on the model's device: the training thread's copy of a residual that lies apart from the model."""
         self._fences = fences
         self._host = self.sent if is_on_host else fences.host_buffer(size, dtype)
@@ -26,7 +26,7 @@ class Staging:
         if self._host is self.sent:
             return self.sent[:size]
         values = self._host[:size].copy_(self.sent[:size], non_blocking=True)
-        self._fences.wait_copied()
+        self._fences.wait_side_stream()
         return values
 
     def from_host(self, values: Tensor) -> Tensor:

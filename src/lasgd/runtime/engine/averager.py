@@ -91,7 +91,9 @@ class QuantizedAverager(Averager):
         if self._buffer.numel():  # of averages in fp32, before `auto` has changed its mind
             self._buffer = self._buffer.new_empty(0)
         end_s = time.monotonic() + timeout_s
-        self._coded.room(self._largest)  # buffers that grow from fragment to fragment leave holes in the heap
+        self._coded.reserve_buffers(
+            self._largest
+        )  # buffers that grow from fragment to fragment leave holes in the heap
         codes, received = self._coded.outgoing(values, sent.weight, sent.begin)
         arriving = self._twins.room_for(received)
         _, arrived_s = self._group.wait_all_to_all(header, self._twins.leaving(codes), arriving, timeout_s)

@@ -50,8 +50,7 @@ class DDPReplica(Replica):
     @torch.no_grad()
     def gradient(self) -> Contribution:
         """Contributes only its weight, which is 0 if a gradient is NaN or Inf; then it is so on every rank."""
-        window = self._whole_views()
-        parameters = [*window.live(Section.EXACT), *window.live(Section.LOW_PRECISION)]
+        parameters = [slot.tensor() for slot in self.layout.slots if slot.section is not Section.BUFFER]
         gradients = [parameter.grad for parameter in parameters if parameter.grad is not None and parameter.numel()]
         return Contribution(_NOTHING, weight=float(_is_finite(gradients)), is_gradient=True)
 
