@@ -144,15 +144,15 @@ def test_a_passive_rank_serves_who_has_not_seen_the_end_yet_after_another_one_ha
     replica = Replica(torch.nn.Linear(1, 1), RankCounters(batch_size=1, rank=1))
     text = ad_psgd.exchange(replica, RunState(4, samples=10), ad_psgd.Settings())
     assert isinstance(next(text), Receive)
-    assert isinstance(text.send(Message(0, None, 1.0, ad_psgd.Word.BYE)), Receive)
-    answer = text.send(Message(2, None, 1.0, ad_psgd.Word.ASK))
-    assert isinstance(answer, Send) and (answer.peer, answer.note) == (2, ad_psgd.Word.YES)
+    assert isinstance(text.send(Message(0, None, 1.0, ad_psgd.HandshakeTag.DONE)), Receive)
+    answer = text.send(Message(2, None, 1.0, ad_psgd.HandshakeTag.REQUEST))
+    assert isinstance(answer, Send) and (answer.peer, answer.note) == (2, ad_psgd.HandshakeTag.ACCEPT)
     sent = text.send(None)
     assert isinstance(sent, Send) and sent.values is not None
     assert text.send(None) == Receive(2)
     assert isinstance(text.send(Message(2, torch.zeros(2), 1.0, 0)), Receive)
     with pytest.raises(StopIteration):
-        text.send(Message(2, None, 1.0, ad_psgd.Word.BYE))
+        text.send(Message(2, None, 1.0, ad_psgd.HandshakeTag.DONE))
 
 
 def test_what_a_rank_of_sgp_gives_away_is_a_share_of_the_weight_that_it_has():

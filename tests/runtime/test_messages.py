@@ -174,7 +174,7 @@ def test_settings_of_another_algorithm_are_refused():
     model = small_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     options = {"samples": 10, "batch_size": 1, "group": ScriptedNetwork(1, deliver_at_once=True).group(0)}
-    with pytest.raises(ConfigurationError, match="outer_lr is no setting of ad_psgd, but of diloco"):
+    with pytest.raises(ConfigurationError, match="outer_lr is not a setting of ad_psgd, but of diloco"):
         lasgd.attach(
             model, optimizer, algorithm="ad_psgd", **attach_arguments(algorithm_settings={"outer_lr": 1.0}, **options)
         )

@@ -1,1 +1,1 @@
-"""The algorithms, one module each, written with the requests of core/requests.py. registry.py finds them by name."""
+"""The training algorithms, one module each, written as coroutines that yield the requests of core/requests.py."""

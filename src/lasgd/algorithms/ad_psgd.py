@@ -3,20 +3,20 @@
 Source: X. Lian, W. Zhang, C. Zhang, J. Liu, "Asynchronous Decentralized Parallel Stochastic Gradient Descent" (2018),
 arXiv 1710.06952, algorithm 1 and its appendix on deadlock.
 
-    local step   x_i <- optimizer(x_i, g_i)            compute, for ever
+    local step   x_i <- optimizer(x_i, g_i)            compute, forever
     boundary     x_i <- x_i + r_i ;  r_i <- 0
 
-    pair         an even (active) rank i draws one of its odd (passive) neighbours j, at most once every local step
-    average      m = (s_i + s_j) / 2                   of both ranks' z = x + r, which travel both ways at once
-    correct      r_i <- r_i + (m - s_i), and j alike
+    pair         an even (active) rank i picks a random odd (passive) neighbour j, at most once per local step
+    average      m = (s_i + s_j) / 2                   of the snapshots s = x + r, sent in both directions at once
+    correct      r_i <- r_i + (m - s_i), and likewise for j
 
-Averaging a pair is atomic: both ranks correct by the same m, and their residuals keep what they learn meanwhile, as in
-lasgd.py. It cannot deadlock: an active rank waits only for the one passive rank that it has asked. A passive rank never
-asks, and averages with one rank at a time.
+Averaging a pair is atomic: both ranks correct by the same m and keep the local steps taken meanwhile, as in lasgd.py.
+It cannot deadlock: an active rank waits only for the passive rank that it contacted, and a passive rank never initiates
+and serves one rank at a time.
 
-Differences with the paper: both ranks of a pair send when the passive one is free, which takes half the time of asking
-with the whole replica; a rank exchanges at the median rank's pace, and not after each of its own local steps; the
-optimizer may be any; the run ends by agreement, with an exact average after the last exchange.
+Differences from the paper: both ranks send once the passive one is free, which takes half the time of sending the
+replica with the request; exchanges follow the median rank's step time instead of each rank's own steps; any optimizer
+may be used; the run ends with an exact average after the last exchange.
 """
 
 from __future__ import annotations
@@ -42,16 +42,16 @@ class Settings:
         topology.check(self.topology)
 
 
-class Word(IntEnum):
-    """The meaning of a message without values."""
+class HandshakeTag(IntEnum):
+    """The tags of the control messages with which two AD-PSGD ranks set up a pairwise average."""
 
-    ASK = 1  # an active rank asks to average
-    YES = 2  # a passive rank agrees, and sends its replica next
-    BYE = 3  # an active rank will not ask again
+    REQUEST = 1  # an active rank requests an average
+    ACCEPT = 2  # a passive rank agrees, and sends its replica next
+    DONE = 3  # an active rank will send no more requests
 
 
 def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
-    """The training thread's part."""
+    """Takes local steps without blocking, and applies the corrections from pairwise averaging after each."""
     while run_state.end is None:
         yield Gradient()
         yield Update()
@@ -61,47 +61,47 @@ def compute(replica: Replica, run_state: RunState, settings: Settings) -> Reques
 
 
 def exchange(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
-    """The exchanger's part."""
+    """Runs pairwise averaging in the background: even ranks initiate it, and odd ranks respond."""
     rank = replica.counters.rank
     partners = topology.partners(settings.topology, rank, run_state.world_size)
     if rank % 2:
-        yield from _be_passive(replica, set(partners))
+        yield from _respond(replica, set(partners))
     elif partners:
-        yield from _be_active(replica, run_state, partners)
+        yield from _initiate(replica, run_state, partners)
 
 
-def _be_active(replica: Replica, run_state: RunState, partners: tuple[int, ...]) -> Requests:
-    draw = random.Random(replica.counters.rank)
+def _initiate(replica: Replica, run_state: RunState, partners: tuple[int, ...]) -> Requests:
+    rng = random.Random(replica.counters.rank)
     while not isinstance((yield NextExchange(run_state.round_interval_s)), Stop):
-        peer = draw.choice(partners)
-        yield Send(peer, Channel.EXCHANGE, note=Word.ASK)
+        peer = rng.choice(partners)
+        yield Send(peer, Channel.EXCHANGE, note=HandshakeTag.REQUEST)
         if isinstance((yield Receive(peer)), Stop):
             return
         yield from _average_with(peer, replica)
     for peer in partners:
-        yield Send(peer, Channel.EXCHANGE, note=Word.BYE)
+        yield Send(peer, Channel.EXCHANGE, note=HandshakeTag.DONE)
 
 
-def _be_passive(replica: Replica, asking: set[int]) -> Requests:
-    while asking:
-        asked = yield Receive()
-        if isinstance(asked, Stop):
+def _respond(replica: Replica, active_peers: set[int]) -> Requests:
+    while active_peers:
+        request = yield Receive()
+        if isinstance(request, Stop):
             return
-        if asked.note == Word.BYE:
-            asking.discard(asked.source)
+        if request.note == HandshakeTag.DONE:
+            active_peers.discard(request.source)
             continue
-        yield Send(asked.source, Channel.EXCHANGE, note=Word.YES)
-        yield from _average_with(asked.source, replica)
+        yield Send(request.source, Channel.EXCHANGE, note=HandshakeTag.ACCEPT)
+        yield from _average_with(request.source, replica)
 
 
 def _average_with(peer: int, replica: Replica) -> Requests:
-    (whole,) = replica.fragments
-    sent = replica.snapshot(whole)
+    (fragment,) = replica.fragments
+    sent = replica.snapshot(fragment)
     yield Send(peer, Channel.EXCHANGE, sent.values, sent.weight)
     message = yield Receive(peer)
     if isinstance(message, Stop):
         return
-    both = WeightedMean(sent, 0.5)
-    both.add(message, 0.5)
-    replica.correct(whole, sent, both.mean())
+    pair = WeightedMean(sent, 0.5)
+    pair.add(message, 0.5)
+    replica.correct(fragment, sent, pair.mean())
     replica.counters.exchanges += 1

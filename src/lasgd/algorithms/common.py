@@ -1,22 +1,38 @@
-"""The agreed end: one exact average of all replicas, in full precision.
-
-    x <- mean_j (x_j + r_j) ;  r <- 0          fragment by fragment, then shown at once
-
-All ranks begin this average after the same round, because they have read the end from the same header. It overwrites x,
-so local steps that finish meanwhile are lost. A run that stops early or has diverged ends without it.
-"""
+"""Building blocks shared by the algorithms: local steps, header-only rounds, the final average and weighted means."""
 
 from __future__ import annotations
 
 from lasgd.core.replica import Replica
-from lasgd.core.requests import AllReduceMean, Contribution, Failure, Mean, Message, NextRound, Requests, Stop
+from lasgd.core.requests import (
+    AllReduceMean,
+    Contribution,
+    Failure,
+    Gradient,
+    Mean,
+    Message,
+    NextRound,
+    Requests,
+    Stop,
+    Update,
+)
 from lasgd.core.run_state import EndReason, RunState
 
 
-def final_average(replica: Replica, run_state: RunState) -> Requests:
-    """Leaves the average in the replica, for `replica.apply_final_average()`. A Failure leaves the replica as it is.
+def local_steps(count: int) -> Requests:
+    """Takes `count` optimizer steps without communication."""
+    for _ in range(count):
+        yield Gradient()
+        yield Update()
 
-    A rank that turns out to hold NaN or Inf takes the others' mean. If all of them do, the run has diverged after all.
+
+def final_average(replica: Replica, run_state: RunState) -> Requests:
+    """Averages all replicas in full precision at the end of the run, for `replica.apply_final_average()` to apply.
+
+        x <- mean_j (x_j + r_j) ;  r <- 0          computed fragment by fragment, applied at once
+
+    All ranks start it after the same round, and local steps that finish meanwhile are discarded. It is skipped after an
+    early stop or divergence, and a Failure leaves the model unchanged. A rank that holds NaN or Inf receives the other
+    ranks' mean; if all do, the run ends as diverged.
     """
     if run_state.end not in (EndReason.SAMPLES, EndReason.LEFT):
         return
@@ -33,7 +49,8 @@ def final_average(replica: Replica, run_state: RunState) -> Requests:
 
 
 def header_rounds(replica: Replica, run_state: RunState) -> Requests:
-    """The communicator's part. `compute` takes the last exact average after it."""
+    """All-reduces only the header in the background, so point-to-point algorithms share progress and finish
+    together."""
     while run_state.end is None:
         if isinstance((yield NextRound(run_state.due_s)), Stop):
             return
@@ -41,25 +58,25 @@ def header_rounds(replica: Replica, run_state: RunState) -> Requests:
 
 
 class WeightedMean:
-    """m = sum_j w_j s_j / sum_j w_j. Values of weight 0, from a rank that holds NaN or Inf, do not count."""
+    """Accumulates the weighted mean of a few ranks' tensors as they arrive, ignoring those of weight 0."""
 
-    def __init__(self, own: Contribution, weight: float):
-        """Begins with a copy of the rank's `own` values, which count with `weight` times their own weight."""
+    def __init__(self, sent: Contribution, weight: float):
+        """Starts with this rank's contribution `sent`, whose weight is multiplied by `weight`."""
         self.weight = 0.0
-        """sum_j w_j so far."""
-        self._sum = own.values.clone().zero_()
-        self._take(own.values, weight * own.weight)
+        """The sum of the weights added so far."""
+        self._sum = sent.values.clone().zero_()
+        self._accumulate(sent.values, weight * sent.weight)
 
-    def add(self, message: Message, share: float = 1.0) -> None:
-        """Adds another rank's values, which count with `share` of their weight."""
+    def add(self, message: Message, scale: float = 1.0) -> None:
+        """Adds the values in another rank's message, with the message's weight multiplied by `scale`."""
         assert message.values is not None
-        self._take(message.values, share * message.weight)
+        self._accumulate(message.values, scale * message.weight)
 
     def mean(self) -> Mean:
-        """Returns m, or a Mean without values if all weights were 0. Nothing can be added afterwards."""
+        """Returns the weighted mean, without values if all weights were 0. Nothing may be added afterwards."""
         return Mean(self._sum.div_(self.weight) if self.weight else None)
 
-    def _take(self, values, weight: float) -> None:
+    def _accumulate(self, values, weight: float) -> None:
         if weight:
             self._sum.add_(values, alpha=weight)
             self.weight += weight

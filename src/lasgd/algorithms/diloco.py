@@ -10,7 +10,7 @@ Source: A. Douillard et al., "DiLoCo: Distributed Low-Communication Training of 
                  x_i <- theta
 
 alpha is `outer_lr`, mu `outer_momentum`, H `run_state.local_steps_between_rounds` (500 in the paper). With alpha 1 and mu 0
-it is local SGD. Differences with the paper: the inner optimizer is the user's, not necessarily AdamW; buffers take the
+it is local SGD. Differences from the paper: the inner optimizer is the user's, not necessarily AdamW; buffers take the
 outer step too. A resumed run begins with the mean of its replicas and without v.
 """
 
@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from lasgd.algorithms.common import local_steps
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Gradient, Mean, Requests, Update
 from lasgd.core.run_state import RunState
@@ -39,27 +40,25 @@ class Settings:
 
 
 def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
-    """The training thread's part."""
-    (whole,) = replica.fragments
-    yield Gradient()  # from here on nobody but this algorithm changes the replica
+    """Alternates local steps with a blocking all-reduce and an outer Nesterov step on the averaged update."""
+    (fragment,) = replica.fragments
+    yield Gradient()  # a checkpoint may be loaded until the first gradient, so read the model only after it
     if run_state.round:
-        replica.adopt(whole, (yield AllReduceMean(replica.snapshot(whole))))
+        replica.adopt(fragment, (yield AllReduceMean(replica.snapshot(fragment))))
         replica.apply_final_average()
-    theta = replica.snapshot(whole).values.clone()
+    theta = replica.snapshot(fragment).values.clone()
     velocity = theta.clone().zero_()
     yield Update()
     steps = run_state.local_steps_between_rounds - 1
     while run_state.end is None:
-        for _ in range(steps):
-            yield Gradient()
-            yield Update()
-        outcome = yield AllReduceMean(replica.snapshot(whole))
+        yield from local_steps(steps)
+        outcome = yield AllReduceMean(replica.snapshot(fragment))
         run_state.agree(outcome)
         if isinstance(outcome, Mean) and outcome.values is not None:
-            moved = theta.clone().sub_(outcome.values)
-            velocity.mul_(settings.outer_momentum).add_(moved)
-            moved.add_(velocity, alpha=settings.outer_momentum)
-            theta.sub_(moved, alpha=settings.outer_lr)
-            replica.adopt(whole, Mean(theta))
+            outer_gradient = theta.clone().sub_(outcome.values)
+            velocity.mul_(settings.outer_momentum).add_(outer_gradient)
+            outer_gradient.add_(velocity, alpha=settings.outer_momentum)
+            theta.sub_(outer_gradient, alpha=settings.outer_lr)
+            replica.adopt(fragment, Mean(theta))
             replica.apply_final_average()
         steps = run_state.local_steps_between_rounds

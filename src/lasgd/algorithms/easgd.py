@@ -1,4 +1,4 @@
-"""EASGD, elastic averaging SGD: workers and a centre pull at each other.
+"""EASGD, elastic averaging SGD: each worker and a central model are moved towards each other.
 
 Source: S. Zhang, A. Choromanska, Y. LeCun, "Deep learning with Elastic Averaging SGD" (2015), arXiv 1412.6651,
 algorithm 1 (asynchronous).
@@ -6,18 +6,18 @@ algorithm 1 (asynchronous).
     worker i     x_i <- optimizer(x_i, g_i)            H times
                  sends x_i to the server and waits for c
                  x_i <- x_i - alpha (x_i - c)
-    server       c   <- c + alpha (x_i - c)            in the order of arrival; answers with the c before
+    server       c   <- c + alpha (x_i - c)            in the order of arrival; replies with the previous c
 
 alpha is `pull`, by default 0.9 / n as in the paper. H is `run_state.local_steps_between_rounds`, 10 or more in the paper.
-The server is a thread of rank 0. Difference with the paper: the run ends with the exact average of the replicas, where
-the paper takes the centre.
+The server is a thread of rank 0. Difference from the paper: the run ends with the exact average of the replicas, where
+the paper takes the center.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lasgd.algorithms.common import final_average
+from lasgd.algorithms.common import final_average, local_steps
 from lasgd.algorithms.parameter_server import SERVER
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Channel, Gradient, Mean, Receive, Requests, Send, Stop, Update, WaitExchangeEnd
@@ -36,30 +36,28 @@ class Settings:
             raise ConfigurationError(f"pull should be above 0 and at most 1, got {self.pull!r}")
 
     def alpha(self, world_size: int) -> float:
-        """The share of their distance by which worker and centre move."""
+        """Returns the fraction of their distance by which a worker and the central model move towards each other."""
         return 0.9 / world_size if self.pull is None else self.pull
 
 
 def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
-    """The training thread's part: the worker."""
-    (whole,) = replica.fragments
+    """Runs an EASGD worker: takes local steps, then fetches the central model and moves towards it."""
+    (fragment,) = replica.fragments
     alpha = settings.alpha(run_state.world_size)
-    yield Gradient()  # from here on nobody but this algorithm changes the replica
+    yield Gradient()  # a checkpoint may be loaded until the first gradient, so read the model only after it
     if replica.counters.rank == SERVER:
-        yield Send(SERVER, Channel.EXCHANGE, replica.snapshot(whole).values)  # where the centre begins
+        yield Send(SERVER, Channel.EXCHANGE, replica.snapshot(fragment).values)  # initializes the center
     yield Update()
     steps = run_state.local_steps_between_rounds - 1
     while run_state.end is None:
-        for _ in range(steps):
-            yield Gradient()
-            yield Update()
-        sent = replica.snapshot(whole)
+        yield from local_steps(steps)
+        sent = replica.snapshot(fragment)
         yield Send(SERVER, Channel.EXCHANGE, sent.values, sent.weight)
         message = yield Receive(SERVER, until_end=True)
         if isinstance(message, Stop):
             break
         pulled = sent.values.clone().lerp_(message.values, alpha if sent.weight else 1.0)
-        replica.correct(whole, sent, Mean(pulled))
+        replica.correct(fragment, sent, Mean(pulled))
         replica.merge()
         replica.counters.exchanges += 1
         steps = run_state.local_steps_between_rounds
@@ -68,18 +66,18 @@ def compute(replica: Replica, run_state: RunState, settings: Settings) -> Reques
 
 
 def exchange(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
-    """The exchanger's part: the server, on one rank."""
+    """Runs the EASGD server on rank 0: replies with the central model and moves it towards each worker's model."""
     if replica.counters.rank != SERVER:
         return
     alpha = settings.alpha(run_state.world_size)
-    beginning = yield Receive(SERVER, until_end=True)
-    if isinstance(beginning, Stop):
+    initial = yield Receive(SERVER, until_end=True)
+    if isinstance(initial, Stop):
         return
-    centre = beginning.values
+    center = initial.values
     while True:
         message = yield Receive(until_end=True)
         if isinstance(message, Stop):
             return
-        yield Send(message.source, Channel.COMPUTE, centre)
+        yield Send(message.source, Channel.COMPUTE, center)
         if message.weight:
-            centre.lerp_(message.values, alpha)
+            center.lerp_(message.values, alpha)

@@ -1,9 +1,8 @@
-"""Independent SGD: every rank trains by itself, and nothing travels. Other algorithms are compared with its speed.
+"""Independent SGD: every rank trains without communication. It is the throughput baseline for other algorithms.
 
     local step   x_i <- optimizer(x_i, g_i)
 
-The replicas differ at the end, and are not averaged. Each rank stops at its share of the budget, samples / n, without
-asking the others.
+The replicas differ at the end and are not averaged. Each of the n ranks stops by itself after samples / n samples.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from lasgd.core.run_state import INITIAL_ROUND_INTERVAL_S, RunState
 
 
 def compute(replica: Replica, run_state: RunState) -> Requests:
-    """The training thread's part."""
+    """Takes local steps and tracks the run's progress from this rank's counters alone."""
     while True:
         yield Gradient()
         yield Update()
@@ -22,7 +21,7 @@ def compute(replica: Replica, run_state: RunState) -> Requests:
 
 
 def communicate(replica: Replica, run_state: RunState) -> Requests:
-    """The communicator's part: sends nothing, and ends with the rank."""
+    """Keeps the communicator thread idle until this rank finishes. Nothing is sent."""
     while run_state.end is None:
         if isinstance((yield NextRound(INITIAL_ROUND_INTERVAL_S)), Stop):
             return

@@ -3,29 +3,26 @@
 Source: T. Avidor, N. Tal Israel, "Locally Asynchronous Stochastic Gradient Descent for Decentralised Deep Learning",
 arXiv 2203.13085 (2022).
 
-    local step   x_i <- optimizer(x_i, g_i)       compute, for ever
-    boundary     x_i <- x_i + r_i ; r_i <- 0      compute, after every local step (merge rule `full`)
+    local step   x_i <- optimizer(x_i, g_i)       compute, forever
+    boundary     x_i <- x_i + r_i ; r_i <- 0      compute, after every local step
 
     snapshot     s_i = x_i + r_i                  communicate, when a round begins; one fragment of the vector
-    average      m   = (1/n) sum_j s_j            all-reduce, while local steps go on
-    boost        m <- m + b ; m' <- m' + b        when m arrives; m' is the mean before it, b = kappa whitened(m - m')
+    average      m   = (1/n) sum_j s_j            all-reduce, while local steps continue
+    boost        m <- m + b ; m' <- m' + b        when m arrives; m' is the previous mean, b = kappa whitened(m - m')
     correct      r_i <- r_i + (m - s_i) + beta (m - m')
 
-x_i is the model's parameters, r_i `replica`'s residual, n `world_size`, beta `outer_momentum`, kappa `boost`. Without
-a boost the m - s_i sum to zero over the ranks. The rest is equal on all, so the mean of all x_i + r_i changes only by
-local steps, its momentum and its boost.
+x_i is the model's parameters, r_i `replica`'s residual, n `world_size`, beta `outer_momentum`, kappa `boost`. Without a
+boost, the m - s_i sum to zero over the ranks. The other terms are equal on all ranks, so the mean of all x_i + r_i
+changes only through local steps, outer momentum and the boost.
 
-With beta = 0, the default here, only the optimizers have momentum, and it stays with its rank. With beta = 0.9 and
-optimizers without momentum, the mean moves as if each optimizer had momentum 0.9 at the same learning rate, but one
-rank's noise goes only a tenth of the way before it is averaged. `lasgd.attach` uses 0.8 for the mean and 0.5 for the
-optimizers, which together have the effect of 0.9 in one place (core/momentum.py, docs/explanation/theory.md). Source of the idea:
-J. Wang, V. Tantia, N. Ballas, M. Rabbat, "SlowMo" (2020), arXiv 1910.00643, for ranks that wait for the mean.
+With beta = 0, the default here, only the local optimizers have momentum. With beta = 0.9 and no local momentum, the
+mean moves as if each optimizer had momentum 0.9, but one rank's noise moves its replica only a tenth as far before it
+is averaged. `lasgd.attach` splits a momentum of 0.9 into outer momentum 0.8 and local momentum 0.5 (core/momentum.py,
+docs/explanation/theory.md), and from five ranks on replaces the local momentum of SGD with the boost (core/boost.py).
+Source of outer momentum: J. Wang, V. Tantia, N. Ballas, M. Rabbat, "SlowMo" (2020), arXiv 1910.00643.
 
-From five ranks on, `lasgd.attach` replaces the momentum of SGD on the ranks with a boost (core/boost.py).
-
-Differences with the paper, of which only the abstract is public to us: averaging by fragments (one fragment is the
-paper's whole vector), momentum and boost of the mean, the agreed pace and end, and the rule for ranks that hold NaN or
-run away.
+Differences from the paper, of which only the abstract is available to us: averaging in fragments, outer momentum, the
+boost, the shared round schedule and end of the run, and the recovery of diverged ranks.
 """
 
 from __future__ import annotations
@@ -54,7 +51,7 @@ class Settings:
             raise ConfigurationError(f"boost should be 'auto' or a number from 0 to 10, got {self.boost!r}")
 
     def strength(self, run_state: RunState) -> float:
-        """Returns kappa for the latest round. It is 0 while a newcomer sits out, who could not work the boost out."""
+        """Returns the boost strength for this round. It is 0 while a joining rank lacks the previous mean."""
         return (
             0.0
             if run_state.has_joining_ranks
@@ -63,12 +60,12 @@ class Settings:
 
     @property
     def keeps_mean(self) -> bool:
-        """Replicas keep the latest mean, because corrections have momentum or a boost."""
+        """True if replicas must store the latest mean, because outer momentum or the boost is enabled."""
         return self.outer_momentum > 0 or self.boost not in (0, "auto")
 
 
 def compute(replica: Replica, run_state: RunState) -> Requests:
-    """The training thread's part."""
+    """Takes local steps without blocking, and applies pending corrections after each. Runs on the training thread."""
     while True:
         yield Gradient()
         yield Update()
@@ -76,7 +73,7 @@ def compute(replica: Replica, run_state: RunState) -> Requests:
 
 
 def communicate(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
-    """The communicator's part."""
+    """Averages one fragment per round in the background until the run ends, then computes the final average."""
     while run_state.end is None:
         if isinstance((yield NextRound(run_state.due_s)), Stop):
             return

@@ -1,15 +1,15 @@
-"""Overlap local SGD: every replica is pulled towards an anchor, whose average travels during the local steps.
+"""Overlap local SGD: every replica is pulled towards an anchor model that is averaged during the local steps.
 
 Source: J. Wang, H. Liang, G. Joshi, "Overlap Local-SGD: An Algorithmic Approach to Hide Communication Delays in
 Distributed SGD" (2020), arXiv 2002.09539, equations 3 to 5 and 10 to 11.
 
     local step   x_i <- optimizer(x_i, g_i)                   H times
-    average      m   = (1/n) sum_j x_j                        of H local steps ago, which has travelled meanwhile;
-                                                              a rank that comes too early waits for it
+    average      m   = (1/n) sum_j x_j                        of H local steps ago, all-reduced meanwhile;
+                                                              a rank that arrives early waits for it
     anchor       v   <- beta v + (m - z) ;  z <- z + v
     pull         x_i <- x_i - alpha (x_i - z)                 then the next average begins
 
-alpha is `pull`, beta `anchor_momentum`, H `run_state.local_steps_between_rounds`. Differences with the paper: the run ends
+alpha is `pull`, beta `anchor_momentum`, H `run_state.local_steps_between_rounds`. Differences from the paper: the run ends
 with an exact average of the replicas; a resumed run begins without anchor and v.
 """
 
@@ -17,9 +17,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lasgd.algorithms.common import final_average
+from lasgd.algorithms.common import final_average, local_steps
 from lasgd.core.replica import Replica
-from lasgd.core.requests import AllReduceMean, Gradient, Mean, Requests, StartAllReduce, Update, WaitAllReduce
+from lasgd.core.requests import AllReduceMean, Mean, Requests, StartAllReduce, WaitAllReduce
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
 
@@ -39,17 +39,13 @@ class Settings:
 
 
 def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
-    """The training thread's part."""
-    (whole,) = replica.fragments
+    """Overlaps each all-reduce with local steps, then updates the anchor model and pulls the replica towards it."""
+    (fragment,) = replica.fragments
     anchor = velocity = None
-    for _ in range(run_state.local_steps_between_rounds):
-        yield Gradient()
-        yield Update()
+    yield from local_steps(run_state.local_steps_between_rounds)
     while True:
-        yield StartAllReduce(AllReduceMean(replica.snapshot(whole)))
-        for _ in range(run_state.local_steps_between_rounds):
-            yield Gradient()
-            yield Update()
+        yield StartAllReduce(AllReduceMean(replica.snapshot(fragment)))
+        yield from local_steps(run_state.local_steps_between_rounds)
         outcome = yield WaitAllReduce()
         run_state.agree(outcome)
         if run_state.end is not None:
@@ -61,7 +57,7 @@ def compute(replica: Replica, run_state: RunState, settings: Settings) -> Reques
             velocity = anchor.clone().zero_()
         velocity.mul_(settings.anchor_momentum).add_(outcome.values).sub_(anchor)
         anchor.add_(velocity)
-        own = replica.snapshot(whole)
-        replica.correct(whole, own, Mean(own.values.clone().lerp_(anchor, settings.pull if own.weight else 1.0)))
+        sent = replica.snapshot(fragment)
+        replica.correct(fragment, sent, Mean(sent.values.clone().lerp_(anchor, settings.pull if sent.weight else 1.0)))
         replica.merge()
     yield from final_average(replica, run_state)

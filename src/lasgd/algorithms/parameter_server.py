@@ -1,4 +1,4 @@
-"""Asynchronous SGD with a parameter server: workers push what they have learnt and pull what all have learnt.
+"""Asynchronous SGD with a parameter server: workers push their updates and pull the server's model.
 
 Source: J. Dean et al., "Large Scale Distributed Deep Networks" (2012), Downpour SGD, as written down by S. Zhang,
 A. Choromanska, Y. LeCun (2015), arXiv 1412.6651, algorithm 3; staleness-aware: W. Zhang, S. Gupta, X. Lian, J. Liu,
@@ -10,25 +10,25 @@ A. Choromanska, Y. LeCun (2015), arXiv 1412.6651, algorithm 3; staleness-aware: 
     worker i     pull X ;  x_i <- X                  waits for it
 
 H is `run_state.local_steps_between_rounds`, which the paper calls n_push = n_fetch. tau_i is the staleness of i's update:
-how many updates of others X has taken in since i's pull, at least 1. Without `staleness_aware` every update counts in
-full. The server is a thread of rank 0, so rank 0's worker never waits for a link. X takes in n updates where
-synchronous SGD takes in their mean, so 1/n of the learning rate moves X as far per sample.
+the number of other updates applied to X since i's pull, at least 1. Without `staleness_aware` every update counts in
+full. The server is a thread of rank 0, so rank 0's worker never waits for a link. X applies n updates where
+synchronous SGD applies their mean, so 1/n of the learning rate moves X as far per sample.
 
-Differences with the sources: each worker has its own optimizer, and thus its own momentum; one server holds the whole
-vector; the run ends by agreement, with an exact average of the workers' replicas.
+Differences from the sources: each worker has its own optimizer, and thus its own momentum; one server holds the whole
+vector; the run ends with an exact average of the workers' replicas.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lasgd.algorithms.common import final_average
+from lasgd.algorithms.common import final_average, local_steps
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Channel, Gradient, Mean, Receive, Requests, Send, Stop, Update, WaitExchangeEnd
 from lasgd.core.run_state import RunState
 
 SERVER = 0
-"""The rank whose exchanger is the server."""
+"""The rank that runs the parameter server in a background thread."""
 
 
 @dataclass(frozen=True)
@@ -39,27 +39,25 @@ class Settings:
 
 
 def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
-    """The training thread's part: the worker."""
-    (whole,) = replica.fragments
-    yield Gradient()  # from here on nobody but this algorithm changes the replica
-    pulled, version = replica.snapshot(whole).values.clone(), 0
+    """Runs a worker: takes local steps, pushes its update to the server and waits for the server's model."""
+    (fragment,) = replica.fragments
+    yield Gradient()  # a checkpoint may be loaded until the first gradient, so read the model only after it
+    server_model, version = replica.snapshot(fragment).values.clone(), 0
     if replica.counters.rank == SERVER:
-        yield Send(SERVER, Channel.EXCHANGE, pulled)  # where X begins
+        yield Send(SERVER, Channel.EXCHANGE, server_model)  # initializes X
     yield Update()
     steps = run_state.local_steps_between_rounds - 1
     while run_state.end is None:
-        for _ in range(steps):
-            yield Gradient()
-            yield Update()
-        sent = replica.snapshot(whole)
-        yield Send(SERVER, Channel.EXCHANGE, sent.values.sub_(pulled), sent.weight, note=version)
+        yield from local_steps(steps)
+        sent = replica.snapshot(fragment)
+        yield Send(SERVER, Channel.EXCHANGE, sent.values.sub_(server_model), sent.weight, note=version)
         message = yield Receive(SERVER, until_end=True)
         if isinstance(message, Stop):
             break
         replica.counters.staleness.add(message.note - version - 1)
         replica.counters.exchanges += 1
-        pulled, version = message.values, message.note
-        replica.adopt(whole, Mean(pulled))
+        server_model, version = message.values, message.note
+        replica.adopt(fragment, Mean(server_model))
         replica.apply_final_average()
         steps = run_state.local_steps_between_rounds
     yield WaitExchangeEnd()
@@ -67,13 +65,13 @@ def compute(replica: Replica, run_state: RunState, settings: Settings) -> Reques
 
 
 def exchange(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
-    """The exchanger's part: the server, on one rank."""
+    """Runs the parameter server on rank 0: applies each pushed update and replies with the current model."""
     if replica.counters.rank != SERVER:
         return
-    beginning = yield Receive(SERVER, until_end=True)
-    if isinstance(beginning, Stop):
+    initial = yield Receive(SERVER, until_end=True)
+    if isinstance(initial, Stop):
         return
-    parameters, version = beginning.values, 0
+    parameters, version = initial.values, 0
     while True:
         push = yield Receive(until_end=True)
         if isinstance(push, Stop):

@@ -9,18 +9,18 @@ Source: T. Lin, S. U. Stich, K. K. Patel, M. Jaggi, "Don't Use Large Mini-Batche
                  x_i <- (1/n) sum_j x_j           (see local_sgd.py)
 
 t' is `synchronous_share`, H `run_state.local_steps_between_rounds`. The paper switches half way, where the learning rate
-falls for the first time. Difference with the paper: momentum is the same on all ranks when the first part ends, and
-each rank's own from then on. Difference with torch's PostLocalSGDOptimizer over DistributedDataParallel: in the first
-part the gradients travel after the backward pass, not during it.
+falls for the first time. Difference from the paper: momentum is the same on all ranks when the first phase ends, and
+each rank's own from then on. Difference from torch's PostLocalSGDOptimizer over DistributedDataParallel: in the first
+phase the gradients are averaged after the backward pass, not during it.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lasgd.algorithms import local_sgd
+from lasgd.algorithms import local_sgd, sync_sgd
 from lasgd.core.replica import Replica
-from lasgd.core.requests import AllReduceMean, Gradient, Requests, Update
+from lasgd.core.requests import Requests
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
 
@@ -29,7 +29,7 @@ from lasgd.errors import ConfigurationError
 class Settings:
     """The settings of post-local SGD."""
 
-    synchronous_share: float = 0.5  # of the budget, 0 to 1
+    synchronous_share: float = 0.5  # fraction of the budget, 0 to 1
 
     def __post_init__(self) -> None:
         if not 0 <= self.synchronous_share <= 1:
@@ -37,12 +37,7 @@ class Settings:
 
 
 def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
-    """The training thread's part."""
+    """Runs synchronous SGD for the first `synchronous_share` of the budget, and local SGD for the rest."""
     while run_state.end is None and run_state.progress < settings.synchronous_share:
-        yield Gradient()
-        sent = replica.gradient()
-        outcome = yield AllReduceMean(sent)
-        run_state.agree(outcome)
-        replica.set_gradient(outcome)
-        yield Update()
+        yield from sync_sgd.step(replica, run_state)
     yield from local_sgd.compute(replica, run_state)

@@ -1,10 +1,10 @@
-"""The algorithms by name, and what each of them needs and allows."""
+"""Looks up training algorithms by name and describes the capabilities of each."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import Any, Literal
 
@@ -30,96 +30,98 @@ from lasgd.core.requests import Requests
 from lasgd.errors import ConfigurationError, unknown
 
 CoroutineFactory = Callable[..., Requests]
-"""Called with (replica, pace); settings of the algorithm's own are bound already."""
+"""Creates one of an algorithm's coroutines from (replica, run_state). The algorithm's settings are already bound."""
 
-MAX_TIMES = 40.0
-"""The limit for how much farther momentum may carry a gradient. Momentum 0.9 carries it 10 times as far; with another
-0.8 for the mean it would be 50 times, which nobody means."""
+MAX_MOMENTUM_GAIN = 40.0
+"""The maximum factor by which local and outer momentum together may amplify a gradient. Momentum 0.9 gives 10; combined
+with outer momentum 0.8 it gives 50, which is almost certainly a mistake."""
 
 
 @dataclass(frozen=True)
 class Algorithm:
-    """The generators that a rank runs side by side, and what a driver may rely on."""
+    """A distributed training algorithm: the coroutines that each rank runs concurrently, and capability flags."""
 
     name: str
     compute: CoroutineFactory
     communicate: CoroutineFactory | None = None
     exchange: CoroutineFactory | None = None
-    """Handles other ranks' messages while local steps go on."""
+    """The coroutine that handles point-to-point messages in the background, if the algorithm has one."""
     settings: Any = None
     """The algorithm's own settings, a frozen dataclass; None if it has none."""
     shares_run_state: bool = True
-    """The ranks agree on progress and the end, through the header. Otherwise each rank stops by itself."""
+    """True if ranks share progress through the round header and finish together. Otherwise each stops by itself."""
     supports_fragments: bool = False
-    """The vector may be cut into fragments. Otherwise it is averaged whole."""
+    """True if the model can be averaged one fragment per round. Otherwise it is always averaged whole."""
     supports_quantization: bool = False
-    """Averages may travel in a coarse wire format, because the residual keeps what is rounded off."""
+    """True if rounds may use a quantized wire format, because the algorithm feeds the quantization error back."""
     supports_outer_momentum: bool = False
-    """The mean can take over momentum from the ranks' optimizers (core/momentum.py)."""
+    """True if some of the optimizer's momentum can be converted to outer momentum (core/momentum.py)."""
     supports_uneven_steps: bool = True
-    """A rank may take fewer local steps than the others, and still end with them."""
+    """True if a rank may take fewer local steps than the others and still finish the run with them."""
     must_run_after_leaving: bool = True
-    """Others wait for `compute` of a rank that takes no more local steps, so it must go on."""
+    """True if `compute` must keep running after this rank's training loop ends, because other ranks wait for it."""
     supports_elastic: bool = False
-    """Ranks may come and go between two rounds."""
+    """True if ranks may join and leave between rounds."""
     averages_gradients: bool = False
-    """Every local step waits for the mean gradient, which a driver may also form during the backward pass."""
+    """True if every step waits for the mean gradient, which DDP may compute during the backward pass."""
     uses_p2p: bool = False
-    """Ranks write to each other. All-reduces carry only the header, and the exact average at the end."""
+    """True if ranks exchange models point-to-point, and all-reduce only the header and the final average."""
 
-    def fragments(self, asked: int | Literal["auto"]) -> int | Literal["auto"]:
-        """Returns `asked`, the number of fragments that the user wants, or 1 if the vector cannot be cut."""
-        return asked if self.supports_fragments else 1
+    def fragments(self, requested: int | Literal["auto"]) -> int | Literal["auto"]:
+        """Returns the `requested` fragment count, or 1 if the algorithm always averages the whole model."""
+        return requested if self.supports_fragments else 1
 
-    def initial_fragments(self, asked: int | Literal["auto"]) -> int:
+    def initial_fragments(self, requested: int | Literal["auto"]) -> int:
         """Returns the number of fragments that a run begins with."""
-        taken = self.fragments(asked)
-        return self.min_fragments if taken == "auto" else taken
+        count = self.fragments(requested)
+        return self.min_fragments if count == "auto" else count
 
-    def wire(self, asked: str) -> str:
-        """Returns `asked`, the wire format that the user wants, or fp32 for `auto` if there is no choice.
+    def wire(self, requested: str) -> str:
+        """Returns the `requested` wire format, resolving "auto" to "fp32" if the algorithm cannot quantize.
 
-        Raises ConfigurationError if averages cannot travel in this wire format.
+        Raises ConfigurationError if a quantized format is requested but not supported.
         """
         if self.supports_quantization:
-            return asked
-        if asked not in ("fp32", "auto"):
-            takers = ", ".join(algorithm.name for algorithm in _ALGORITHMS.values() if algorithm.supports_quantization)
+            return requested
+        if requested not in ("fp32", "auto"):
+            supported = ", ".join(
+                algorithm.name for algorithm in _ALGORITHMS.values() if algorithm.supports_quantization
+            )
             raise ConfigurationError(
-                f"wire format {asked}: {self.name} would lose for good what this format rounds off. It is for "
-                f"{takers}; leave it out, or in a comparison give it to that entry alone, as in {takers}:wire={asked}"
+                f"wire format {requested}: {self.name} has no error feedback for quantization. The format is "
+                f"for {supported}; omit it, or in a comparison set it per entry, as in {supported}:wire={requested}"
             )
         return "fp32"
 
     def check_momentum(self, momentum: float) -> None:
-        """Raises ConfigurationError if `momentum` of the optimizers and that of the mean multiply to too much.
+        """Raises ConfigurationError if local `momentum` and outer momentum together amplify gradients too much.
 
-        The little that optimizers keep when one momentum is divided (core/momentum.py) is always allowed.
+        A local momentum of up to MAX_LOCAL_MOMENTUM, which splitting the user's momentum produces, is always allowed.
         """
         outer = self.outer_momentum
         if not MAX_LOCAL_MOMENTUM < momentum < 1 or outer == 0:
             return
-        times = 1 / ((1 - momentum) * (1 - outer))
-        if times > MAX_TIMES:
+        gain = 1 / ((1 - momentum) * (1 - outer))
+        if gain > MAX_MOMENTUM_GAIN:
             raise ConfigurationError(
                 f"momentum {momentum:g} of the optimizer and outer momentum {outer:g} of the mean multiply: a gradient "
-                f"would move the mean {times:.0f} times as far as without (limit {MAX_TIMES:g}). Use an optimizer "
+                f"would move the mean {gain:.0f} times as far as without (limit {MAX_MOMENTUM_GAIN:g}). Use an optimizer "
                 "without momentum at the same learning rate, or lower one of the two"
             )
 
     @property
     def keeps_mean(self) -> bool:
-        """Replicas keep the latest mean, because corrections have momentum."""
+        """True if replicas must store the latest mean, for outer momentum or the boost."""
         return getattr(self.settings, "keeps_mean", False)
 
     @property
     def outer_momentum(self) -> float:
-        """The momentum that corrections have; 0 where replicas keep no mean."""
+        """The momentum that corrections apply to the mean of the replicas; 0 if replicas do not store that mean."""
         return self.settings.outer_momentum if self.keeps_mean else 0.0
 
     @property
     def boost(self) -> BoostStrength:
-        """How strong the boost of the mean shall be; 0 where replicas keep no mean."""
+        """The configured strength of the boost (core/boost.py); 0 for algorithms without one."""
         return getattr(self.settings, "boost", 0.0)
 
     @property
@@ -129,12 +131,12 @@ class Algorithm:
 
     @property
     def is_synchronous(self) -> bool:
-        """Nothing reaches a replica in the background, so the speed of ranks and links does not affect learning."""
+        """True if no update is applied asynchronously, so that results do not depend on the speed of ranks or links."""
         return self.exchange is None and (self.communicate is None or self.uses_p2p)
 
 
-def _gossip(module: Any) -> Algorithm:
-    """An algorithm whose ranks write to each other: in the background if it has an `exchange`."""
+def _p2p_algorithm(module: Any) -> Algorithm:
+    """Builds the registry entry for the module of a point-to-point algorithm."""
     exchange = getattr(module, "exchange", None)
     return Algorithm(
         module.__name__.rpartition(".")[2],
@@ -169,12 +171,12 @@ _ALGORITHMS = {
         Algorithm("diloco", diloco.compute, settings=diloco.Settings()),
         Algorithm("overlap_local_sgd", overlap_local_sgd.compute, settings=overlap_local_sgd.Settings()),
         Algorithm("cocod_sgd", cocod_sgd.compute),
-        _gossip(d_psgd),
-        _gossip(sgp),
-        _gossip(osgp),
-        _gossip(ad_psgd),
-        _gossip(parameter_server),
-        _gossip(easgd),
+        _p2p_algorithm(d_psgd),
+        _p2p_algorithm(sgp),
+        _p2p_algorithm(osgp),
+        _p2p_algorithm(ad_psgd),
+        _p2p_algorithm(parameter_server),
+        _p2p_algorithm(easgd),
         Algorithm(
             "independent",
             independent.compute,
@@ -187,7 +189,7 @@ _ALGORITHMS = {
 
 
 def add(algorithm: Algorithm) -> None:
-    """Makes `algorithm` known to `--algorithm` and `attach` in this process.
+    """Registers a custom `algorithm` for `--algorithm` and `attach` in this process.
 
     Raises ConfigurationError if its name is in use.
     """
@@ -197,7 +199,7 @@ def add(algorithm: Algorithm) -> None:
 
 
 def names() -> tuple[str, ...]:
-    """Returns the names that `--algorithm` takes."""
+    """Returns the names of all registered algorithms."""
     return tuple(_ALGORITHMS)
 
 
@@ -208,32 +210,30 @@ def find(name: str, settings: Mapping[str, Any] | None = None) -> Algorithm:
     """
     if not isinstance(name, str) or name not in _ALGORITHMS:
         raise unknown("algorithm", name, _ALGORITHMS)
-    algorithm, given = _ALGORITHMS[name], dict(settings or {})
+    algorithm, overrides = _ALGORITHMS[name], dict(settings or {})
     known = default_settings(name)
-    for setting in given:
+    for setting in overrides:
         if setting not in known:
-            takers = [other for other in _ALGORITHMS if setting in default_settings(other)]
-            if not takers:
-                raise unknown(f"setting of {name}", setting, all_settings())
-            raise ConfigurationError(f"{setting} is no setting of {name}, but of {', '.join(takers)}; leave it out")
+            supported = [other for other in _ALGORITHMS if setting in default_settings(other)]
+            if not supported:
+                all_settings = {key for other in _ALGORITHMS for key in default_settings(other)}
+                raise unknown(f"setting of {name}", setting, all_settings)
+            raise ConfigurationError(
+                f"{setting} is not a setting of {name}, but of {', '.join(supported)}; leave it out"
+            )
     if algorithm.settings is None:
         return algorithm
-    own = replace(algorithm.settings, **given)
-    texts = {name: getattr(algorithm, name) for name in ("compute", "communicate", "exchange")}
+    resolved = replace(algorithm.settings, **overrides)
+    factories = {name: getattr(algorithm, name) for name in ("compute", "communicate", "exchange")}
     bound = {
-        name: partial(text, settings=own)
-        for name, text in texts.items()
-        if text is not None and "settings" in inspect.signature(text).parameters
+        name: partial(factory, settings=resolved)
+        for name, factory in factories.items()
+        if factory is not None and "settings" in inspect.signature(factory).parameters
     }
-    return replace(algorithm, **bound, settings=own)
+    return replace(algorithm, **bound, settings=resolved)
 
 
 def default_settings(name: str) -> dict[str, Any]:
     """Returns the algorithm's own settings with their defaults."""
     settings: Any = _ALGORITHMS[name].settings
     return {} if settings is None else asdict(settings)
-
-
-def all_settings() -> tuple[str, ...]:
-    """Returns the names of all algorithms' own settings."""
-    return tuple(dict.fromkeys(f.name for a in _ALGORITHMS.values() if a.settings for f in fields(a.settings)))

@@ -8,10 +8,10 @@ arXiv 1811.10792, algorithm 1.
     pull         x_i <- sum_j p_ij x_j                           waits for its sources of this round
                  w_i <- sum_j p_ij w_j ;  z_i = x_i / w_i
 
-What travels is z_j with the weight p_ij w_j, so z_i is a weighted mean. The model holds z_i. topology.py defines P;
+Rank j sends z_j with the weight p_ij w_j, so z_i is a weighted mean. The model holds z_i. topology.py defines P;
 there `exponential` gives each rank one target per round. H is `run_state.local_steps_between_rounds`, 1 in the paper.
-Differences with the paper: the optimizer updates z, not x (if all ranks take part in every round, all w_i stay 1, and
-both are the same); the run ends by agreement, with an exact average of the z_i.
+Differences from the paper: the optimizer updates z, not x (if all ranks take part in every round, all w_i stay 1, and
+both are the same); the run ends with an exact average of the z_i.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from dataclasses import dataclass
 from itertools import count
 
 from lasgd.algorithms import topology
-from lasgd.algorithms.common import WeightedMean, final_average
+from lasgd.algorithms.common import WeightedMean, final_average, local_steps
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Answer, Channel, Gradient, Receive, Request, Requests, Send, Stop, Update
+from lasgd.core.requests import Answer, Channel, Receive, Request, Requests, Send, Stop
 from lasgd.core.run_state import RunState
 
 
@@ -31,48 +31,46 @@ from lasgd.core.run_state import RunState
 class Settings:
     """The settings of SGP."""
 
-    topology: str = "exponential"  # the paper's, directed, one target a round
+    topology: str = "exponential"  # as in the paper: directed, with one target per round
 
     def __post_init__(self) -> None:
         topology.check(self.topology)
 
 
 def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
-    """The training thread's part."""
-    (whole,) = replica.fragments
+    """Alternates local steps with a blocking round of push-sum gossip, then computes the final average."""
+    (fragment,) = replica.fragments
     w = 1.0
     for round in count():
-        for _ in range(run_state.local_steps_between_rounds):
-            yield Gradient()
-            yield Update()
+        yield from local_steps(run_state.local_steps_between_rounds)
         if run_state.end is not None:
             break
-        sent = replica.snapshot(whole)
-        pushed = yield from push_sum(
-            replica, run_state, settings.topology, round=round, box=Channel.COMPUTE, sent=sent, w=w
+        sent = replica.snapshot(fragment)
+        mixture = yield from push_sum(
+            replica, run_state, settings.topology, round=round, channel=Channel.COMPUTE, sent=sent, w=w
         )
-        if pushed is None:  # the round that is under way at the end is dropped
+        if mixture is None:  # the round that is in progress at the end is dropped
             break
-        w = pushed.weight
-        replica.correct(whole, sent, pushed.mean())
+        w = mixture.weight
+        replica.correct(fragment, sent, mixture.mean())
         replica.merge()
         replica.counters.exchanges += 1
     yield from final_average(replica, run_state)
 
 
 def push_sum(
-    replica: Replica, run_state: RunState, name: str, round: int, box: Channel, sent, w: float
+    replica: Replica, run_state: RunState, graph: str, round: int, channel: Channel, sent, w: float
 ) -> Generator[Request, Answer, WeightedMean | None]:
-    """One round of push-sum: returns the weighted mean of what stays and what arrives, or None after a Stop."""
+    """Runs one push-sum round. Returns the weighted mean of the local and received models, or None if the run ended."""
     rank, n = replica.counters.rank, run_state.world_size
-    targets = topology.targets(name, rank, n, round)
-    share = w / (1 + len(targets))
+    targets = topology.targets(graph, rank, n, round)
+    weight = w / (1 + len(targets))
     for peer in targets:
-        yield Send(peer, box, sent.values, weight=share * sent.weight, note=round)
-    pulled = WeightedMean(sent, share)
-    for peer in topology.sources(name, rank, n, round):
+        yield Send(peer, channel, sent.values, weight=weight * sent.weight, note=round)
+    mixture = WeightedMean(sent, weight)
+    for peer in topology.sources(graph, rank, n, round):
         message = yield Receive(peer, until_end=True)
         if isinstance(message, Stop):
             return None
-        pulled.add(message)
-    return pulled
+        mixture.add(message)
+    return mixture

@@ -7,10 +7,10 @@ Source: J. Chen, X. Pan, R. Monga, S. Bengio, R. Jozefowicz, "Revisiting Distrib
     average      g   = (1/n) sum_j g_j            all-reduce; every rank waits for it
     update       x_i <- optimizer(x_i, g)         the same on every rank, so the replicas never differ
 
-n is `world_size`. Difference with the sources: buffers (BatchNorm's statistics) take the mean with the gradients.
+n is `world_size`. Difference from the sources: buffers (BatchNorm's statistics) are averaged with the gradients.
 
 Real runs may form the mean during the backward pass, with torch's DistributedDataParallel (runtime/engine/ddp.py), as
-`lasgd train` does. Then the gradients are already the mean when Gradient is answered, `replica.gradient()` contributes
+`lasgd train` does. Then the gradients are already the mean when Gradient completes, `replica.gradient()` contributes
 nothing but its weight, and `set_gradient` does nothing. The parameters are the same, but the buffers are rank 0's, and
 NaN on one rank spreads to all.
 """
@@ -23,11 +23,15 @@ from lasgd.core.run_state import RunState
 
 
 def compute(replica: Replica, run_state: RunState) -> Requests:
-    """The training thread's part."""
+    """Takes synchronous data-parallel steps until the run ends."""
     while run_state.end is None:
-        yield Gradient()
-        sent = replica.gradient()
-        outcome = yield AllReduceMean(sent)
-        run_state.agree(outcome)
-        replica.set_gradient(outcome)
-        yield Update()
+        yield from step(replica, run_state)
+
+
+def step(replica: Replica, run_state: RunState) -> Requests:
+    """Computes a gradient, averages it over all ranks and takes one optimizer step."""
+    yield Gradient()
+    outcome = yield AllReduceMean(replica.gradient())
+    run_state.agree(outcome)
+    replica.set_gradient(outcome)
+    yield Update()

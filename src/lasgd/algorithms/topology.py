@@ -1,8 +1,8 @@
-"""Who writes to whom in gossip, and with what weight messages count: pure functions of rank, world size and round.
+"""Communication graphs and mixing weights for gossip algorithms, as pure functions of rank, world size and round.
 
     ring          the ranks before and after
     complete      all other ranks
-    exponential   the ranks 1, 2, 4, ... places away
+    exponential   the ranks at distances 1, 2, 4, ...
 
 For d_psgd and ad_psgd the graph is undirected. W is symmetric and doubly stochastic (rows and columns sum to 1), so
 mixing x <- W x keeps the mean. Because the graph is connected, mixing brings all ranks to the mean, at the rate of W's
@@ -20,26 +20,26 @@ NAMES = ("ring", "complete", "exponential")
 
 
 def check(name: str) -> None:
-    """Raises ConfigurationError with the nearest known name."""
+    """Raises ConfigurationError if `name` is not a known gossip topology."""
     if name not in NAMES:
         raise unknown("topology", name, NAMES)
 
 
 def neighbours(name: str, rank: int, world_size: int) -> tuple[int, ...]:
-    """Returns the ranks that `rank` mixes with, ascending, without itself. They mix with it too."""
+    """Returns the neighbours of `rank` in the undirected gossip graph, in ascending order."""
     check(name)
     others = {(rank + sign * hop) % world_size for hop in _hops(name, world_size) for sign in (1, -1)}
     return tuple(sorted(others - {rank}))
 
 
 def mixing_weights(name: str, rank: int, world_size: int) -> dict[int, float]:
-    """Returns row `rank` of W: 1 / (1 + the larger number of neighbours) for each neighbour, the rest for itself.
+    """Returns row `rank` of the gossip matrix: 1 / (1 + the larger degree) per neighbour, and the rest for itself.
 
     These are Metropolis-Hastings weights. Source: L. Xiao, S. Boyd, S. Lall (2005), Int. Symp. Information Processing
     in Sensor Networks.
     """
-    own = neighbours(name, rank, world_size)
-    row = {j: 1.0 / (1 + max(len(own), len(neighbours(name, j, world_size)))) for j in own}
+    peers = neighbours(name, rank, world_size)
+    row = {j: 1.0 / (1 + max(len(peers), len(neighbours(name, j, world_size)))) for j in peers}
     row[rank] = 1.0 - sum(row.values())
     return row
 
@@ -54,10 +54,9 @@ def partners(name: str, rank: int, world_size: int) -> tuple[int, ...]:
 
 
 def targets(name: str, rank: int, world_size: int, round: int) -> tuple[int, ...]:
-    """Returns the ranks that `rank` writes to in a round: one rank, or with `complete` all others.
+    """Returns the ranks that `rank` sends to in a round of directed gossip: one, or all others with `complete`.
 
-    `exponential` takes its hops in turn, one per round. After k rounds, 2^k ranks have all learnt from each
-    other (Assran et al. 2019, appendix A).
+    `exponential` uses one distance per round, so k rounds mix 2^k ranks (Assran et al. 2019, appendix A).
     """
     check(name)
     hops = _hops(name, world_size)
@@ -67,12 +66,12 @@ def targets(name: str, rank: int, world_size: int, round: int) -> tuple[int, ...
 
 
 def sources(name: str, rank: int, world_size: int, round: int) -> tuple[int, ...]:
-    """Returns the ranks that write to `rank` in a round."""
+    """Returns the ranks that send to `rank` in a round of directed gossip."""
     return tuple((rank - hop) % world_size for hop in targets(name, 0, world_size, round))
 
 
 def _hops(name: str, world_size: int) -> Sequence[int]:
-    """Returns the distances from a rank to those that it writes to."""
+    """Returns the rank offsets from any rank to its targets in the topology `name`."""
     if name == "ring":
         return (1,) if world_size > 1 else ()
     if name == "complete":
