@@ -66,7 +66,7 @@ def run(seconds: float, out: Path | None) -> CpuCost:
                 if out is not None:
                     averaging.log(loss=loss)
             end_s = time.thread_time()
-            writing_s = sum(thread_cpu_s(t) for t in threading.enumerate() if t.name == "lasgd-logbook")
+            writing_s = sum(thread_cpu_s(t) for t in threading.enumerate() if t.name == "lasgd-metrics")
         return CpuCost((end_s - begin_s) / averaging.counters.local_steps, writing_s / seconds)
 
     [cost] = run_ranks(1, torch.device("cpu"), body)

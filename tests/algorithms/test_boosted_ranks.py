@@ -121,7 +121,7 @@ def test_sgd_has_momentum_of_its_own_only_while_the_members_are_too_few_for_a_bo
     weight = nn.Parameter(torch.zeros(1))
     weight.grad = torch.ones(1)
     optimizer = torch.optim.SGD([weight], lr=0.1, momentum=0.9, **options)
-    steps = HyperparameterOverride([optimizer], ranks=5, of_mean=0.8, boost="auto")
+    steps = HyperparameterOverride([optimizer], ranks=5, outer_momentum=0.8, boost="auto")
     for members, length in ((5, 0.1), (4, 0.2), (16, 0.1)):
         steps.set_members(range(members))
         for _ in range(20):

@@ -15,7 +15,7 @@ from lasgd.recipe.display.progress_view import ProgressView, render_curve
 def ranks(n: int) -> dict:
     return {
         "rank": list(range(n)),
-        "state": ["training"] * (n - 1) + ["sitting out"],
+        "state": ["training"] * (n - 1) + ["recovering"],
         "local_steps": [1_234_567] * n,
         "steps_per_s": [1234.5] * (n - 1) + [None],
         "samples": [1_234_567_890] * n,
@@ -37,7 +37,7 @@ def drawn(n: int, width: int, height: int) -> list[str]:
 def test_a_run_fits_the_terminal(n, width, height):
     lines = drawn(n, width, height)
     assert max(map(len, lines)) <= width and len(lines) <= height
-    assert "sitting out" in "\n".join(lines), "the last rank is always shown"
+    assert "recovering" in "\n".join(lines), "the last rank is always shown"
     assert ("more ranks" in lines[-1]) == (n > 16 or (n == 16 and height == 24))
 
 

@@ -196,7 +196,7 @@ def test_a_rank_that_never_comes_is_a_peer_error():
 
 def test_a_wire_format_is_refused_where_what_it_rounds_off_would_be_lost():
     model = small_model()
-    with pytest.raises(ConfigurationError, match=r"local_sgd would lose .* It is for lasgd"):
+    with pytest.raises(ConfigurationError, match=r"local_sgd has no error feedback .* is for lasgd"):
         alone(model, torch.optim.SGD(model.parameters(), lr=0.1), wire="int8", algorithm="local_sgd")
 
 

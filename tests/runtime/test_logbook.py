@@ -89,13 +89,13 @@ def test_an_output_that_fails_is_noted_once_and_neither_training_nor_the_others_
     averaging.metrics_logger._write()
     train(rank)
     averaging.close()
-    assert notes == ["No space left on device; the training goes on"]
+    assert notes == ["No space left on device; training continues"]
     assert len(kept.entries) >= 3
 
 
 def test_an_output_that_hangs_does_not_hold_the_training_up(rank, monkeypatch):
-    monkeypatch.setattr(module, "EVERY_S", 0.0)
-    monkeypatch.setattr(module, "LAST_ENTRY_S", 0.01)
+    monkeypatch.setattr(module, "LOG_INTERVAL_S", 0.0)
+    monkeypatch.setattr(module, "CLOSE_TIMEOUT_S", 0.01)
     *_, averaging = rank
     is_there, is_running = threading.Event(), threading.Event()
 

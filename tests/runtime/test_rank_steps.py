@@ -46,7 +46,7 @@ def stepped(weight, optimizer, steps=4):
 def test_an_optimizer_steps_as_one_that_was_made_with_a_ranks_numbers(kind, users, ranks_own):
     weight, optimizer = made(kind, **users)
     before = copy.deepcopy({name: optimizer.param_groups[0][name] for name in users})
-    HyperparameterOverride([optimizer], ranks=RANKS, of_mean=0.8)
+    HyperparameterOverride([optimizer], ranks=RANKS, outer_momentum=0.8)
     reference = stepped(*made(kind, **ranks_own))
     assert torch.allclose(stepped(weight, optimizer), reference, rtol=1e-6)
     assert {name: optimizer.param_groups[0][name] for name in users} == before
@@ -54,7 +54,7 @@ def test_an_optimizer_steps_as_one_that_was_made_with_a_ranks_numbers(kind, user
 
 def test_schedulers_change_the_users_numbers_and_steps_follow():
     weight, optimizer = made(torch.optim.AdamW, lr=0.8, weight_decay=0.0)
-    HyperparameterOverride([optimizer], ranks=RANKS, of_mean=0.5)  # 2 * 0.5: the learning rate stays
+    HyperparameterOverride([optimizer], ranks=RANKS, outer_momentum=0.5)  # 2 * 0.5: the learning rate stays
     schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
     lengths = []
     for _ in range(3):
@@ -69,7 +69,7 @@ def test_schedulers_change_the_users_numbers_and_steps_follow():
 
 def test_users_get_their_numbers_back_after_a_step_that_failed():
     weight, optimizer = made(torch.optim.SGD, lr=0.1, momentum=0.9)
-    HyperparameterOverride([optimizer], ranks=RANKS, of_mean=0.8)
+    HyperparameterOverride([optimizer], ranks=RANKS, outer_momentum=0.8)
 
     def closure():
         raise RuntimeError("the loss is gone")
@@ -84,7 +84,7 @@ def test_users_get_their_numbers_back_after_a_step_that_failed():
 def test_a_learning_rate_in_a_tensor_is_the_users_again_after_the_step():
     rate = torch.tensor(0.1)
     weight, optimizer = made(torch.optim.AdamW, lr=rate, foreach=False, capturable=False)
-    HyperparameterOverride([optimizer], ranks=RANKS, of_mean=0.8)
+    HyperparameterOverride([optimizer], ranks=RANKS, outer_momentum=0.8)
     stepped(weight, optimizer)
     assert optimizer.param_groups[0]["lr"] is rate
     assert rate == 0.1
@@ -92,7 +92,7 @@ def test_a_learning_rate_in_a_tensor_is_the_users_again_after_the_step():
 
 def test_closed_it_leaves_the_optimizer_alone():
     weight, optimizer = made(torch.optim.SGD, lr=0.1, momentum=0.9)
-    steps = HyperparameterOverride([optimizer], ranks=RANKS, of_mean=0.8)
+    steps = HyperparameterOverride([optimizer], ranks=RANKS, outer_momentum=0.8)
     steps.close()
     steps.close()
     assert torch.equal(stepped(weight, optimizer), stepped(*made(torch.optim.SGD, lr=0.1, momentum=0.9)))

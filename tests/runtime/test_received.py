@@ -1,4 +1,4 @@
-"""A rank that has received another average than the others is named."""
+"""A rank that has received a different average from the others is named."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ def test_a_checksum_fits_into_a_header_whatever_the_bytes_are():
     [
         ([5, 5, 5], None),
         ([5, 0, 6], None),  # one of them has missed that round
-        ([5, 5, 6], "rank 7 received another average than the others"),
-        ([6, 5, 5], "rank 1 received another average than the others"),
+        ([5, 5, 6], "rank 7 received a different average from the others"),
+        ([6, 5, 5], "rank 1 received a different average from the others"),
         ([4, 5, 6], "ranks 1, 3, 7 received different averages"),
     ],
 )
@@ -83,7 +83,7 @@ def test_a_changed_bit_is_noticed_in_a_run_and_nothing_else_is(wire, faulty):
 
     raise_any(run_attached(3, "lasgd", loop, Network(faulty), wire=wire, samples=300))
     found = [note.partition(":")[0] for note in notes[0]]
-    assert found == ([] if faulty is None else ["rank 2 received another average than the others"])
+    assert found == ([] if faulty is None else ["rank 2 received a different average from the others"])
     assert notes[1] == [] and notes[2] == notes[0]
 
 

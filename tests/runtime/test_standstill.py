@@ -10,7 +10,7 @@ import pytest
 from helpers import LIMIT_S, raise_any, run_attached, train_step
 from lasgd.core.header import HEADER_COLUMNS, Column
 from lasgd.runtime.monitoring import stall_detector as standstill
-from lasgd.runtime.monitoring.stall_detector import MIN_S, StallDetector
+from lasgd.runtime.monitoring.stall_detector import MIN_STALL_S, StallDetector
 
 RANKS = range(3)
 
@@ -37,14 +37,14 @@ class GatheredReports:
 def test_a_rank_without_steps_is_named_with_the_time_and_again_when_it_goes_on():
     told = GatheredReports()
     told.rounds(10)
-    told.rounds(MIN_S, moving=(0, 1))
-    assert (told.notes, told.found.standing) == ([], {})
+    told.rounds(MIN_STALL_S, moving=(0, 1))
+    assert (told.notes, told.found.stalled) == ([], {})
     told.rounds(20, moving=(0, 1))
-    assert told.found.standing == {2: 50.0}
+    assert told.found.stalled == {2: 50.0}
     assert len(told.notes) == 1
     assert told.notes[0].startswith("rank 2 has taken no local step for 31 s, since ")
     told.rounds(1)
-    assert told.found.standing == {}
+    assert told.found.stalled == {}
     assert told.notes[1:] == ["rank 2 takes local steps again, after 51 s"]
 
 
@@ -78,16 +78,16 @@ def test_the_first_rank_tells_and_the_one_concerned_says_where_it_stands(rank, n
     told.rounds(10)
     told.rounds(40, moving=(0, 1))
     assert len(told.notes) == notes
-    assert [f"It stands in {__file__}, line " in note for note in told.notes] == [rank == 2] * notes
+    assert [f"It is stalled at {__file__}, line " in note for note in told.notes] == [rank == 2] * notes
 
 
 def test_a_rank_that_is_stuck_is_named_while_the_others_go_on(monkeypatch):
-    monkeypatch.setattr(standstill, "MIN_S", 0.2)
-    monkeypatch.setattr(standstill, "TIMES", 0.0)
+    monkeypatch.setattr(standstill, "MIN_STALL_S", 0.2)
+    monkeypatch.setattr(standstill, "STEP_TIME_FACTOR", 0.0)
     notes: dict[int, list[str]] = {0: [], 1: []}
     seen = []
 
-    def told(rank: int) -> list[str]:  # on a busy machine there may be notes of rank 0, too
+    def headers(rank: int) -> list[str]:  # on a busy machine there may be notes of rank 0, too
         return [note for note in notes[rank] if note.startswith("rank 1 has taken no local step for ")]
 
     def loop(rank, model, averaging, optimizer):
@@ -103,5 +103,5 @@ def test_a_rank_that_is_stuck_is_named_while_the_others_go_on(monkeypatch):
 
     raise_any(run_attached(2, "lasgd", loop, samples=10**9))
     assert told(0)
-    assert f"It stands in {__file__}, line " in told(1)[0]
-    assert seen[0].state == "standing still" and seen[0].stalled_s > 0.2
+    assert f"It is stalled at {__file__}, line " in told(1)[0]
+    assert seen[0].state == "stalled" and seen[0].stalled_s > 0.2

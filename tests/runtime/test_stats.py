@@ -76,10 +76,10 @@ def test_speeds_are_those_of_the_latest_seconds(monkeypatch):
         steps = 10 * now_s if now_s <= 60 else 600 + now_s - 60
         ranks = [{Column.LOCAL_STEPS: count, Column.ELAPSED_S: now_s} for count in (5 * now_s, steps)]
         peer_stats.update(header(*ranks))
-    assert 10 <= peer_stats.latest[0, Column.ELAPSED_S] - peer_stats.earlier[0, Column.ELAPSED_S] <= 20
+    assert 10 <= peer_stats.latest[0, Column.ELAPSED_S] - peer_stats.headers[1][0, Column.ELAPSED_S] <= 20
     speeds = [
         module._speed(earlier, latest, Column.LOCAL_STEPS)
-        for earlier, latest in zip(peer_stats.earlier, peer_stats.latest, strict=True)
+        for earlier, latest in zip(peer_stats.headers[1], peer_stats.latest, strict=True)
     ]
     assert speeds == [5.0, 1.0]
 
@@ -91,7 +91,7 @@ def test_when_members_change_speeds_are_those_since_then():
     peer_stats.set_members((0, 1, 2))
     steps = [{Column.LOCAL_STEPS: count, Column.ELAPSED_S: 102.0} for count in (520, 520, 20)]
     peer_stats.update(header(*steps))
-    _, earlier, latest = peer_stats.told
+    _, earlier, latest = peer_stats.headers
     assert [module._speed(*rows, Column.LOCAL_STEPS) for rows in zip(earlier, latest, strict=True)] == [10.0] * 3
 
 
@@ -103,7 +103,7 @@ def test_a_rank_that_stands_still_has_speed_zero_and_one_that_has_not_begun_has_
 
 @pytest.mark.parametrize(
     ("said", "state"),
-    [({}, "training"), ({Column.LEFT: 1}, "left"), ({Column.UNHEALTHY: 2, Column.LEFT: 1}, "sitting out")],
+    [({}, "training"), ({Column.LEFT: 1}, "left"), ({Column.UNHEALTHY: 2, Column.LEFT: 1}, "recovering")],
 )
 def test_the_state_of_a_rank_has_a_name(said, state):
     row = header(said)[0].tolist()

@@ -7,9 +7,9 @@ Decoupled Stochastic Gradient Descent" (2019), arXiv 1906.12043, algorithm 1.
     local step   x_i <- optimizer(x_i, g_i)          H times, while m = (1/n) sum_j s_j is in flight
     average      x_i <- m + (x_i - s_i)              a rank that arrives early waits for it
 
-H is `run_state.local_steps_between_rounds`, n `world_size`. The correction is LASGD's, but a round carries the whole vector,
-and takes place every H local steps of every rank. So a slow rank, or a round longer than H steps, makes all ranks wait.
-Difference from the paper: the run ends with an exact average.
+H is `run_state.local_steps_between_rounds`, n `world_size`. The correction is LASGD's, but a round carries the whole
+vector, and takes place every H local steps of every rank. So a slow rank, or a round longer than H steps, makes all
+ranks wait. Difference from the paper: the run ends with an exact average.
 """
 
 from __future__ import annotations

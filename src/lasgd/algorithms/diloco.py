@@ -9,9 +9,9 @@ Source: A. Douillard et al., "DiLoCo: Distributed Low-Communication Training of 
                  theta <- theta - alpha (d + mu v)           the same on every rank
                  x_i <- theta
 
-alpha is `outer_lr`, mu `outer_momentum`, H `run_state.local_steps_between_rounds` (500 in the paper). With alpha 1 and mu 0
-it is local SGD. Differences from the paper: the inner optimizer is the user's, not necessarily AdamW; buffers take the
-outer step too. A resumed run begins with the mean of its replicas and without v.
+alpha is `outer_lr`, mu `outer_momentum`, H `run_state.local_steps_between_rounds` (500 in the paper). With alpha 1 and
+mu 0 it is local SGD. Differences from the paper: the inner optimizer is the user's, not necessarily AdamW; buffers take
+the outer step too. A resumed run begins with the mean of its replicas and without v.
 """
 
 from __future__ import annotations

@@ -8,9 +8,9 @@ algorithm 1 (asynchronous).
                  x_i <- x_i - alpha (x_i - c)
     server       c   <- c + alpha (x_i - c)            in the order of arrival; replies with the previous c
 
-alpha is `pull`, by default 0.9 / n as in the paper. H is `run_state.local_steps_between_rounds`, 10 or more in the paper.
-The server is a thread of rank 0. Difference from the paper: the run ends with the exact average of the replicas, where
-the paper takes the center.
+alpha is `pull`, by default 0.9 / n as in the paper. H is `run_state.local_steps_between_rounds`, 10 or more in the
+paper. The server is a thread of rank 0. Difference from the paper: the run ends with the exact average of the replicas,
+where the paper takes the center.
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ Distributed SGD" (2020), arXiv 2002.09539, equations 3 to 5 and 10 to 11.
     anchor       v   <- beta v + (m - z) ;  z <- z + v
     pull         x_i <- x_i - alpha (x_i - z)                 then the next average begins
 
-alpha is `pull`, beta `anchor_momentum`, H `run_state.local_steps_between_rounds`. Differences from the paper: the run ends
-with an exact average of the replicas; a resumed run begins without anchor and v.
+alpha is `pull`, beta `anchor_momentum`, H `run_state.local_steps_between_rounds`. Differences from the paper: the run
+ends with an exact average of the replicas; a resumed run begins without anchor and v.
 """
 
 from __future__ import annotations

@@ -9,9 +9,9 @@ A. Choromanska, Y. LeCun (2015), arXiv 1412.6651, algorithm 3; staleness-aware: 
     server       X <- X + u_i / tau_i                in the order of arrival
     worker i     pull X ;  x_i <- X                  waits for it
 
-H is `run_state.local_steps_between_rounds`, which the paper calls n_push = n_fetch. tau_i is the staleness of i's update:
-the number of other updates applied to X since i's pull, at least 1. Without `staleness_aware` every update counts in
-full. The server is a thread of rank 0, so rank 0's worker never waits for a link. X applies n updates where
+H is `run_state.local_steps_between_rounds`, which the paper calls n_push = n_fetch. tau_i is the staleness of i's
+update: the number of other updates applied to X since i's pull, at least 1. Without `staleness_aware` every update
+counts in full. The server is a thread of rank 0, so rank 0's worker never waits for a link. X applies n updates where
 synchronous SGD applies their mean, so 1/n of the learning rate moves X as far per sample.
 
 Differences from the sources: each worker has its own optimizer, and thus its own momentum; one server holds the whole

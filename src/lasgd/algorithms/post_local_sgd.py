@@ -8,10 +8,10 @@ Source: T. Lin, S. U. Stich, K. K. Patel, M. Jaggi, "Don't Use Large Mini-Batche
     then         x_i <- optimizer(x_i, g_i)       H times
                  x_i <- (1/n) sum_j x_j           (see local_sgd.py)
 
-t' is `synchronous_share`, H `run_state.local_steps_between_rounds`. The paper switches half way, where the learning rate
-falls for the first time. Difference from the paper: momentum is the same on all ranks when the first phase ends, and
-each rank's own from then on. Difference from torch's PostLocalSGDOptimizer over DistributedDataParallel: in the first
-phase the gradients are averaged after the backward pass, not during it.
+t' is `synchronous_share`, H `run_state.local_steps_between_rounds`. The paper switches half way, where the learning
+rate falls for the first time. Difference from the paper: momentum is the same on all ranks when the first phase ends,
+and each rank's own from then on. Difference from torch's PostLocalSGDOptimizer over DistributedDataParallel: in the
+first phase the gradients are averaged after the backward pass, not during it.
 """
 
 from __future__ import annotations

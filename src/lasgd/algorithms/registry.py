@@ -105,7 +105,7 @@ class Algorithm:
         if gain > MAX_MOMENTUM_GAIN:
             raise ConfigurationError(
                 f"momentum {momentum:g} of the optimizer and outer momentum {outer:g} of the mean multiply: a gradient "
-                f"would move the mean {gain:.0f} times as far as without (limit {MAX_MOMENTUM_GAIN:g}). Use an optimizer "
+                f"would move the mean {gain:.0f} times as far (limit {MAX_MOMENTUM_GAIN:g}). Use an optimizer "
                 "without momentum at the same learning rate, or lower one of the two"
             )
 

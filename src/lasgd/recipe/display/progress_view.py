@@ -161,7 +161,7 @@ def _render_ranks(ranks: Mapping[str, Sequence[Any]], wall_s: float, max_rows: i
     for index in visible:
         row = {name: values[index] for name, values in ranks.items()}
         state = row["state"]
-        if state == "standing still":
+        if state == "stalled":
             state = f"no step for {format_duration(row['stalled_s'])}"
         table.add_row(
             str(row["rank"]),

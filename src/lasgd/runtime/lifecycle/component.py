@@ -1,4 +1,4 @@
-"""What a rank does beside its training thread comes in parts, which the training thread treats alike."""
+"""The interface of runtime components, which receive callbacks from the training thread during a run."""
 
 from __future__ import annotations
 
@@ -11,85 +11,85 @@ from lasgd.core.requests import Answer, Request
 from lasgd.runtime.lifecycle.phase import Lifecycle
 
 RequestHandlers = Mapping[type, Callable[[Any], Answer]]
-"""By the type of a request: what carries it out, on the training thread, which waits for that."""
+"""Maps each request type of an algorithm to the function that executes it, blocking, on the training thread."""
 
 
 class Component:
-    """One of a rank's activities. All verbs are the training thread's; a part leaves out those that it needs not."""
+    """Base class for runtime components. The training thread calls these lifecycle hooks, which default to no-ops."""
 
     def answers(self) -> RequestHandlers:
-        """What this part carries out for the algorithm's `compute`."""
+        """Returns this component's handlers for the requests that the algorithm's `compute` coroutine yields."""
         return {}
 
     def start(self) -> None:
-        """The loop begins. The model may still be loaded, so nothing may read it yet."""
+        """Called when the training loop starts. A checkpoint may still be loaded, so the model must not be read yet."""
 
     def begin(self) -> None:
-        """The first gradient is there, or the rank leaves without one. Signal handlers call it too, and any often."""
+        """Called from the first gradient on, or when the rank leaves without one. Must be idempotent and
+        signal-safe."""
 
     def gradient_done(self) -> None:
-        """A local step's gradient is complete."""
+        """Called after each backward pass, just before the optimizer step."""
 
     def step_done(self) -> None:
-        """A step boundary, after the algorithm has seen it."""
+        """Called after each optimizer step, once the algorithm has applied its pending corrections."""
 
     def finish(self) -> None:
-        """The algorithm's `compute` has come to its end and asks for nothing more."""
+        """Called when the algorithm's `compute` coroutine has returned."""
 
     def wait_recorded(self) -> None:
-        """The agreed end is over, on all ranks, which are still connected: the last moment to tell each other."""
+        """Called on all ranks after the final average and before they disconnect. It may run collectives."""
 
     def close(self) -> None:
-        """Leave at the next opportunity, without the others' agreement."""
+        """Requests that the component shut down as soon as possible, without coordinating with other ranks."""
 
     def wait_closed(self, timeout_s: float) -> None:
-        """After `close`, and after the group has been left: gives back what the part holds."""
+        """Waits for shutdown and releases resources. Called after `close` and after leaving the process group."""
 
 
 class BackgroundComponent(Component):
-    """A part with a thread of its own, which runs one of the algorithm's generators.
+    """A component that runs one of the algorithm's coroutines on its own thread.
 
-    What goes wrong there becomes the failure that the training thread meets at its next step boundary. The thread never
-    dies quietly: `ended` is always set.
+    An exception on that thread is raised on the training thread at the next step boundary. `ended` is always set.
     """
 
-    def __init__(self, name: str, text: Generator[Request, Answer, None] | None, lifecycle: Lifecycle):
+    def __init__(self, name: str, coroutine: Generator[Request, Answer, None] | None, lifecycle: Lifecycle):
         self.ended = threading.Event()
-        self._name, self._text, self._lifecycle = name, text, lifecycle
-        self._thread = threading.Thread(target=self._guarded, name=f"lasgd-{name}", daemon=True)
-        # A signal's handler may call `begin` in the middle of another `begin`: SimpleQueue.put is made for that, while
-        # Event.set takes a lock that the handler might find taken, by the very thread that it interrupts.
+        self._name, self._text, self._lifecycle = name, coroutine, lifecycle
+        self._thread = threading.Thread(target=self._run_guarded, name=f"lasgd-{name}", daemon=True)
+        # A signal handler may call `begin` during another `begin`. SimpleQueue.put is reentrant, whereas
+        # Event.set would deadlock on a lock held by the interrupted thread.
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
         self.has_begun = False
-        """`begin` has been called, so the thread is awake, or will be."""
+        """True once `begin` has been called, which releases the background thread."""
         self._closing = threading.Event()
 
     def start(self) -> None:
-        """Starts the thread."""
+        """Starts the background thread."""
         self._thread.start()
 
     def begin(self) -> None:
-        """Wakes the thread, which waits for that in `_wait_begun`."""
+        """Releases the background thread, which waits in `_wait_begun` until the model may be read."""
         if not self.has_begun:
             self.has_begun = True
             self._wake.put(None)
 
     def close(self) -> None:
-        """Tells the thread to leave."""
+        """Signals the background thread to exit."""
         self._closing.set()
         self.begin()
 
     def wait_closed(self, timeout_s: float) -> None:
-        """Waits for the thread, which is a daemon and delays no exit."""
+        """Joins the background thread for up to `timeout_s`. It is a daemon, so it cannot block process exit."""
         if self._thread.ident is not None:
             self._thread.join(timeout_s)
 
     @property
     def is_alive(self) -> bool:
-        """The thread is at work."""
+        """True while the background thread is running."""
         return self._thread.is_alive()
 
-    def _guarded(self) -> None:
+    def _run_guarded(self) -> None:
         try:
             self._run()
         except BaseException as error:
@@ -100,21 +100,21 @@ class BackgroundComponent(Component):
             self.ended.set()
 
     def _run(self) -> None:
-        """The thread's body."""
+        """Runs the main loop of the background thread. Subclasses implement it."""
         raise NotImplementedError
 
-    def _drive(self, text: Generator[Request, Answer, None], answered: Callable[[Any], Answer]) -> None:
-        """Runs the generator to its end, which Stop in answer to a request brings about."""
-        answer: Answer = None
+    def _drive(self, coroutine: Generator[Request, Answer, None], handler: Callable[[Any], Answer]) -> None:
+        """Runs `coroutine` to completion, sending back the result of `handler` for each request that it yields."""
+        response: Answer = None
         while True:
             try:
-                request = text.send(answer)
+                request = coroutine.send(response)
             except StopIteration:
                 return
-            answer = answered(request)
+            response = handler(request)
 
     def _wait_begun(self) -> None:
-        """Ended by `begin` or `close`, of which leaving the `with` block calls one."""
+        """Blocks the background thread until `begin` or `close` is called."""
         self._wake.get()
 
     def _is_active(self) -> bool:

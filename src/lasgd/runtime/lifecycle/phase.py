@@ -1,12 +1,12 @@
-"""The phases of one rank's averaging, and the moves between them.
+"""The state machine of one rank's averaging, from attach to close.
 
     ready ──start──> running ──agree_end──> ending ──average──> averaged ──close──> closed
       │                 │                      │                                      ^
       │                 └───────fail───────────┴──> failed ───────────close───────────┤
       └──────────────────────────────close─────────────────────────────────────────────┘
 
-`start` and `close` are the training thread's, the others the communicator's: those may come late, when the training
-thread has closed already, and then change nothing.
+The training thread triggers `start` and `close`, and the communicator thread the other events. Those may arrive after
+the training thread has closed, in which case they have no effect.
 """
 
 from __future__ import annotations
@@ -46,46 +46,46 @@ MOVES: dict[tuple[Phase, str], Phase] = {
     (Phase.CLOSED, "average"): Phase.CLOSED,
     (Phase.CLOSED, "fail"): Phase.CLOSED,
 }
-"""Every legal move; whatever is not here raises."""
+"""The legal lifecycle transitions: (phase, event) -> next phase."""
 
 
 class Lifecycle:
-    """The present phase, and the failure that ended it, if one did. Any thread may move it."""
+    """Tracks the phase of one rank's run and passes background errors to the training thread. Thread-safe."""
 
     def __init__(self, rank: int, run_state: RunState):
         self.failure: LasgdError | None = None
-        """What the training thread is to meet at its next step boundary; the first failure counts."""
+        """The first error of any thread. The training thread raises it at its next step boundary."""
         self.raised_failure: LasgdError | None = None
-        """The same, once the training thread has met it."""
+        """The stored error, once it has been raised on the training thread; None until then."""
         self.on_failure: Callable[[], None] = lambda: None
-        """Called once, by the thread that fails: wakes whoever waits for what will not come now."""
+        """Called once, on the thread that failed, to wake up threads that would otherwise wait forever."""
         self._rank, self._run_state = rank, run_state
         self._phase = Phase.READY
         self._lock = threading.RLock()
 
     @property
     def phase(self) -> Phase:
-        """The present phase."""
+        """The current lifecycle phase of this rank."""
         return self._phase
 
     @property
     def where(self) -> str:
-        """Rank and round, for error messages."""
+        """A prefix for error messages, such as "rank 3 of 8: round 17"."""
         return f"rank {self._rank} of {self._run_state.world_size}: round {self._run_state.round + 1}"
 
     def move(self, event: str) -> Phase:
-        """Makes a move and returns the new phase. An illegal move raises ProtocolError and changes nothing."""
+        """Makes the transition for `event` and returns the new phase. Raises ProtocolError if it is illegal."""
         with self._lock:
             if (self._phase, event) not in MOVES:
                 raise ProtocolError(f"{self.where}: {event!r} cannot happen when {self._phase.value}")
             self._phase = MOVES[self._phase, event]
             return self._phase
 
-    def fail(self, error: BaseException, who: str) -> None:
-        """Stores an error, which `who` (one of the rank's threads) has met, as the failure of this rank."""
+    def fail(self, error: BaseException, source: str) -> None:
+        """Stores `error`, raised by the thread named `source`, as this rank's failure unless there already is one."""
         failure = error
-        if not isinstance(failure, LasgdError):  # whatever it is, the training thread must hear of it
-            failure = ProtocolError(f"{self.where}: {who} stopped: {type(error).__name__}: {error}")
+        if not isinstance(failure, LasgdError):  # unexpected exceptions must reach the training thread too
+            failure = ProtocolError(f"{self.where}: {source} stopped: {type(error).__name__}: {error}")
             failure.__cause__ = error
         with self._lock:
             if self.failure is not None:
@@ -95,11 +95,11 @@ class Lifecycle:
         self.on_failure()
 
     def fail_by_peer(self, error: PeerError) -> None:
-        """Stores an error of the group as the failure, with this rank and the round, which the group does not know."""
+        """Stores a communication error as this rank's failure, prefixed with the rank and the round."""
         self.fail(PeerError(f"{self.where}: {error}"), "the group")
 
     def raise_failure(self) -> None:
-        """Raises the failure, if there is one. Called by the training thread."""
+        """Raises the stored background error, if there is one. Called by the training thread."""
         if self.failure is not None:
             self.raised_failure = self.failure
             raise self.failure

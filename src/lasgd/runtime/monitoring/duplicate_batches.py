@@ -1,7 +1,7 @@
-"""Notices ranks that begin with the same batch, because together they learn no more than one of them.
+"""Warns if several ranks start with the same batch, which usually means that the data is not sharded.
 
-Each rank's header has a number that stands for its first batch (`StatsColumn.FIRST_BATCH`). It is made from what
-`Averaging.batches` gives out, or else from the inputs of the model's first forward pass.
+Each rank sends a hash of its first batch in the header (`StatsColumn.FIRST_BATCH`). The batch is taken from
+`Averaging.batches`, or else from the inputs of the model's first forward pass.
 """
 
 from __future__ import annotations
@@ -19,71 +19,67 @@ from lasgd.core.header import StatsColumn
 from lasgd.errors import format_ranks
 from lasgd.runtime.lifecycle.optimizer_hooks import ModelHook
 
-SAMPLED = 4096
-"""Of each tensor, about as many elements are compared."""
+HASHED_ELEMENTS = 4096
+"""The approximate number of elements of each tensor that enter a batch's hash."""
 
 
 class DuplicateBatchDetector:
-    """The batch that this rank begins with. Used by the training thread."""
+    """Hashes this rank's first batch and warns if another rank has the same one. Used by the training thread."""
 
     def __init__(self, model: nn.Module, counters: RankCounters, begin: Callable[[], None]):
-        """`begin` is called before the first forward pass of the training."""
+        """Registers a forward pre-hook on `model`, which calls `begin` before the first training forward pass."""
         self._counters, self._begin = counters, begin
-        self._is_awaited, self._is_compared = True, False
-        self._handle = model.register_forward_pre_hook(ModelHook(self._see_inputs), with_kwargs=True)
+        self._needs_batch, self._is_compared = True, False
+        self._handle = model.register_forward_pre_hook(ModelHook(self._observe_inputs), with_kwargs=True)
 
     def observe(self, batch: Any) -> None:
-        """Takes the first batch, and nothing of later ones."""
-        if self._is_awaited:
-            self._counters.first_batch = _number_for(batch)
-            self._is_awaited = not self._counters.first_batch  # without a tensor in it, the model's inputs will tell
-            if not self._is_awaited:
+        """Hashes `batch` if it is the first one, and ignores later batches."""
+        if self._needs_batch:
+            self._counters.first_batch = _hash_batch(batch)
+            self._needs_batch = not self._counters.first_batch  # no tensors: fall back to the model's inputs
+            if not self._needs_batch:
                 self.close()
 
-    def compare(self, told: np.ndarray) -> None:
-        """Called at every step boundary, with what all ranks have `told` in the latest round (world_size, columns).
-
-        After the first round, warns if another rank has begun with the same batch.
-        """
+    def compare(self, table: np.ndarray) -> None:
+        """Warns once if the header `table` has equal first-batch hashes for several ranks. Called after every step."""
         if self._is_compared:
             return
-        numbers = told[:, StatsColumn.FIRST_BATCH].tolist()
-        if any(numbers):
+        hashes = table[:, StatsColumn.FIRST_BATCH].tolist()
+        if any(hashes):
             self._is_compared = True
-            if equal := [rank for rank, number in enumerate(numbers) if number and numbers.count(number) > 1]:
+            if duplicates := [rank for rank, value in enumerate(hashes) if value and hashes.count(value) > 1]:
                 warnings.warn(
-                    f"{format_ranks(equal)} have begun with the same batch. If that goes on, they learn no more "
-                    "together than one alone. Let every rank draw other data: shuffle=True without a generator of your "
-                    "own, a DistributedSampler, or for an IterableDataset each world_size-th sample from "
-                    "averaging.rank on",
+                    f"{format_ranks(duplicates)} have begun with the same batch. If that continues, they only "
+                    "duplicate work. Give every rank different data: use shuffle=True without a fixed generator, a "
+                    "DistributedSampler, or for an IterableDataset every world_size-th sample from averaging.rank on",
                     stacklevel=2,
                 )
 
     def close(self) -> None:
-        """Looks no longer. May be called twice."""
-        self._is_awaited = False
+        """Removes the forward hook. It is safe to call this more than once."""
+        self._needs_batch = False
         self._handle.remove()
 
-    def _see_inputs(self, model: nn.Module, inputs: tuple[Any, ...], named: dict[str, Any]) -> None:
+    def _observe_inputs(self, model: nn.Module, inputs: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if torch.compiler.is_compiling():
-            return  # hooks become part of what is compiled
-        if model.training and torch.is_grad_enabled() and self._is_awaited:
-            self.observe((inputs, named))
+            return  # torch.compile would trace the hook
+        if model.training and torch.is_grad_enabled() and self._needs_batch:
+            self.observe((inputs, kwargs))
             self.close()
             self._begin()
 
 
-def _number_for(batch: Any) -> int:
-    """A whole number below 2^48 that stands for the tensors in a batch, equal on all ranks; 0 if there are none."""
+def _hash_batch(batch: Any) -> int:
+    """Returns a 48-bit hash of the tensors in `batch` that is reproducible across ranks, or 0 if there are none."""
     try:
-        found = tuple(tuple(_some_of(tensor)) for tensor in _tensors(batch) if tensor.numel())
-    except Exception:  # tensors without values, as under torch.func; a check must not end a training that works
+        samples = tuple(tuple(_subsample(tensor)) for tensor in _tensors(batch) if tensor.numel())
+    except Exception:  # tensors without data, as under torch.func; this check must never break training
         return 0
-    return hash(found) % 2**48 if found else 0
+    return hash(samples) % 2**48 if samples else 0
 
 
-def _some_of(tensor: Tensor) -> list[Any]:
-    return tensor.detach().reshape(-1)[:: tensor.numel() // SAMPLED + 1].tolist()
+def _subsample(tensor: Tensor) -> list[Any]:
+    return tensor.detach().reshape(-1)[:: tensor.numel() // HASHED_ELEMENTS + 1].tolist()
 
 
 def _tensors(batch: Any) -> Iterator[Tensor]:
@@ -92,5 +88,5 @@ def _tensors(batch: Any) -> Iterator[Tensor]:
     elif isinstance(batch, Mapping):
         yield from _tensors(list(batch.values()))
     elif isinstance(batch, list | tuple):
-        for part in batch:
-            yield from _tensors(part)
+        for item in batch:
+            yield from _tensors(item)

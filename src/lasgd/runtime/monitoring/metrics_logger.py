@@ -1,7 +1,7 @@
-"""Where the numbers of a run go while it lasts: its own figures, and what the training loop logs.
+"""Collects run statistics and user-logged metrics, and forwards them to files and experiment trackers.
 
-The training thread only puts numbers down. Another thread reads them once a second, waits for a GPU where it must, and
-hands everything on to files and trackers, which may be slow or fail without any effect on the training.
+The training thread only queues values. A background thread reads them once per second, synchronizing with the GPU if
+necessary, and passes them to the sinks, which may be slow or fail without affecting training.
 """
 
 from __future__ import annotations
@@ -23,23 +23,23 @@ from lasgd.errors import ConfigurationError
 from lasgd.runtime.lifecycle.component import Component
 from lasgd.runtime.monitoring.stats import Stats
 
-EVERY_S = 1.0
-"""Seconds between two entries."""
+LOG_INTERVAL_S = 1.0
+"""The seconds between two log entries."""
 
-MAX_WAITING = 100_000
-"""Logged numbers that may wait for the thread, while a disk or a tracker keeps it busy; then the oldest are dropped."""
+MAX_QUEUED = 100_000
+"""The maximum number of queued `log` calls while a sink is slow. Beyond that, the oldest are dropped."""
 
-LAST_ENTRY_S = 30.0
-"""Longest wait for the last entry, and for trackers to close, after the agreed end."""
+CLOSE_TIMEOUT_S = 30.0
+"""The timeout in seconds for writing the last log entry and closing the sinks at the end of a run."""
 
 
-EVALUATIONS = ("top1", "val_loss")
-"""Numbers that say how good the model is, and not how a step went: each time that they are logged counts by itself."""
+EVALUATION_METRICS = ("top1", "val_loss")
+"""The names of validation metrics. Each logged value is recorded individually instead of only being averaged."""
 
 
 @dataclass(frozen=True)
 class Evaluation:
-    """What the training loop found out about a model."""
+    """Validation metrics that the training loop logged, with the point in the run at which it did."""
 
     samples: int
     """Samples that all ranks together had processed."""
@@ -51,65 +51,65 @@ class Evaluation:
 
 @dataclass(frozen=True)
 class LogEntry:
-    """One second of a run."""
+    """The run statistics and logged metrics of one logging interval."""
 
     stats: Stats
     logged: Mapping[str, float]
-    """The mean of each number that was logged since the latest entry."""
+    """The mean of each metric that was logged since the previous entry."""
     evaluations: Sequence[Evaluation] = ()
 
 
 class MetricsSink(Protocol):
-    """What takes the entries. Called by the logbook's thread; an error is noted, and the training goes on."""
+    """A destination for log entries. It is called on the logger's thread, and its errors only cause a warning."""
 
     def add(self, entry: LogEntry) -> None:
-        """Takes one entry. After `close` there may be some with evaluations."""
+        """Writes one log entry. Entries with evaluations may still arrive after `close`."""
         ...
 
     def close(self) -> None:
-        """The training is over."""
+        """Flushes and closes the sink at the end of training."""
         ...
 
 
 class MetricsLogger(Component):
-    """One rank's logbook."""
+    """Averages one rank's logged metrics on a background thread and writes them to the sinks once per second."""
 
     def __init__(self, counters: RankCounters, stats: Callable[[], Stats], samples: Callable[[], int]):
-        """`samples`: how many all ranks together have processed."""
+        """Creates a logger without sinks. `samples` returns the number of samples processed by all ranks together."""
         self.note: Callable[[str], None] = logging.getLogger("lasgd").warning
-        """Told once of every output that fails."""
+        """The function that receives warnings, such as the first failure of each sink."""
         self._counters, self._stats, self._samples = counters, stats, samples
-        self._outputs: list[MetricsSink] = []
+        self._sinks: list[MetricsSink] = []
         self._failed: set[int] = set()
-        self._logged: deque[tuple[dict[str, Any], Any]] = deque(maxlen=MAX_WAITING)
-        self._evaluations: deque[tuple[int, float, Mapping[str, Any], Any]] = deque(maxlen=MAX_WAITING)
+        self._logged: deque[tuple[dict[str, Any], Any]] = deque(maxlen=MAX_QUEUED)
+        self._evaluations: deque[tuple[int, float, Mapping[str, Any], Any]] = deque(maxlen=MAX_QUEUED)
         self._thread: threading.Thread | None = None
         self._closing = threading.Event()
         self._has_ended = False
 
-    def add_sink(self, output: MetricsSink) -> None:
-        """Sends all later entries to `output`, too. Comes before the start."""
-        self._outputs.append(output)
+    def add_sink(self, sink: MetricsSink) -> None:
+        """Registers `sink` to receive all later log entries. Call it before `start`."""
+        self._sinks.append(sink)
 
-    # The training thread's side
+    # Training thread
 
-    def log(self, numbers: dict[str, Any]) -> None:
-        """Takes over `numbers`. Raises ConfigurationError for anything else. Waits only after the training is over."""
+    def log(self, metrics: dict[str, Any]) -> None:
+        """Queues scalar `metrics` without a GPU sync, and takes ownership of the dict. Blocks only after `close`."""
         stream = None
-        for name, value in numbers.items():
+        for name, value in metrics.items():
             if isinstance(value, Tensor):
                 if value.numel() != 1:
                     raise ConfigurationError(f"log takes single numbers, and {name} has the shape {tuple(value.shape)}")
                 if value.device.type == "cpu":
-                    numbers[name] = value.item()
+                    metrics[name] = value.item()
                 else:  # reading it would wait for the device; its graph must not be kept
-                    numbers[name] = value.detach()
+                    metrics[name] = value.detach()
                     stream = torch.cuda.current_stream(value.device) if value.is_cuda else None
             elif type(value) is not float:
-                numbers[name] = _number(name, value)
-        if not numbers.keys().isdisjoint(EVALUATIONS):
-            self._evaluations.append((self._samples(), self._counters.elapsed_s, numbers, stream))
-        self._logged.append((numbers, stream))
+                metrics[name] = _to_float(name, value)
+        if not metrics.keys().isdisjoint(EVALUATION_METRICS):
+            self._evaluations.append((self._samples(), self._counters.elapsed_s, metrics, stream))
+        self._logged.append((metrics, stream))
         if self._thread is None:
             self._start_thread()
         if self._closing.is_set():
@@ -117,82 +117,82 @@ class MetricsLogger(Component):
             self._write()
 
     def start(self) -> None:
-        """Starts the thread if anybody wants entries; else the first `log` does."""
-        if self._outputs:
+        """Starts the logging thread if there are sinks. Otherwise the first call to `log` starts it."""
+        if self._sinks:
             self._start_thread()
 
     def close(self) -> None:
-        """Tells the thread to write the last entry and leave."""
+        """Signals the logging thread to write the last entry and exit."""
         self._closing.set()
 
     def wait_closed(self, timeout_s: float) -> None:
-        """Waits for the last entry."""
+        """Waits until the last log entry has been written and the sinks are closed."""
         if self._thread is not None:
-            self._thread.join(max(timeout_s, LAST_ENTRY_S))
+            self._thread.join(max(timeout_s, CLOSE_TIMEOUT_S))
         elif not self._has_ended:
             self._end()
 
     def _start_thread(self) -> None:
         if self._thread is None and not self._closing.is_set():
-            self._thread = threading.Thread(target=self._run, name="lasgd-logbook", daemon=True)
+            self._thread = threading.Thread(target=self._run, name="lasgd-metrics", daemon=True)
             self._thread.start()
 
-    # The thread
+    # Logging thread
 
     def _run(self) -> None:
-        while not self._closing.wait(EVERY_S):
-            self._try(self, self._write)
+        while not self._closing.wait(LOG_INTERVAL_S):
+            self._call_guarded(self, self._write)
         self._end()
 
     def _end(self) -> None:
         self._has_ended = True
-        self._try(self, self._write)
-        for output in self._outputs:
-            self._try(output, output.close)
+        self._call_guarded(self, self._write)
+        for sink in self._sinks:
+            self._call_guarded(sink, sink.close)
 
     def _write(self) -> None:
         logged = self._read_logged()
         self._counters.loss = logged.get("loss", self._counters.loss)
-        if self._outputs:
+        if self._sinks:
             entry = LogEntry(self._stats(), logged, self._read_evaluations())
-            for output in self._outputs:
-                self._try(output, functools.partial(output.add, entry))
+            for sink in self._sinks:
+                self._call_guarded(sink, functools.partial(sink.add, entry))
 
     def _read_logged(self) -> dict[str, float]:
-        found: dict[str, list[Any]] = {}
+        series: dict[str, list[Any]] = {}
         stream = None
         for _ in range(len(self._logged)):
-            numbers, latest = self._logged.popleft()
+            metrics, latest = self._logged.popleft()
             stream = latest or stream
-            for name, value in numbers.items():
-                found.setdefault(name, []).append(value)
-        with _on(stream):
-            return {name: _mean(values) for name, values in found.items()}
+            for name, value in metrics.items():
+                series.setdefault(name, []).append(value)
+        with _stream_context(stream):
+            return {name: _mean(values) for name, values in series.items()}
 
     def _read_evaluations(self) -> list[Evaluation]:
-        found = []
+        evaluations = []
         for _ in range(len(self._evaluations)):
-            samples, elapsed_s, numbers, stream = self._evaluations.popleft()
-            with _on(stream):
-                said = {name: float(numbers[name]) for name in EVALUATIONS if name in numbers}
-            found.append(Evaluation(samples, elapsed_s, **said))
-        return found
+            samples, elapsed_s, metrics, stream = self._evaluations.popleft()
+            with _stream_context(stream):
+                values = {name: float(metrics[name]) for name in EVALUATION_METRICS if name in metrics}
+            evaluations.append(Evaluation(samples, elapsed_s, **values))
+        return evaluations
 
-    def _try(self, who: object, act: Callable[[], None]) -> None:
+    def _call_guarded(self, source: object, action: Callable[[], None]) -> None:
         try:
-            act()
+            action()
         except Exception as error:  # a tracker may raise anything
-            if id(who) not in self._failed:
-                self._failed.add(id(who))
-                self.note(f"{error or type(error).__name__}; the training goes on")
+            if id(source) not in self._failed:
+                self._failed.add(id(source))
+                self.note(f"{error or type(error).__name__}; training continues")
 
 
-def _on(stream: Any) -> contextlib.AbstractContextManager[Any]:
-    """The stream on which tensors were computed: what is read on it is complete."""
+def _stream_context(stream: Any) -> contextlib.AbstractContextManager[Any]:
+    """Returns a context that selects the CUDA `stream` that produced the metrics, so reads follow their writes."""
     return contextlib.nullcontext() if stream is None else torch.cuda.stream(stream)
 
 
-def _number(name: str, value: Any) -> float:
+def _to_float(name: str, value: Any) -> float:
     with contextlib.suppress(TypeError, ValueError):
         if not isinstance(value, str):
             return float(value)
@@ -201,7 +201,7 @@ def _number(name: str, value: Any) -> float:
 
 def _mean(values: list[Any]) -> float:
     on_device = [value.reshape(()) for value in values if isinstance(value, Tensor)]
-    numbers = [value for value in values if not isinstance(value, Tensor)]
+    metrics = [value for value in values if not isinstance(value, Tensor)]
     if on_device:
-        numbers += torch.stack(on_device).tolist()  # waits for the device once
-    return sum(numbers) / len(numbers)
+        metrics += torch.stack(on_device).tolist()  # waits for the device once
+    return sum(metrics) / len(metrics)

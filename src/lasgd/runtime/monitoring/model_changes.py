@@ -1,4 +1,4 @@
-"""Notices parameters that optimizers get after `attach`. Nobody averages them, so the ranks' copies would differ."""
+"""Detects changes to the model after `attach` that break averaging: added parameters and loaded weights."""
 
 from __future__ import annotations
 
@@ -17,26 +17,26 @@ from lasgd.runtime.lifecycle.phase import Lifecycle
 
 
 class AddedParameterCheck:
-    """Used by the communicator."""
+    """Detects parameters that were added to an optimizer after `attach` and would therefore not be averaged."""
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], replica: Replica, lifecycle: Lifecycle):
         self._model, self._optimizers, self._replica, self._lifecycle = model, optimizers, replica, lifecycle
         self._known = {id(parameter): parameter for parameter in self._parameters()}
 
     def check(self) -> None:
-        """Raises ConfigurationError if there are any. Called in every round, so it counts before it looks."""
+        """Raises ConfigurationError if an optimizer has gained a trainable parameter. Cheap enough for every round."""
         count = sum(len(group["params"]) for optimizer in self._optimizers for group in optimizer.param_groups)
         if count == len(self._known):
             return
-        # What has been put in the place of an averaged parameter is averaged there.
-        held = self._known.keys() | {id(place.tensor()) for place in self._replica.layout.slots}
+        # A parameter that replaced an averaged one in its module is averaged instead of it.
+        covered = self._known.keys() | {id(slot.tensor()) for slot in self._replica.layout.slots}
         for parameter in self._parameters():
-            if parameter.requires_grad and id(parameter) not in held:
-                names = [repr(name) for name, own in tuple(self._model.named_parameters()) if own is parameter]
-                which = names[0] if names else f"of shape {tuple(parameter.shape)}"
+            if parameter.requires_grad and id(parameter) not in covered:
+                names = [repr(name) for name, other in tuple(self._model.named_parameters()) if other is parameter]
+                label = names[0] if names else f"of shape {tuple(parameter.shape)}"
                 raise ConfigurationError(
-                    f"{self._lifecycle.where}: the parameter {which} has been given to an optimizer since lasgd.attach "
-                    "was called, and would not be averaged. End this averaging, and attach anew after adding it"
+                    f"{self._lifecycle.where}: the parameter {label} has been given to an optimizer since lasgd.attach "
+                    "was called, and would not be averaged. Close this averaging, and attach again after adding it"
                 )
 
     def _parameters(self) -> Iterator[nn.Parameter]:
@@ -50,23 +50,22 @@ class WeightLoadingMonitor(Component):
 
     def __init__(self, model: nn.Module, replica: Replica):
         self._replica, self._has_begun = replica, False
-        self._handle = model.register_load_state_dict_post_hook(ModelHook(self._see))
+        self._handle = model.register_load_state_dict_post_hook(ModelHook(self._on_load))
 
     def begin(self) -> None:
-        """Until now a checkpoint could be loaded."""
+        """Enables the warning about loaded weights. Loading a checkpoint before the first gradient is legitimate."""
         self._has_begun = True
 
     def close(self) -> None:
-        """Looks no longer."""
+        """Removes the `load_state_dict` hook."""
         self._handle.remove()
 
-    def _see(self, model: nn.Module, keys: Any) -> None:
+    def _on_load(self, model: nn.Module, keys: Any) -> None:
         if not self._has_begun or self._replica.is_frozen or self._replica.has_swapped_weights:
             return
         warnings.warn(
-            "weights were loaded into the model in the middle of the run. The mean of all ranks takes the difference "
-            "for something that this rank has learnt, and goes on in that direction. To evaluate other weights, do so "
-            "within `with averaging.other_weights():`. To go back to earlier ones, end this averaging, load them, and "
-            "attach anew",
+            "weights were loaded into the model in the middle of the run. Averaging treats the difference as a "
+            "training update, and outer momentum amplifies it. To evaluate other weights, use "
+            "`with averaging.other_weights():`. To roll back, close this averaging, load them, and attach again",
             stacklevel=4,
         )

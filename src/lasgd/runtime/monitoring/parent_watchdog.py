@@ -1,4 +1,4 @@
-"""Notices that torchrun was killed. It ends its ranks when it ends in any other way; now nobody would."""
+"""Detects that torchrun was killed with SIGKILL, which would otherwise leave its ranks running as orphans."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from lasgd.runtime.lifecycle.component import Component
 
 
 class ParentWatchdog(Component):
-    """The torchrun that has started this rank, if one has."""
+    """Stops the run if the torchrun process that launched this rank has died."""
 
     def __init__(self, counters: RankCounters, rank: int):
         self._counters, self._rank = counters, rank
         self._pid = os.getppid() if "TORCHELASTIC_RUN_ID" in os.environ else None
 
     def step_done(self) -> None:
-        """If torchrun is gone, asks all ranks to end in the same round, as `Averaging.stop` does."""
+        """Requests an early stop of all ranks, like `Averaging.stop`, if the parent torchrun process has died."""
         if self._pid is None or os.getppid() == self._pid:
             return
         self._pid = None

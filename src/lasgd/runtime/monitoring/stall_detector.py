@@ -1,7 +1,7 @@
-"""Notices ranks that take no local steps any more, although they answer in rounds: a forward pass is stuck, or a disk.
+"""Detects stalled ranks, which still participate in rounds but take no local steps, for example due to hung I/O.
 
-Nobody waits for such a rank, so it ends nothing. It may be back at any moment, after a long evaluation or a breakpoint
-perhaps. People are told which rank it is, since when, and in its own log also where in the code it stands.
+A stalled rank blocks no other rank and may resume at any time, so it is only reported: which rank it is, since when,
+and, in its own log, the line of code that it is executing.
 """
 
 from __future__ import annotations
@@ -18,72 +18,72 @@ import numpy as np
 
 from lasgd.core.header import Column
 
-MIN_S = 30.0
-"""No rank stands still before so many seconds without a local step."""
-TIMES = 20.0
-"""Nor before so many times the duration of its steps."""
-AS_BEFORE = 2.0
-"""Nor before so many times its longest pause so far, which may have been an evaluation."""
+MIN_STALL_S = 30.0
+"""The minimum seconds without a local step before a rank counts as stalled."""
+STEP_TIME_FACTOR = 20.0
+"""A rank counts as stalled only after this multiple of its usual step time."""
+PAUSE_FACTOR = 2.0
+"""A rank counts as stalled only after this multiple of its longest earlier pause, such as an evaluation."""
 FIRST_STEP_S = 300.0
-"""As long as a rank has not taken a step, it may be compiling its model."""
+"""The stall threshold in seconds before a rank's first step, which may include model compilation."""
 
 
-_NOT_THE_USERS = (*map(sysconfig.get_path, ("purelib", "platlib", "stdlib")), str(Path(__file__).parents[1]), "<")
-"""How the names of files begin that hold torch, lasgd, Python and the like."""
+_LIBRARY_PREFIXES = (*map(sysconfig.get_path, ("purelib", "platlib", "stdlib")), str(Path(__file__).parents[2]), "<")
+"""Path prefixes of library code, which is skipped when reporting where a stalled rank's own code is stuck."""
 
 
 class StallDetector:
-    """Which ranks stand still. The communicator takes in each round; any thread may read the plain attributes."""
+    """Reports ranks that have stopped taking local steps. The communicator updates it; any thread may read it."""
 
     def __init__(self) -> None:
-        """To be made on the training thread."""
-        self.standing: Mapping[int, float] = {}
-        """By rank: seconds without a local step, as of the latest round. Only ranks that stand still are in it."""
+        """Creates the detector. Call it on the training thread, whose stack is reported when this rank stalls."""
+        self.stalled: Mapping[int, float] = {}
+        """Maps each stalled rank to its seconds without a local step, as of the latest round."""
         self.limit_s = FIRST_STEP_S
-        """A rank that stands still has taken no local step for longer than this."""
-        self._tell: Callable[[str], None] = lambda text: None
+        """The largest stall threshold of any rank, in seconds without a local step."""
+        self._warn: Callable[[str], None] = lambda message: None
         self._rank = 0
         self._training_thread = threading.get_ident()
         self._members: Sequence[int] = ()
 
-    def tell(self, rank: int, note: Callable[[str], None]) -> None:
-        """Calls `note` when a rank stands still, and when it goes on: on the first rank, and on the one concerned."""
-        self._rank, self._tell = rank, note
+    def tell(self, rank: int, warn: Callable[[str], None]) -> None:
+        """Sets the function that receives stall reports, which only the leader and the affected rank emit."""
+        self._rank, self._warn = rank, warn
 
     def update(self, members: Sequence[int], table: np.ndarray, now_s: float) -> None:
-        """Takes in what all `members` said in a round that ended at `now_s`, (members, columns)."""
+        """Checks the step counts in the header `table` of a round that ended at `now_s` for stalled `members`."""
         steps, step_s = table[:, Column.LOCAL_STEPS], table[:, Column.STEP_S]
         if members is not self._members:
             self._members, self._steps = members, steps
             self._latest_s, self._longest_s = np.full(len(members), float(now_s)), np.zeros(len(members))
-        pause_s, has_moved = now_s - self._latest_s, steps != self._steps
-        self._longest_s[has_moved] = np.maximum(self._longest_s, pause_s)[has_moved]
-        self._latest_s[has_moved], self._steps = now_s, steps
-        usual_s = np.where(step_s > 0, TIMES * step_s, FIRST_STEP_S)
-        limits_s = np.maximum(np.maximum(MIN_S, usual_s), AS_BEFORE * self._longest_s)
+        pause_s, has_stepped = now_s - self._latest_s, steps != self._steps
+        self._longest_s[has_stepped] = np.maximum(self._longest_s, pause_s)[has_stepped]
+        self._latest_s[has_stepped], self._steps = now_s, steps
+        usual_s = np.where(step_s > 0, STEP_TIME_FACTOR * step_s, FIRST_STEP_S)
+        limits_s = np.maximum(np.maximum(MIN_STALL_S, usual_s), PAUSE_FACTOR * self._longest_s)
         self.limit_s = float(limits_s.max())
-        is_standing = (now_s - self._latest_s > limits_s) & (table[:, Column.LEFT] == 0)
-        if self.standing or is_standing.any():
-            self._note(is_standing, pause_s)
+        is_stalled = (now_s - self._latest_s > limits_s) & (table[:, Column.LEFT] == 0)
+        if self.stalled or is_stalled.any():
+            self._report_changes(is_stalled, pause_s)
 
-    def _note(self, is_standing: np.ndarray, pause_s: np.ndarray) -> None:
-        before, pauses_s = self.standing, dict(zip(self._members, pause_s.tolist(), strict=True))
-        self.standing = {self._members[row]: pauses_s[self._members[row]] for row in is_standing.nonzero()[0].tolist()}
+    def _report_changes(self, is_stalled: np.ndarray, pause_s: np.ndarray) -> None:
+        previous, pauses_s = self.stalled, dict(zip(self._members, pause_s.tolist(), strict=True))
+        self.stalled = {self._members[row]: pauses_s[self._members[row]] for row in is_stalled.nonzero()[0].tolist()}
         for rank in self._members:
-            has_changed = (rank in before) != (rank in self.standing)
+            has_changed = (rank in previous) != (rank in self.stalled)
             if len(self._members) == 1 or not has_changed or self._rank not in (self._members[0], rank):
                 continue
-            if rank in before:
-                self._tell(f"rank {rank} takes local steps again, after {pauses_s[rank]:.0f} s")
+            if rank in previous:
+                self._warn(f"rank {rank} takes local steps again, after {pauses_s[rank]:.0f} s")
                 continue
             since = time.strftime("%H:%M:%S", time.localtime(time.time() - pauses_s[rank]))
-            where = f". It stands in {self._place()}" if rank == self._rank else ""
-            self._tell(f"rank {rank} has taken no local step for {pauses_s[rank]:.0f} s, since {since}{where}")
+            location = f". It is stalled at {self._current_line()}" if rank == self._rank else ""
+            self._warn(f"rank {rank} has taken no local step for {pauses_s[rank]:.0f} s, since {since}{location}")
 
-    def _place(self) -> str:
-        """Where the training thread is: the innermost line of the user's own code, if there is any."""
+    def _current_line(self) -> str:
+        """Returns the file and line that the training thread is executing, preferring user code over libraries."""
         frame = sys._current_frames().get(self._training_thread)
         stack = traceback.extract_stack(frame)
-        own = [place for place in stack if not place.filename.startswith(_NOT_THE_USERS)]
-        place = (own or stack)[-1]
-        return f"{place.filename}, line {place.lineno}: {place.line}"
+        user_frames = [entry for entry in stack if not entry.filename.startswith(_LIBRARY_PREFIXES)]
+        entry = (user_frames or stack)[-1]
+        return f"{entry.filename}, line {entry.lineno}: {entry.line}"
