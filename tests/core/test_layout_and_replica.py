@@ -359,7 +359,7 @@ def test_extra_memory_is_the_residual_and_two_buffers_of_a_fragment():
     model = nn.Sequential(*[nn.Linear(100, 100) for _ in range(10)])
     for fragments in (1, 5):
         replica = Replica(model, RankCounters(1), fragments)
-        held = replica._residual.nbytes + replica._staging.sent.nbytes
+        held = replica._residual.nbytes + replica._states[0].views.sent.untyped_storage().nbytes()
         largest = max(f.size for f in replica.fragments) * 4  # the communicator holds one more of these
         parameters = sum(parameter.nbytes for parameter in model.parameters())
         assert held + largest <= (1 + 2 / fragments) * parameters * 1.01

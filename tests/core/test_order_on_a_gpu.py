@@ -52,7 +52,7 @@ NEEDED = {
     ("snapshot", "before_reading"),
     ("snapshot", "after_residual_access"),
     ("step", "after_training"),
-    ("to_host", "wait_side_stream"),
+    ("_to_host", "wait_side_stream"),
     ("wait_state", "before_saving"),
 }
 """Where fences are called, and which."""

@@ -1,4 +1,4 @@
-"""Synchronization between the CUDA streams of the training thread and the communicator thread.
+"""CUDA stream synchronization between the training and communicator threads, and buffers for host-device copies.
 
 On a CPU, program order and the replica's lock are sufficient, so every fence is a no-op. On a GPU both threads only
 enqueue work. The communicator uses a side stream, and events order the two streams without a device-wide synchronize.
@@ -10,7 +10,7 @@ training thread's copies to and from that memory are still asynchronous.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import torch
 from torch import Tensor
@@ -129,6 +129,24 @@ class _OffloadFences(_CudaFences):
     def before_reading(self) -> None:
         super().before_reading()
         self._merge_event.synchronize()
+
+
+class StagingBuffer:
+    """A reusable buffer for copies between a GPU and the host, which `allocate(size, dtype)` creates on first use."""
+
+    def __init__(self, allocate: Callable[[int, torch.dtype], Tensor]):
+        self._allocate = allocate
+        self._memory: Tensor | None = None
+
+    def view_like(self, tensor: Tensor, capacity: int) -> Tensor:
+        """Returns a view with the shape and dtype of `tensor`. Reallocates only if the dtype or `capacity` changed."""
+        if self._memory is None or (self._memory.numel(), self._memory.dtype) != (capacity, tensor.dtype):
+            self._memory = self._allocate(capacity, tensor.dtype)
+        return self._memory[: tensor.numel()].view(tensor.shape)
+
+    def release(self) -> None:
+        """Drops the buffer's memory, so that its next use allocates new memory."""
+        self._memory = None
 
 
 def create_fences(device: torch.device, averages_on_host: bool = False) -> StreamFences:

@@ -36,14 +36,13 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.core.counters import RankCounters
-from lasgd.core.fences import create_fences
+from lasgd.core.fences import StagingBuffer, create_fences
 from lasgd.core.fragment_state import FragmentState, ResidualState
 from lasgd.core.fragment_views import FragmentViews, SavedWeights
 from lasgd.core.health import DivergenceDetector, Health, NodeHealth
 from lasgd.core.latest_mean import LatestMean
 from lasgd.core.layout import Fragment, Layout
 from lasgd.core.requests import Contribution, Failure, Mean
-from lasgd.core.staging import Staging
 from lasgd.errors import ConfigurationError, PeerError
 
 
@@ -92,15 +91,24 @@ class Replica:
         self._extremes = tuple(self._residual.new_zeros(()) for _ in range(2))
         self._health = Health.HEALTHY  # the reason for a recovery, until the mean is applied to x
         self._divergence = DivergenceDetector()
+        self._outgoing, self._incoming = StagingBuffer(self.fences.host_buffer), StagingBuffer(self._allocate)
         self._partition(fragments)
         self.fences.after_training()  # orders the communicator's first read after this initialization
 
     def vector(self) -> Tensor:
         """Returns an uninitialized flat tensor with one element per averaged value, on the residual's device."""
-        layout = self.layout
+        return self._allocate(self.layout.size, self.layout.dtype)
+
+    def _allocate(self, size: int, dtype: torch.dtype) -> Tensor:
         if self.fences.is_on_host:
-            return self.fences.host_buffer(layout.size, layout.dtype)
-        return torch.empty(layout.size, dtype=layout.dtype, device=layout.device)
+            return self.fences.host_buffer(size, dtype)
+        return torch.empty(size, dtype=dtype, device=self.layout.device)
+
+    def _to_host(self, values: Tensor) -> Tensor:
+        if not self.fences.is_on_host:
+            values = self._outgoing.view_like(values, self.max_fragment_size).copy_(values, non_blocking=True)
+            self.fences.wait_side_stream()
+        return values
 
     @property
     def keeps_mean(self) -> bool:
@@ -161,7 +169,7 @@ class Replica:
                 views.sent.zero_()
             if self._latest is not None:
                 self._latest.save_previous(views)
-            values = views.sent if self.sends_from_device else self._staging.to_host(fragment.size)
+            values = views.sent if self.sends_from_device else self._to_host(views.sent)
         return Contribution(values, weight=0.0 if is_recovering else 1.0, begin=fragment.begin)
 
     @torch.no_grad()
@@ -184,7 +192,9 @@ class Replica:
         entry = self._states[fragment.index]
         views = entry.views
         with self.fences.side_stream():
-            mean = outcome.values if self.sends_from_device else self._staging.from_host(outcome.values)
+            mean = outcome.values
+            if not (self.sends_from_device or self.fences.is_on_host):
+                mean = self._incoming.view_like(mean, self.max_fragment_size).copy_(mean, non_blocking=True)
             if self._latest is not None:
                 mean = self._latest.apply_boost(views, mean, outcome.shared, strength=boost, momentum=momentum)
             with self._lock:
@@ -205,7 +215,7 @@ class Replica:
 
     def empty_contribution(self) -> Contribution:
         """Returns a contribution without values, for header-only rounds. Its weight is 0 while recovering."""
-        return Contribution(self._staging.sent[:0], weight=float(not self.is_recovering))
+        return Contribution(self._residual[:0], weight=float(not self.is_recovering))
 
     def freeze(self) -> None:
         """Stops applying corrections to the model, because the final average will overwrite it."""
@@ -273,9 +283,10 @@ class Replica:
     def adopted_mean(self, fragment: Fragment) -> Contribution:
         """Returns a copy of the mean stored by `adopt`, to resend it to members that missed it."""
         views = self._states[fragment.index].views
-        with self.fences.side_stream(), self._lock:
-            views.sent.copy_(views.residual)
-            return Contribution(self._staging.to_host(fragment.size), weight=1.0, begin=fragment.begin)
+        with self.fences.side_stream():
+            with self._lock:
+                views.sent.copy_(views.residual)
+            return Contribution(self._to_host(views.sent), weight=1.0, begin=fragment.begin)
 
     # Training thread
 
@@ -361,7 +372,7 @@ class Replica:
             is_finite = self._is_finite(views.sent)
             if not is_finite:
                 views.sent.zero_()
-            values = self._staging.to_host(views.fragment.size)
+            values = self._to_host(views.sent)
         return Contribution(values, weight=float(is_finite), is_gradient=True)
 
     @torch.no_grad()
@@ -438,15 +449,16 @@ class Replica:
         and `correct`.
         """
         assert self._latest is not None, "created without keeps_mean"
-        self._latest.share(latest, self._staging.sent.numel())
+        self._latest.share(latest, self.max_fragment_size)
 
     def _partition(self, fragments: int) -> None:
         """Partitions the flat vector into `fragments` fragments with empty residuals."""
         self._requested_fragments = fragments
         self.fragments = self.layout.cut(fragments)
-        largest = max(fragment.size for fragment in self.fragments)
-        self._staging = Staging(largest, self.layout.dtype, self.layout.device, self.fences)
-        buffers = self._residual, self._staging.sent, self._staging.shown
+        self.max_fragment_size = largest = max(fragment.size for fragment in self.fragments)
+        buffers = [self._residual, self._allocate(largest, self.layout.dtype)]
+        if self.fences.is_offloaded:
+            buffers.append(torch.empty(largest, dtype=self.layout.dtype, device=self.layout.device))
         self._states = [FragmentState(FragmentViews(fragment, *buffers)) for fragment in self.fragments]
         if self._latest is not None:
             self._latest.set_fragments(self.fragments, largest)

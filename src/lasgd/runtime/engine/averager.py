@@ -10,121 +10,114 @@ import torch
 from torch import Tensor
 
 from lasgd.core.codec import Codec, QuantizedAllReduce
+from lasgd.core.fences import StagingBuffer
 from lasgd.core.header import Column
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Mean
 from lasgd.core.run_state import RunState
 from lasgd.rendezvous.group import Group
-from lasgd.runtime.engine.pinned_staging import PinnedStagingBuffers
 from lasgd.runtime.monitoring.checksum import checksum_if_cheap
 
 
 class Averager:
-    """Forms the mean of what all ranks contribute: the group adds it up, in the precision of the replica's vector.
-
-    Used by the communicator.
-    """
+    """Computes the weighted mean of all ranks' contributions with a full-precision all-reduce."""
 
     def __init__(self, group: Group, replica: Replica):
         self._group, self._replica = group, replica
-        self._buffer = torch.empty(0, dtype=replica.layout.dtype)
+        self._buffer = StagingBuffer(replica.fences.host_buffer)
 
     def wait_mean(self, request: AllReduceMean, header: Tensor, timeout_s: float) -> tuple[Mean, float]:
-        """Returns the mean, and the moment of its arrival in seconds of time.monotonic(). Raises PeerError."""
+        """Runs one all-reduce and returns the mean and its arrival time (time.monotonic()). Raises PeerError."""
         sent = request.sent
-        vector = self._vector(sent.values.numel()).copy_(sent.values)
+        if sent.values.numel():
+            vector = self._buffer.view_like(sent.values, self._replica.max_fragment_size).copy_(sent.values)
+        else:
+            vector = torch.empty(0, dtype=self._replica.layout.dtype)
         if sent.weight != 1.0:
             vector.mul_(sent.weight)
         _, arrived_s = self._group.wait_all_reduce(header, vector, timeout_s)
         self._replica.counters.checksum = checksum_if_cheap(vector, header)
-        weight = _weight(header)
+        weight = _total_weight(header)
         return Mean(vector.div_(weight) if weight else None, header), arrived_s
 
     def state(self) -> dict[str, Any]:
-        """Returns copies of what a checkpoint needs."""
+        """Returns the averager's checkpoint state, which is empty without quantization."""
         return {}
 
     def load_state(self, state: dict[str, Any]) -> None:
-        """Takes over a `state`, which must be equal on all ranks. To be called before the first round."""
+        """Restores the averager's checkpoint state, which must be equal on all ranks, before the first round."""
 
     def set_members(self, members: Sequence[int]) -> None:
-        """From the next round on, these ranks take part."""
-        self._replica.counters.checksum = 0  # some of them may have missed the latest round
-        self._buffer = self._buffer.new_empty(0)  # Gloo may still write into that of a round that has failed
-
-    def _vector(self, size: int) -> Tensor:
-        """The round's buffer: as large as the largest fragment, replaced only when the vector is cut anew."""
-        if not size:
-            return self._buffer[:0]
-        if self._buffer.numel() != self._largest:
-            self._buffer = self._replica.fences.host_buffer(self._largest, self._replica.layout.dtype)
-        return self._buffer[:size]
-
-    @property
-    def _largest(self) -> int:
-        return max(fragment.size for fragment in self._replica.fragments)
+        """Discards the checksum and the communication buffers after a membership change."""
+        self._replica.counters.checksum = 0  # some members may have missed the latest round
+        self._buffer.release()  # Gloo may still write into the buffer of a failed round
 
 
 class QuantizedAverager(Averager):
-    """The same, but means travel in a wire format while the ranks' pace says so, unless they are asked for exactly."""
+    """Computes means with a quantized all-reduce, or in full precision if the run or the request calls for fp32."""
 
     def __init__(self, wire: Codec, group: Group, replica: Replica, run_state: RunState):
         super().__init__(group, replica)
-        self._run_state, self._twins = run_state, PinnedStagingBuffers(replica.fences)
-        replica.fences.after_training()  # the others' values may just have been copied into the model
+        self._run_state = run_state
+        self._outgoing, self._incoming = (StagingBuffer(replica.fences.host_buffer) for _ in range(2))
+        replica.fences.after_training()  # the initial broadcast may still be writing to the model
         with replica.fences.side_stream():
             replica.fences.before_reading()
             latest = replica.parameters(replica.vector())
-        self._coded = QuantizedAllReduce(wire, group.members.index(group.rank), len(group.members), latest)
+        self._all_reduce = QuantizedAllReduce(wire, group.members.index(group.rank), len(group.members), latest)
         replica.sends_from_device = True
         if replica.keeps_mean:
             replica.share_mean(latest)
 
     def wait_mean(self, request: AllReduceMean, header: Tensor, timeout_s: float) -> tuple[Mean, float]:
-        """Sends codes instead of values, and averages this rank's piece."""
+        """Runs one round, quantized as an all-to-all plus an all-gather, and returns the mean and its arrival time."""
         sent, values = request.sent, request.sent.values
         if request.exact or not values.numel() or self._run_state.wire == "fp32":
             mean, arrived_s = super().wait_mean(request, header, timeout_s)
             if mean.values is not None and not request.exact:
-                mean = Mean(self._coded.note(mean.values, sent.begin), header)
+                mean = Mean(self._all_reduce.note(mean.values, sent.begin), header)
             return mean, arrived_s
-        if self._buffer.numel():  # of averages in fp32, before `auto` has changed its mind
-            self._buffer = self._buffer.new_empty(0)
-        end_s = time.monotonic() + timeout_s
-        self._coded.reserve_buffers(
-            self._largest
-        )  # buffers that grow from fragment to fragment leave holes in the heap
-        codes, received = self._coded.outgoing(values, sent.weight, sent.begin)
-        arriving = self._twins.room_for(received)
-        _, arrived_s = self._group.wait_all_to_all(header, self._twins.leaving(codes), arriving, timeout_s)
-        weight = _weight(header)
+        self._buffer.release()  # only fp32 rounds use it
+        deadline_s = time.monotonic() + timeout_s
+        # Reserve for the largest fragment, because buffers that grow step by step fragment the heap.
+        capacity = self._all_reduce.reserve_buffers(self._replica.max_fragment_size)[1].numel()
+        is_on_host = self._replica.fences.is_on_host
+
+        def to_host(codes: Tensor) -> Tensor:
+            return codes if is_on_host else self._outgoing.view_like(codes, capacity).copy_(codes)
+
+        codes, received = self._all_reduce.outgoing(values, sent.weight, sent.begin)
+        host_received = received if is_on_host else self._incoming.view_like(received, capacity)
+        _, arrived_s = self._group.wait_all_to_all(header, to_host(codes), host_received, timeout_s)
+        weight = _total_weight(header)
         if not weight:
             return Mean(None, header), arrived_s
-        self._twins.arrived(arriving, received)
-        piece = self._twins.leaving(self._coded.reduce(values, received, weight))
-        arrived_s = self._group.wait_all_gather(piece, arriving, max(0.001, end_s - time.monotonic()))
-        self._replica.counters.checksum = checksum_if_cheap(arriving, header)
-        self._twins.arrived(arriving, received)
-        return Mean(self._coded.finish(values, sent.weight, sent.begin, received), header), arrived_s
+        received.copy_(host_received)  # a no-op if both are the same tensor
+        chunk = to_host(self._all_reduce.reduce(values, received, weight))
+        arrived_s = self._group.wait_all_gather(chunk, host_received, max(0.001, deadline_s - time.monotonic()))
+        self._replica.counters.checksum = checksum_if_cheap(host_received, header)
+        received.copy_(host_received)
+        return Mean(self._all_reduce.finish(values, sent.weight, sent.begin, received), header), arrived_s
 
     def set_members(self, members: Sequence[int]) -> None:
-        """From the next round on, these ranks take part."""
+        """Reassigns the chunks of the quantized all-reduce to `members`, and discards the communication buffers."""
         super().set_members(members)
-        self._twins = PinnedStagingBuffers(self._replica.fences)  # for the same reason as the buffer
-        self._coded.set_members(members.index(self._group.rank), len(members))
+        self._outgoing.release()
+        self._incoming.release()
+        self._all_reduce.set_members(members.index(self._group.rank), len(members))
 
     def state(self) -> dict[str, Any]:
-        """Returns a copy (D,), on the CPU, of the latest mean, from which differences are coded."""
+        """Returns a flat CPU copy of the latest mean, against which differences are quantized, for a checkpoint."""
         with self._replica.fences.side_stream():
-            return {"latest_mean": self._coded.latest.to("cpu", copy=True)}
+            return {"latest_mean": self._all_reduce.latest.to("cpu", copy=True)}
 
     def load_state(self, state: dict[str, Any]) -> None:
-        """Takes over the latest mean."""
+        """Restores the latest mean, against which differences are quantized, from a checkpoint."""
         if "latest_mean" in state:
             with self._replica.fences.side_stream():
-                self._coded.latest.copy_(state["latest_mean"])
+                self._all_reduce.latest.copy_(state["latest_mean"])
 
 
-def _weight(header: Tensor) -> float:
-    """The sum of all contributions' weights."""
+def _total_weight(header: Tensor) -> float:
+    """Returns the sum of all ranks' contribution weights in a summed header."""
     return float(header.numpy()[:, Column.WEIGHT].sum())

@@ -1,0 +1,56 @@
+"""Allocations, kernel launches and stream waits of a replica on a GPU, observed on the fake GPU of tests/fake_gpu.py."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+
+from fake_gpu import FakeGpu
+from lasgd.core import replica as replica_module
+from lasgd.core.counters import RankCounters
+from lasgd.core.fences import _CudaFences, _OffloadFences
+from lasgd.core.replica import Replica
+from lasgd.core.requests import Mean
+
+
+@pytest.fixture
+def gpu(monkeypatch) -> FakeGpu:
+    """A fake GPU that runs an operation only when the host waits for it."""
+    gpu = FakeGpu(0)
+    gpu.haste = 0.0
+    gpu.installed(monkeypatch)
+    fences = {False: _CudaFences, True: _OffloadFences}
+    monkeypatch.setattr(replica_module, "create_fences", lambda device, offload: fences[offload](device))
+    return gpu
+
+
+@pytest.fixture
+def allocations(monkeypatch) -> list[int]:
+    """The sizes of the flat tensors that `torch.empty` and `torch.empty_like` have returned."""
+    sizes = []
+    for name in ("empty", "empty_like"):
+
+        def allocate(*args, original=getattr(torch, name), **kwargs):
+            tensor = original(*args, **kwargs)
+            if tensor.dim() == 1:
+                sizes.append(tensor.numel())
+            return tensor
+
+        monkeypatch.setattr(torch, name, allocate)
+    return sizes
+
+
+def run_round(replica: Replica, fragments: int = 1, **options: float) -> None:
+    fragment = replica.next_fragment(fragments)
+    sent = replica.snapshot(fragment)
+    replica.correct(fragment, sent, Mean(sent.values), **options)
+
+
+def test_a_replica_that_quantizes_on_the_device_allocates_no_staging_buffers(gpu, allocations):
+    model = nn.Linear(10, 10, bias=False)
+    with gpu:
+        replica = Replica(model, RankCounters(1), fragments=2)
+        replica.sends_from_device = True
+        run_round(replica, 2)
+    assert allocations == [100, 50], "the residual and the send buffer"
