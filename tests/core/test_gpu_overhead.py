@@ -54,3 +54,18 @@ def test_a_replica_that_quantizes_on_the_device_allocates_no_staging_buffers(gpu
         replica.sends_from_device = True
         run_round(replica, 2)
     assert allocations == [100, 50], "the residual and the send buffer"
+
+
+@pytest.mark.parametrize("offload", [False, True])
+def test_repartitioning_pins_no_memory_under_the_lock(gpu, monkeypatch, offload):
+    model, replicas, was_locked = nn.Linear(10, 10), [], []
+
+    def host_buffer(self, size, dtype):
+        was_locked.extend(replica._lock.locked() for replica in replicas)
+        return gpu.host_zeros(size)
+
+    monkeypatch.setattr(_CudaFences, "host_buffer", host_buffer)
+    with gpu:
+        replicas.append(Replica(model, RankCounters(1), averages_on_host=offload))
+        run_round(replicas[0], fragments=2)
+    assert was_locked == [False]

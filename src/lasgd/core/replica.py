@@ -92,7 +92,8 @@ class Replica:
         self._health = Health.HEALTHY  # the reason for a recovery, until the mean is applied to x
         self._divergence = DivergenceDetector()
         self._outgoing, self._incoming = StagingBuffer(self.fences.host_buffer), StagingBuffer(self._allocate)
-        self._partition(fragments)
+        self._set_states(self._create_states(fragments), fragments)
+        self._index = len(self.fragments) - 1
         self.fences.after_training()  # orders the communicator's first read after this initialization
 
     def vector(self) -> Tensor:
@@ -451,22 +452,27 @@ class Replica:
         assert self._latest is not None, "created without keeps_mean"
         self._latest.share(latest, self.max_fragment_size)
 
-    def _partition(self, fragments: int) -> None:
-        """Partitions the flat vector into `fragments` fragments with empty residuals."""
-        self._requested_fragments = fragments
-        self.fragments = self.layout.cut(fragments)
-        self.max_fragment_size = largest = max(fragment.size for fragment in self.fragments)
+    def _create_states(self, count: int) -> list[FragmentState]:
+        """Partitions the flat vector into `count` fragments with empty residuals, and allocates their buffers."""
+        fragments = self.layout.cut(count)
+        largest = max(fragment.size for fragment in fragments)
         buffers = [self._residual, self._allocate(largest, self.layout.dtype)]
         if self.fences.is_offloaded:
             buffers.append(torch.empty(largest, dtype=self.layout.dtype, device=self.layout.device))
-        self._states = [FragmentState(FragmentViews(fragment, *buffers)) for fragment in self.fragments]
+        return [FragmentState(FragmentViews(fragment, *buffers)) for fragment in fragments]
+
+    def _set_states(self, states: list[FragmentState], requested: int) -> None:
+        self._states, self._requested_fragments = states, requested
+        self.fragments = [entry.views.fragment for entry in states]
+        self.max_fragment_size = max(fragment.size for fragment in self.fragments)
         if self._latest is not None:
-            self._latest.set_fragments(self.fragments, largest)
-        self._index = len(self.fragments) - 1
+            self._latest.set_fragments(self.fragments, self.max_fragment_size)
 
     @torch.no_grad()
     def _repartition(self, fragments: int) -> None:
         """Changes the number of fragments between two cycles, preserving pending corrections."""
+        with self.fences.side_stream():
+            states = self._create_states(fragments)  # outside the lock, because pinning memory is slow
         with self.fences.side_stream(), self._lock:
             self.fences.before_reading()
             old_states, is_recovering = self._states, self.is_recovering
@@ -476,9 +482,8 @@ class Replica:
                     views.residual[: views.parameter_end].zero_()
                 if not entry.is_pending:  # a new fragment takes all its buffers from r
                     views.read_model(views.buffer_groups, self._saved_weights, into_residual=True)
-            self._partition(fragments)
+            self._set_states(states, fragments)
             self._divergence.remap_fragments([entry.views.fragment for entry in old_states], self.fragments)
-            self._index = 0
             for entry in self._states:
                 entry.continue_from([old for old in old_states if old.views.fragment.overlaps(entry.views.fragment)])
                 entry.awaits_mean = is_recovering  # a recovery restarts, and lasts one full cycle
