@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 from torch import nn
 
 from fake_gpu import FakeGpu
 from lasgd.core import replica as replica_module
+from lasgd.core.codec import wire
 from lasgd.core.counters import RankCounters
 from lasgd.core.fences import _CudaFences, _OffloadFences
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Mean
+from lasgd.core.run_state import RunState
+from lasgd.runtime.engine.averager import QuantizedAverager
 
 
 @pytest.fixture
@@ -69,3 +74,9 @@ def test_repartitioning_pins_no_memory_under_the_lock(gpu, monkeypatch, offload)
         replicas.append(Replica(model, RankCounters(1), averages_on_host=offload))
         run_round(replicas[0], fragments=2)
     assert was_locked == [False]
+
+
+def test_outer_momentum_and_quantization_allocate_one_latest_mean(allocations):
+    replica = Replica(nn.Linear(10, 10, bias=False), RankCounters(1), fragments=2, keeps_mean=True)
+    QuantizedAverager(wire("int8"), SimpleNamespace(rank=0, members=(0,)), replica, RunState(1, 100))
+    assert allocations.count(100) == 2, "the residual and the latest mean"

@@ -46,11 +46,10 @@ class LatestMean:
         self._previous = None if self._previous is None else self._values.new_empty(largest)
         self._scratch = self._values.new_empty(min(largest, CHUNK_SIZE))
 
-    def share(self, values: Tensor, largest: int) -> None:
-        """Uses `values` (D,), into which the averager writes every mean between `note` and `add_momentum`."""
-        assert values.device == self._values.device
-        self._values = values
+    def share(self, largest: int) -> Tensor:
+        """Returns the storage, for an averager that writes each new mean (at most `largest` elements) into it."""
         self._previous = self._values.new_empty(largest)
+        return self._values
 
     def save_previous(self, views: FragmentViews) -> None:
         """Saves a fragment's previous mean at the start of a round, if the averager is going to overwrite it."""

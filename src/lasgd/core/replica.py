@@ -86,8 +86,9 @@ class Replica:
         self._lock = threading.Lock()
         self._saved_weights: SavedWeights = {}
         self._snapshot_lock = threading.Lock()  # held by the communicator during a snapshot
-        self._residual = self.vector().zero_()
-        self._latest = LatestMean(self.vector().zero_()) if keeps_mean else None
+        size, dtype = self.layout.size, self.layout.dtype
+        self._residual = self._allocate(size, dtype).zero_()
+        self._latest = LatestMean(self._allocate(size, dtype).zero_()) if keeps_mean else None
         self._extremes = tuple(self._residual.new_zeros(()) for _ in range(2))
         self._health = Health.HEALTHY  # the reason for a recovery, until the mean is applied to x
         self._divergence = DivergenceDetector()
@@ -95,10 +96,6 @@ class Replica:
         self._set_states(self._create_states(fragments), fragments)
         self._index = len(self.fragments) - 1
         self.fences.after_training()  # orders the communicator's first read after this initialization
-
-    def vector(self) -> Tensor:
-        """Returns an uninitialized flat tensor with one element per averaged value, on the residual's device."""
-        return self._allocate(self.layout.size, self.layout.dtype)
 
     def _allocate(self, size: int, dtype: torch.dtype) -> Tensor:
         if self.fences.is_on_host:
@@ -110,11 +107,6 @@ class Replica:
             values = self._outgoing.view_like(values, self.max_fragment_size).copy_(values, non_blocking=True)
             self.fences.wait_side_stream()
         return values
-
-    @property
-    def keeps_mean(self) -> bool:
-        """True if the replica stores the latest mean, which outer momentum and the boost need."""
-        return self._latest is not None
 
     @property
     def has_swapped_weights(self) -> bool:
@@ -443,14 +435,14 @@ class Replica:
         if state.get("is_recovering"):
             self._set_health(Health.DIVERGED)
 
-    def share_mean(self, latest: Tensor) -> None:
-        """Uses the averager's copy `latest` (D,), which lies where the residual does, as the latest mean.
+    def share_mean(self) -> Tensor:
+        """Returns the flat tensor in which a quantizing averager must keep the latest mean, so it is stored only once.
 
-        Call it before the first round. The averager may change a fragment of it only between that fragment's `snapshot`
-        and `correct`.
+        Call it before the first round. The averager may write to a fragment only between its `snapshot` and `correct`.
         """
-        assert self._latest is not None, "created without keeps_mean"
-        self._latest.share(latest, self.max_fragment_size)
+        if self._latest is None:
+            return self._allocate(self.layout.size, self.layout.dtype)
+        return self._latest.share(self.max_fragment_size)
 
     def _create_states(self, count: int) -> list[FragmentState]:
         """Partitions the flat vector into `count` fragments with empty residuals, and allocates their buffers."""

@@ -63,11 +63,9 @@ class QuantizedAverager(Averager):
         replica.fences.after_training()  # the initial broadcast may still be writing to the model
         with replica.fences.side_stream():
             replica.fences.before_reading()
-            latest = replica.parameters(replica.vector())
+            latest = replica.parameters(replica.share_mean())
         self._all_reduce = QuantizedAllReduce(wire, group.members.index(group.rank), len(group.members), latest)
         replica.sends_from_device = True
-        if replica.keeps_mean:
-            replica.share_mean(latest)
 
     def wait_mean(self, request: AllReduceMean, header: Tensor, timeout_s: float) -> tuple[Mean, float]:
         """Runs one round, quantized as an all-to-all plus an all-gather, and returns the mean and its arrival time."""
