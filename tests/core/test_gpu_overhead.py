@@ -80,3 +80,26 @@ def test_outer_momentum_and_quantization_allocate_one_latest_mean(allocations):
     replica = Replica(nn.Linear(10, 10, bias=False), RankCounters(1), fragments=2, keeps_mean=True)
     QuantizedAverager(wire("int8"), SimpleNamespace(rank=0, members=(0,)), replica, RunState(1, 100))
     assert allocations.count(100) == 2, "the residual and the latest mean"
+
+
+def foreach_operands(model: nn.Module, monkeypatch) -> list[list[torch.Tensor]]:
+    """Returns every tensor list that a snapshot, a merge and a final average pass to a foreach operation."""
+    operands = []
+    for name in ("_foreach_copy_", "_foreach_add_"):
+
+        def call(*lists, original=getattr(torch, name)):
+            operands.extend(lists)
+            original(*lists)
+
+        monkeypatch.setattr(torch, name, call)
+    replica = Replica(model, RankCounters(1))
+    run_round(replica)
+    replica.merge()
+    replica.adopt(replica.fragments[0], Mean(replica.parameters()))
+    replica.apply_final_average()
+    return operands
+
+
+def test_no_foreach_operand_mixes_dtypes(monkeypatch):
+    model = nn.Sequential(nn.BatchNorm1d(2), nn.BatchNorm1d(2).bfloat16(), nn.BatchNorm1d(2).half())
+    assert {len({tensor.dtype for tensor in tensors}) for tensors in foreach_operands(model, monkeypatch)} == {1}

@@ -46,9 +46,11 @@ class FragmentViews:
         self.residual_parameters, self.residual_buffers = self.residual[:end], self.residual[end:]
         self.sent_parameters, self.sent_buffers = self.sent[:end], self.sent[end:]
 
+        # On CUDA, `_foreach_copy_` mishandled mixed destination dtypes (pytorch#173531).
         grouped: dict[object, list[RowRange]] = {}
         for rows in fragment.rows:
-            grouped.setdefault(rows.slot.section, []).append(rows)
+            tensor = rows.live()
+            grouped.setdefault((rows.slot.section, tensor.dtype), []).append(rows)
         self.groups = [self._create_group(rows) for rows in grouped.values()]
         self.parameter_groups = [group for group in self.groups if group.section is not Section.BUFFER]
         self.buffer_groups = [group for group in self.groups if group.section is Section.BUFFER]
