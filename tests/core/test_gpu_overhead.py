@@ -103,3 +103,9 @@ def foreach_operands(model: nn.Module, monkeypatch) -> list[list[torch.Tensor]]:
 def test_no_foreach_operand_mixes_dtypes(monkeypatch):
     model = nn.Sequential(nn.BatchNorm1d(2), nn.BatchNorm1d(2).bfloat16(), nn.BatchNorm1d(2).half())
     assert {len({tensor.dtype for tensor in tensors}) for tensors in foreach_operands(model, monkeypatch)} == {1}
+
+
+def test_channels_last_weights_do_not_take_other_tensors_off_the_foreach_fast_path(monkeypatch):
+    model = nn.Sequential(nn.Conv2d(2, 2, 3), nn.BatchNorm2d(2)).to(memory_format=torch.channels_last)
+    operands = foreach_operands(model, monkeypatch)
+    assert {len({tensor.is_contiguous() for tensor in tensors}) for tensors in operands} == {1}

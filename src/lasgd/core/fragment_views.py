@@ -46,11 +46,12 @@ class FragmentViews:
         self.residual_parameters, self.residual_buffers = self.residual[:end], self.residual[end:]
         self.sent_parameters, self.sent_buffers = self.sent[:end], self.sent[end:]
 
-        # On CUDA, `_foreach_copy_` mishandled mixed destination dtypes (pytorch#173531).
+        # On CUDA, `_foreach_copy_` mishandled mixed destination dtypes (pytorch#173531), and one channels_last tensor
+        # makes a whole foreach call fall back to one kernel per tensor.
         grouped: dict[object, list[RowRange]] = {}
         for rows in fragment.rows:
             tensor = rows.live()
-            grouped.setdefault((rows.slot.section, tensor.dtype), []).append(rows)
+            grouped.setdefault((rows.slot.section, tensor.dtype, tensor.is_contiguous()), []).append(rows)
         self.groups = [self._create_group(rows) for rows in grouped.values()]
         self.parameter_groups = [group for group in self.groups if group.section is not Section.BUFFER]
         self.buffer_groups = [group for group in self.groups if group.section is Section.BUFFER]
