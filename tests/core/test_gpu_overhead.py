@@ -109,3 +109,15 @@ def test_channels_last_weights_do_not_take_other_tensors_off_the_foreach_fast_pa
     model = nn.Sequential(nn.Conv2d(2, 2, 3), nn.BatchNorm2d(2)).to(memory_format=torch.channels_last)
     operands = foreach_operands(model, monkeypatch)
     assert {len({tensor.is_contiguous() for tensor in tensors}) for tensors in operands} == {1}
+
+
+def test_a_snapshot_of_a_million_elements_launches_no_more_kernels_than_a_small_one(gpu):
+    def count_launches(model: nn.Module) -> int:
+        with gpu:
+            replica = Replica(model, RankCounters(1), keeps_mean=True)
+            run_round(replica)
+            before = len(gpu.streams[-1].queue)
+            replica.snapshot(replica.fragments[0])
+        return len(gpu.streams[-1].queue) - before
+
+    assert count_launches(nn.Linear(1000, 1000)) == count_launches(nn.Linear(10, 10))

@@ -17,8 +17,8 @@ from lasgd.core.boost import Boost
 from lasgd.core.fragment_views import FragmentViews
 from lasgd.core.layout import Fragment
 
-CHUNK_SIZE = 1 << 16
-"""The number of elements per chunk when computing a snapshot's distance from the previous mean."""
+CPU_CHUNK_SIZE, GPU_CHUNK_SIZE = 1 << 16, 1 << 22
+"""Elements per chunk when computing drift: small enough for a CPU's cache, large enough to save GPU kernel launches."""
 
 
 class LatestMean:
@@ -28,9 +28,10 @@ class LatestMean:
     include a boost that the residual still lacks, in which case a resumed run has less momentum for one cycle.
     """
 
-    def __init__(self, values: Tensor):
+    def __init__(self, values: Tensor, is_on_host: bool):
         """Takes ownership of the flat tensor `values` as storage. Its contents are ignored."""
         self._values = values
+        self._chunk_size = CPU_CHUNK_SIZE if is_on_host else GPU_CHUNK_SIZE
         self._known: set[int] = set()
         """The indices of the fragments that have been averaged at least once."""
         self._fragments: Sequence[Fragment] = ()
@@ -44,7 +45,7 @@ class LatestMean:
         self._fragments, self._boost = fragments, None
         self._known = set(range(len(fragments))) if is_complete else set()
         self._previous = None if self._previous is None else self._values.new_empty(largest)
-        self._scratch = self._values.new_empty(min(largest, CHUNK_SIZE))
+        self._scratch = self._values.new_empty(min(largest, self._chunk_size))
 
     def share(self, largest: int) -> Tensor:
         """Returns the storage, for an averager that writes each new mean (at most `largest` elements) into it."""

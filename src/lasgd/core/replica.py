@@ -88,7 +88,7 @@ class Replica:
         self._snapshot_lock = threading.Lock()  # held by the communicator during a snapshot
         size, dtype = self.layout.size, self.layout.dtype
         self._residual = self._allocate(size, dtype).zero_()
-        self._latest = LatestMean(self._allocate(size, dtype).zero_()) if keeps_mean else None
+        self._latest = LatestMean(self._allocate(size, dtype).zero_(), self.fences.is_on_host) if keeps_mean else None
         self._extremes = tuple(self._residual.new_zeros(()) for _ in range(2))
         self._health = Health.HEALTHY  # the reason for a recovery, until the mean is applied to x
         self._divergence = DivergenceDetector()
