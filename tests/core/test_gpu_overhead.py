@@ -10,6 +10,7 @@ from torch import nn
 
 from fake_gpu import FakeGpu
 from lasgd.core import replica as replica_module
+from lasgd.core.boost import Boost
 from lasgd.core.codec import wire
 from lasgd.core.counters import RankCounters
 from lasgd.core.fences import _CudaFences, _OffloadFences
@@ -121,3 +122,19 @@ def test_a_snapshot_of_a_million_elements_launches_no_more_kernels_than_a_small_
         return len(gpu.streams[-1].queue) - before
 
     assert count_launches(nn.Linear(1000, 1000)) == count_launches(nn.Linear(10, 10))
+
+
+def test_a_correction_becomes_pending_only_after_its_boost_has_run(gpu, monkeypatch):
+    """A merge waits for an event on the side stream, and thus for every kernel that is queued before that event."""
+    model, was_pending = nn.Linear(16, 4), []
+
+    def boost_kernel():
+        was_pending.append(replica._states[0].is_pending)
+
+    monkeypatch.setattr(Boost, "add", lambda *args, **kwargs: gpu.current.queue.append(boost_kernel))
+    with gpu:
+        replica = Replica(model, RankCounters(1), keeps_mean=True)
+        for _ in range(2):
+            run_round(replica, momentum=0.8, boost=3.0)
+            replica.merge()
+    assert was_pending == [False]

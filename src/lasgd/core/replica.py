@@ -190,6 +190,8 @@ class Replica:
                 mean = self._incoming.view_like(mean, self.max_fragment_size).copy_(mean, non_blocking=True)
             if self._latest is not None:
                 mean = self._latest.apply_boost(views, mean, outcome.shared, strength=boost, momentum=momentum)
+            if boost:  # otherwise the next merge would make the training stream wait for the float64 boost kernels
+                self.fences.wait_side_stream()
             with self._lock:
                 self.fences.before_reading()
                 if sent.weight:
