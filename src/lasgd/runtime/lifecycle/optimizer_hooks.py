@@ -124,7 +124,7 @@ class SkippedStepCounter:
         host = torch.empty((), dtype=found_inf.dtype, pin_memory=True)
         host.copy_(found_inf.reshape(()), non_blocking=True)
         event = torch.cuda.Event()
-        event.record()
+        event.record(torch.cuda.current_stream(found_inf.device))
         self._in_flight.append((event, host))
 
     def pop(self) -> int:
