@@ -117,3 +117,16 @@ def test_an_output_that_hangs_does_not_hold_the_training_up(rank, monkeypatch):
 def test_without_outputs_and_logged_numbers_there_is_no_thread(rank):
     train(rank)
     assert rank[-1].metrics_logger._thread is None
+
+
+def test_a_device_tensor_is_logged_with_the_value_that_it_had_at_the_call(rank):
+    class DeviceTensor(torch.Tensor):
+        device = torch.device("cuda")
+
+    *_, averaging = rank
+    averaging.metrics_logger.add_sink(kept := Kept())
+    running_loss = torch.tensor(3.0).as_subclass(DeviceTensor)
+    averaging.log(loss=running_loss)
+    running_loss.zero_()
+    averaging.close()
+    assert [entry.logged for entry in kept.entries if entry.logged] == [{"loss": 3.0}]

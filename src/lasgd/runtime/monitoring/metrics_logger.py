@@ -102,8 +102,8 @@ class MetricsLogger(Component):
                     raise ConfigurationError(f"log takes single numbers, and {name} has the shape {tuple(value.shape)}")
                 if value.device.type == "cpu":
                     metrics[name] = value.item()
-                else:  # reading it would wait for the device; its graph must not be kept
-                    metrics[name] = value.detach()
+                else:  # item() would sync; clone, because the caller may modify the tensor before it is read
+                    metrics[name] = value.detach().clone()
                     stream = torch.cuda.current_stream(value.device) if value.is_cuda else None
             elif type(value) is not float:
                 metrics[name] = _to_float(name, value)
