@@ -6,6 +6,12 @@ from importlib.util import find_spec
 
 from lasgd.errors import ConfigurationError
 
+
+from importlib import metadata
+from typing import Any
+
+from lasgd.errors import ConfigurationError
+
 _GOSSIP = ("psutil",)
 _RECORD = ("pydantic", "safetensors")
 _TRAIN = ("cyclopts", "kornia", "PIL", "rich", "simplejpeg", "sklearn", *_RECORD, *_GOSSIP)
@@ -34,3 +40,26 @@ def require(extra: str, feature: str) -> None:
             raise ConfigurationError(
                 f"{feature} needs more than the core: pip install 'lasgd[{extra}]' ({package} is missing)"
             )
+
+
+TESTED_VERSIONS = {"accelerate": "1.16.0", "lightning": "2.6.6", "transformers": "5.27.1"}
+"""The tests run with these."""
+
+
+def require_attributes(part: Any, *names: str) -> None:
+    """Raises ImportError if a class of the framework lacks one of the `names` that its subclass here replaces."""
+    for name in names:
+        if not hasattr(part, name):
+            raise ImportError(f"{part.__module__}.{part.__name__} has no {name}")
+
+
+def incompatible_framework_error(framework: str, error: ImportError) -> ConfigurationError:
+    """Returns (does not raise) the error that says what to install."""
+    try:
+        here = f"version {metadata.version(framework)} is installed"
+    except metadata.PackageNotFoundError:
+        here = "it is not installed"
+    return ConfigurationError(
+        f"lasgd.integrations.{framework} needs {framework}, for instance version {TESTED_VERSIONS[framework]}, and {here} "
+        f"({error}). Install what fits: pip install 'lasgd[{framework}]'"
+    )

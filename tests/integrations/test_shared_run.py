@@ -11,7 +11,7 @@ import torch
 
 from helpers import batch, small_model, train_step
 from lasgd.errors import ConfigurationError
-from lasgd.integrations.shared_run import ScriptedSchedule, SharedRun, SharedSchedule
+from lasgd.integrations.framework_run import UserSteppedScheduler, FrameworkRun, ProgressScheduler
 from training_runs import wait_until
 
 
@@ -25,7 +25,7 @@ def schedule(progress):
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=1.0)
     scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, 100)
     optimizer.step()
-    return optimizer, SharedSchedule(scheduler, 100, progress)
+    return optimizer, ProgressScheduler(scheduler, 100, progress)
 
 
 @pytest.mark.parametrize("own_steps", [5, 1000])
@@ -41,7 +41,7 @@ def test_a_schedule_ends_with_the_training_however_many_steps_this_rank_takes(ow
 def test_a_schedule_whose_length_the_script_has_rounded_down_stays_at_its_end():
     optimizer, _ = schedule(lambda: 0)
     one_cycle = torch.optim.lr_scheduler.OneCycleLR(optimizer, 1.0, total_steps=98)
-    SharedSchedule(one_cycle, 100, lambda: 1).step()
+    ProgressScheduler(one_cycle, 100, lambda: 1).step()
     assert one_cycle.last_epoch == 98
 
 
@@ -50,7 +50,7 @@ def test_a_schedule_that_advances_with_the_epochs_does_so_on_a_rank_with_a_singl
     run: Any = SimpleNamespace(progress=0.5, averaging=SimpleNamespace(counters=counters))
     optimizer, _ = schedule(lambda: 0)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
-    scripted = ScriptedSchedule(scheduler, 100, run)
+    scripted = UserSteppedScheduler(scheduler, 100, run)
     for steps in (3, 1, 0):
         counters.local_steps += steps
         scripted.step()
@@ -59,7 +59,7 @@ def test_a_schedule_that_advances_with_the_epochs_does_so_on_a_rank_with_a_singl
 
 def run_of(model, **options):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    return optimizer, SharedRun(model, optimizer, samples=80, epochs=4, batch_size=4, **options)
+    return optimizer, FrameworkRun(model, optimizer, samples=80, epochs=4, batch_size=4, **options)
 
 
 def train(model, optimizer, run, epochs):
@@ -114,7 +114,7 @@ def test_a_rank_has_its_own_values_again_after_the_mean_was_shown():
         torch.nn.functional.mse_loss(model(x), y).backward()
         optimizer.step()
         own = {name: tensor.clone() for name, tensor in model.state_dict().items()}
-        with run.shown_mean():
+        with run.use_mean_weights():
             shown = run.mean()
             assert shown.keys() == own.keys()
         assert all(torch.equal(tensor, own[name]) for name, tensor in model.state_dict().items())
@@ -126,7 +126,7 @@ def test_a_frozen_parameter_is_not_copied_where_the_mean_is_shown():
     model = torch.nn.Sequential(torch.nn.Linear(4, 1000), torch.nn.Linear(1000, 2))
     model[0].requires_grad_(False)
     _, run = run_of(model)
-    with torch.profiler.profile(profile_memory=True) as profile, run.shown_mean():
+    with torch.profiler.profile(profile_memory=True) as profile, run.use_mean_weights():
         pass
     taken = sum(max(0, event.self_cpu_memory_usage) for event in profile.events())
     assert taken == 2 * sum(tensor.nbytes for tensor in model[1].parameters())  # the mean, and this rank's own values
@@ -144,7 +144,7 @@ def test_what_is_saved_is_what_was_evaluated_until_the_next_batch(monkeypatch):
 
     evaluated = []
     for _ in zip(range(2), run.epoch(0, [batch(0)]), strict=False):
-        with run.shown_mean():
+        with run.use_mean_weights():
             evaluated.append(value(model.state_dict()))
         assert value(run.mean()) == evaluated[-1]
     assert evaluated == [0, 1]

@@ -6,21 +6,21 @@ from importlib import metadata
 
 import pytest
 
-from lasgd.integrations.versions import TRIED, check_has, does_not_fit
+from lasgd.extras import TESTED_VERSIONS, require_attributes, incompatible_framework_error
 
 
 def test_the_versions_that_are_named_are_those_that_the_tests_run_with():
-    assert {framework: metadata.version(framework) for framework in TRIED} == TRIED
+    assert {framework: metadata.version(framework) for framework in TESTED_VERSIONS} == TESTED_VERSIONS
 
 
 def test_an_error_says_what_is_installed_and_what_fits():
     with pytest.raises(ImportError, match=r"str has no _run_epoch") as missing:
-        check_has(str, "upper", "_run_epoch")
-    said = str(does_not_fit("lightning", missing.value))
-    assert f"version {TRIED['lightning']} is installed" in said
+        require_attributes(str, "upper", "_run_epoch")
+    said = str(incompatible_framework_error("lightning", missing.value))
+    assert f"version {TESTED_VERSIONS['lightning']} is installed" in said
     assert said.endswith("pip install 'lasgd[lightning]'")
 
 
 def test_an_error_says_that_a_library_is_not_installed(monkeypatch):
-    monkeypatch.setitem(TRIED, "nothing", "1.0")
-    assert "and it is not installed" in str(does_not_fit("nothing", ImportError("no module")))
+    monkeypatch.setitem(TESTED_VERSIONS, "nothing", "1.0")
+    assert "and it is not installed" in str(incompatible_framework_error("nothing", ImportError("no module")))

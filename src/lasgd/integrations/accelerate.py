@@ -22,8 +22,8 @@ import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from lasgd.errors import ConfigurationError
-from lasgd.integrations.shared_run import ScriptedSchedule, SharedRun
-from lasgd.integrations.versions import does_not_fit
+from lasgd.integrations.framework_run import UserSteppedScheduler, FrameworkRun
+from lasgd.extras import incompatible_framework_error
 from lasgd.rendezvous.group import Group
 from lasgd.rendezvous.torchrun import keep_store_alive
 from lasgd.runtime.averaging import Averaging
@@ -35,7 +35,7 @@ try:
     from accelerate.state import PartialState
     from accelerate.utils import DistributedType
 except ImportError as error:
-    raise does_not_fit("accelerate", error) from error
+    raise incompatible_framework_error("accelerate", error) from error
 
 
 class Accelerator(accelerate.Accelerator):
@@ -47,11 +47,11 @@ class Accelerator(accelerate.Accelerator):
     """
 
     def __init__(self, *arguments: Any, epochs: int, averaging: Mapping[str, Any] | None = None, **named: Any):
-        stand_alone(PartialState(cpu=named.get("cpu", False)))
+        disable_distributed(PartialState(cpu=named.get("cpu", False)))
         super().__init__(*arguments, **named)
         self.dataloader_config.dispatch_batches = False  # rank 0 would read for all
         self._epochs, self._options = epochs, dict(averaging or {})
-        self._run: SharedRun | None = None
+        self._run: FrameworkRun | None = None
         self._batches_left = 0  # until this rank has done its share of the training
         self._is_cut_short = False  # since then, the script has left its loop over the training data
         self._resumed = _Done(self)
@@ -67,7 +67,7 @@ class Accelerator(accelerate.Accelerator):
     def prepare_data_loader(self, data_loader: Any, *arguments: Any, **named: Any) -> Any:
         """Prepares the first data loader for training, and others for evaluation."""
         if self._dataloaders:
-            with whole_data(self):
+            with unsharded_loaders(self):
                 return super().prepare_data_loader(data_loader, *arguments, **named)
         return _TrainingData(super().prepare_data_loader(data_loader, *arguments, **named), self)
 
@@ -106,7 +106,7 @@ class Accelerator(accelerate.Accelerator):
             self._run.finish()
         super().end_training()
 
-    def begun(self, loader: Any) -> SharedRun:
+    def begun(self, loader: Any) -> FrameworkRun:
         """Returns the training, and begins it with the first batch."""
         if self._run is None:
             if len(self._models) != 1 or not self._optimizers:
@@ -117,7 +117,7 @@ class Accelerator(accelerate.Accelerator):
             options = self._options
             batch_size = options.pop("batch_size", None) or self._samples_of_a_step(loader)
             samples = options.pop("samples", None) or self._epochs * _samples_of_an_epoch(loader)
-            self._run = SharedRun(
+            self._run = FrameworkRun(
                 self._models[0],
                 self._optimizers,
                 samples=samples,
@@ -134,7 +134,7 @@ class Accelerator(accelerate.Accelerator):
             steps = samples / batch_size / (self.num_processes if self.split_batches else 1)
             for prepared in self._schedulers if self.step_scheduler_with_optimizer else ():
                 if not isinstance(prepared.scheduler, ReduceLROnPlateau):
-                    prepared.scheduler = ScriptedSchedule(prepared.scheduler, steps, self._run)
+                    prepared.scheduler = UserSteppedScheduler(prepared.scheduler, steps, self._run)
         return self._run
 
     def _samples_of_a_step(self, loader: Any) -> int:
@@ -159,7 +159,7 @@ def _samples_of_an_epoch(loader: Any) -> int:
     return samples
 
 
-def stand_alone(state: PartialState) -> None:
+def disable_distributed(state: PartialState) -> None:
     """Lets Accelerate take this process for the only one, although it has a number and a part of the data."""
     if state.distributed_type not in (DistributedType.NO, DistributedType.MULTI_CPU, DistributedType.MULTI_GPU):
         raise ConfigurationError(f"lasgd cannot train with Accelerate's {state.distributed_type.value}")
@@ -191,7 +191,7 @@ def _wait_same_order(order: torch.Generator, group: Group, timeout_s: float) -> 
 
 
 @contextlib.contextmanager
-def whole_data(accelerator: accelerate.Accelerator) -> Iterator[None]:
+def unsharded_loaders(accelerator: accelerate.Accelerator) -> Iterator[None]:
     """Data loaders that are prepared in the `with` block give every rank all data."""
     state: Any = accelerator.state
     ranks, state.num_processes = state.num_processes, 1

@@ -24,8 +24,8 @@ from torch import nn
 
 from lasgd.config import attach_arguments
 from lasgd.errors import ConfigurationError, PeerError
-from lasgd.integrations.shared_run import ScriptedSchedule, SharedRun, SharedSchedule
-from lasgd.integrations.versions import check_has, does_not_fit
+from lasgd.integrations.framework_run import UserSteppedScheduler, FrameworkRun, ProgressScheduler
+from lasgd.extras import require_attributes, incompatible_framework_error
 from lasgd.rendezvous.torchrun import wait_rendezvous
 from lasgd.transport.failure_reports import STORE_ERRORS
 from lasgd.transport.gloo_process_group import first_line
@@ -36,9 +36,9 @@ try:
     from lightning.pytorch.trainer.states import TrainerFn
     from lightning.pytorch.utilities import CombinedLoader
 
-    check_has(DDPStrategy, "setup_distributed", "_setup_model", "lightning_module_state_dict")
+    require_attributes(DDPStrategy, "setup_distributed", "_setup_model", "lightning_module_state_dict")
 except ImportError as error:
-    raise does_not_fit("lightning", error) from error
+    raise incompatible_framework_error("lightning", error) from error
 
 
 class LasgdStrategy(DDPStrategy):
@@ -52,7 +52,7 @@ class LasgdStrategy(DDPStrategy):
 
     def __init__(self, **options: Any):
         super().__init__()
-        self.run: SharedRun | None = None
+        self.run: FrameworkRun | None = None
         """The training, while there is one. `run.averaging` is what `lasgd.attach` has returned."""
         self._options = options
         self._steps = 0.0  # of every rank, if all were equally fast
@@ -160,7 +160,7 @@ class LasgdStrategy(DDPStrategy):
         samples_before, self._samples_before = self._samples_before, None  # for this training only
         if samples_before is None:
             samples_before = _steps_before(trainer) * batch_size * self.world_size
-        self.run = run = SharedRun(
+        self.run = run = FrameworkRun(
             module,
             self.optimizers,
             samples=samples,
@@ -174,10 +174,10 @@ class LasgdStrategy(DDPStrategy):
             if config.reduce_on_plateau:
                 continue
             if not module.automatic_optimization:
-                config.scheduler = ScriptedSchedule(config.scheduler, steps, run)
+                config.scheduler = UserSteppedScheduler(config.scheduler, steps, run)
             else:
                 total = (steps if config.interval == "step" else epochs) / config.frequency
-                config.scheduler = SharedSchedule(config.scheduler, total, lambda: run.progress)
+                config.scheduler = ProgressScheduler(config.scheduler, total, lambda: run.progress)
 
         loader = loop._combined_loader
 
@@ -205,7 +205,7 @@ class LasgdStrategy(DDPStrategy):
     def on_validation_start(self) -> None:
         """Puts the mean into the model."""
         if self.run is not None:
-            self._shown_mean.enter_context(self.run.shown_mean())
+            self._shown_mean.enter_context(self.run.use_mean_weights())
 
     def on_validation_end(self) -> None:
         """Puts this rank's own values back."""

@@ -21,18 +21,18 @@ from typing import Any
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from lasgd.integrations.accelerate import PartialState, stand_alone, whole_data
-from lasgd.integrations.shared_run import SharedRun, SharedSchedule
-from lasgd.integrations.versions import check_has, does_not_fit
+from lasgd.integrations.accelerate import PartialState, disable_distributed, unsharded_loaders
+from lasgd.integrations.framework_run import FrameworkRun, ProgressScheduler
+from lasgd.extras import require_attributes, incompatible_framework_error
 
 try:
     import transformers
     from transformers.optimization import GreedyLR
     from transformers.trainer_utils import IntervalStrategy, SaveStrategy
 
-    check_has(transformers.Trainer, "_get_dataloader", "_init_training_state", "_run_epoch", "_finalize_training")
+    require_attributes(transformers.Trainer, "_get_dataloader", "_init_training_state", "_run_epoch", "_finalize_training")
 except ImportError as error:
-    raise does_not_fit("transformers", error) from error
+    raise incompatible_framework_error("transformers", error) from error
 
 DONE_FILE = "lasgd.json"
 """In each checkpoint: how many samples all ranks have processed."""
@@ -46,13 +46,13 @@ class Trainer(transformers.Trainer):
 
     def __init__(self, *arguments: Any, averaging: Mapping[str, Any] | None = None, **named: Any):
         self._options = dict(averaging or {})
-        self._run: SharedRun | None = None
+        self._run: FrameworkRun | None = None
         self._samples_before = 0  # used before the checkpoint from which this training goes on
         super().__init__(*arguments, **named)
 
     def create_accelerator_and_postprocess(self) -> None:
         """Keeps Accelerate from wrapping the model, and from waiting."""
-        stand_alone(PartialState())
+        disable_distributed(PartialState())
         self.args.average_tokens_across_devices = False
         loading: Any = self.args.accelerator_config
         loading.dispatch_batches = False  # rank 0 would read for all
@@ -61,7 +61,7 @@ class Trainer(transformers.Trainer):
     def _get_dataloader(self, *arguments: Any, is_training: bool = False, **named: Any) -> Any:
         if is_training:
             return super()._get_dataloader(*arguments, is_training=True, **named)
-        with whole_data(self.accelerator):
+        with unsharded_loaders(self.accelerator):
             return super()._get_dataloader(*arguments, **named)
 
     # The training
@@ -112,7 +112,7 @@ class Trainer(transformers.Trainer):
         model: Any = self.model
         batch_size = self._train_batch_size * self.args.gradient_accumulation_steps
         options = {"batch_size": batch_size} | self._options | {"samples": self._samples}
-        self._run = run = SharedRun(
+        self._run = run = FrameworkRun(
             model,
             self.optimizer,
             epochs=self._epochs,
@@ -121,7 +121,7 @@ class Trainer(transformers.Trainer):
             **options,
         )
         if not isinstance(self.lr_scheduler, ReduceLROnPlateau | GreedyLR):
-            schedule: Any = SharedSchedule(self.lr_scheduler, self._steps, lambda: run.progress)
+            schedule: Any = ProgressScheduler(self.lr_scheduler, self._steps, lambda: run.progress)
             self.lr_scheduler = self.callback_handler.lr_scheduler = schedule
 
     def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: Any) -> tuple[list, Any]:
@@ -156,7 +156,7 @@ class Trainer(transformers.Trainer):
         """Evaluates the mean of all replicas."""
         if self._run is None:
             return super().evaluate(*arguments, **named)
-        with self._run.shown_mean():
+        with self._run.use_mean_weights():
             return super().evaluate(*arguments, **named)
 
     # Checkpoints

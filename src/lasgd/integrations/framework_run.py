@@ -15,7 +15,7 @@ from lasgd.errors import ConfigurationError
 from lasgd.runtime.mean_model import load
 
 
-class SharedRun:
+class FrameworkRun:
     """A training that all ranks share: the budget is that of all ranks, and so are its epochs."""
 
     def __init__(
@@ -95,7 +95,7 @@ class SharedRun:
         return dict(self._last_average)  # for whoever takes entries out of it
 
     @contextlib.contextmanager
-    def shown_mean(self) -> Iterator[None]:
+    def use_mean_weights(self) -> Iterator[None]:
         """The model holds the mean of all replicas within the `with` block, and this rank's own values again after it.
         Frozen parameters stay as they are.
 
@@ -120,7 +120,7 @@ class SharedRun:
         self.averaging.finish()
 
 
-class SharedSchedule:
+class ProgressScheduler:
     """Stands in for a scheduler that a framework advances with this rank's steps.
 
     The scheduler advances as often as it would with DistributedDataParallel, but by the progress of all ranks. So fast
@@ -143,13 +143,13 @@ class SharedSchedule:
         return getattr(self._scheduler, name)
 
 
-class ScriptedSchedule(SharedSchedule):
+class UserSteppedScheduler(ProgressScheduler):
     """Stands in for a scheduler that the script itself advances.
 
     Follows the progress if the script does so after each step, and the script if it does so rarely.
     """
 
-    def __init__(self, scheduler: Any, steps: float, run: SharedRun):
+    def __init__(self, scheduler: Any, steps: float, run: FrameworkRun):
         super().__init__(scheduler, steps, lambda: run.progress)
         self._counters, self._seen, self._is_rare = run.averaging.counters, 0, False
 
