@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from importlib.util import find_spec
-
-from lasgd.errors import ConfigurationError
-
-
 from importlib import metadata
+from importlib.util import find_spec
 from typing import Any
 
 from lasgd.errors import ConfigurationError
@@ -43,23 +39,24 @@ def require(extra: str, feature: str) -> None:
 
 
 TESTED_VERSIONS = {"accelerate": "1.16.0", "lightning": "2.6.6", "transformers": "5.27.1"}
-"""The tests run with these."""
+"""The framework versions that the integrations are tested with. They rely on private APIs that may change."""
 
 
-def require_attributes(part: Any, *names: str) -> None:
-    """Raises ImportError if a class of the framework lacks one of the `names` that its subclass here replaces."""
+def require_attributes(cls: Any, *names: str) -> None:
+    """Raises ImportError if the framework class `cls` lacks one of the methods `names` that an integration
+    overrides."""
     for name in names:
-        if not hasattr(part, name):
-            raise ImportError(f"{part.__module__}.{part.__name__} has no {name}")
+        if not hasattr(cls, name):
+            raise ImportError(f"{cls.__module__}.{cls.__name__} has no {name}")
 
 
 def incompatible_framework_error(framework: str, error: ImportError) -> ConfigurationError:
-    """Returns (does not raise) the error that says what to install."""
+    """Returns, without raising it, the error for a missing or incompatible framework, with an install command."""
     try:
-        here = f"version {metadata.version(framework)} is installed"
+        installed = f"version {metadata.version(framework)} is installed"
     except metadata.PackageNotFoundError:
-        here = "it is not installed"
+        installed = "it is not installed"
     return ConfigurationError(
-        f"lasgd.integrations.{framework} needs {framework}, for instance version {TESTED_VERSIONS[framework]}, and {here} "
-        f"({error}). Install what fits: pip install 'lasgd[{framework}]'"
+        f"lasgd.integrations.{framework} needs {framework}, for instance version {TESTED_VERSIONS[framework]}, and {installed} "
+        f"({error}). Install a compatible version: pip install 'lasgd[{framework}]'"
     )

@@ -1,4 +1,4 @@
-"""Allocations, kernel launches and stream waits of a replica on a GPU, observed on the fake GPU of tests/fake_gpu.py."""
+"""Allocations, kernel launches and stream waits of a replica on a GPU, observed with tests/fake_gpu.py."""
 
 from __future__ import annotations
 
@@ -36,8 +36,9 @@ def allocations(monkeypatch) -> list[int]:
     """The sizes of the flat tensors that `torch.empty` and `torch.empty_like` have returned."""
     sizes = []
     for name in ("empty", "empty_like"):
+        original = getattr(torch, name)
 
-        def allocate(*args, original=getattr(torch, name), **kwargs):
+        def allocate(*args, original=original, **kwargs):
             tensor = original(*args, **kwargs)
             if tensor.dim() == 1:
                 sizes.append(tensor.numel())
@@ -87,8 +88,9 @@ def foreach_operands(model: nn.Module, monkeypatch) -> list[list[torch.Tensor]]:
     """Returns every tensor list that a snapshot, a merge and a final average pass to a foreach operation."""
     operands = []
     for name in ("_foreach_copy_", "_foreach_add_"):
+        original = getattr(torch, name)
 
-        def call(*lists, original=getattr(torch, name)):
+        def call(*lists, original=original):
             operands.extend(lists)
             original(*lists)
 

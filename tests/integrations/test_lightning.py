@@ -156,7 +156,7 @@ def test_after_the_training_all_ranks_name_the_best_model_that_rank_0_has_writte
 
 def test_a_rank_that_waits_in_vain_says_so(both):
     both[0]._timeout = timedelta(seconds=0.01)
-    with pytest.raises(PeerError, match=r"rank 0 of 2: has waited in vain .* on all ranks"):
+    with pytest.raises(PeerError, match=r"rank 0 of 2: timed out waiting .* on all ranks"):
         both[0].barrier()
 
 

@@ -11,7 +11,7 @@ import torch
 
 from helpers import batch, small_model, train_step
 from lasgd.errors import ConfigurationError
-from lasgd.integrations.framework_run import UserSteppedScheduler, FrameworkRun, ProgressScheduler
+from lasgd.integrations.framework_run import FrameworkRun, ProgressScheduler, UserSteppedScheduler
 from training_runs import wait_until
 
 

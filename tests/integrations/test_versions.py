@@ -6,7 +6,7 @@ from importlib import metadata
 
 import pytest
 
-from lasgd.extras import TESTED_VERSIONS, require_attributes, incompatible_framework_error
+from lasgd.extras import TESTED_VERSIONS, incompatible_framework_error, require_attributes
 
 
 def test_the_versions_that_are_named_are_those_that_the_tests_run_with():

@@ -1,1 +1,1 @@
-"""Other libraries' training loops, as one of many ranks goes through them."""
+"""Integrations with Accelerate, PyTorch Lightning and Hugging Face Transformers."""

@@ -1,12 +1,12 @@
-"""Accelerate: `Accelerator(epochs=10)` from this module trains an ordinary script on ranks that never wait.
+"""A drop-in `Accelerator` for Hugging Face Accelerate that trains with lasgd instead of DistributedDataParallel.
 
-Every rank has a number and a part of the data, as with DistributedDataParallel. But Accelerate takes it for the only
-process, so it wraps no model, and its barriers, reductions and gatherings do nothing. What changes:
+Every process keeps its rank and its shard of the data, but Accelerate runs in non-distributed mode: it does not wrap
+the model, and its barriers, reductions and gathers are no-ops. The differences from DDP:
 
-    the data      the first data loader that is prepared is for training, and each loop over it is one of the epochs: an
-                  equal part of what all ranks do together. Of the other loaders, every rank gets all data
-    the end       is agreed by all ranks, who then hold the last exact average
-    a checkpoint  holds the mean of all replicas; rank 0 writes it, and any number of ranks can go on from it
+    data          the first prepared loader is for training; each loop over it is one epoch, an equal fraction of the
+                  work of all ranks together. Other loaders are not sharded
+    end of run    all ranks finish together and then hold the final average
+    checkpoints   hold the mean of all replicas; rank 0 writes them, and any number of ranks can resume from them
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from lasgd.errors import ConfigurationError
-from lasgd.integrations.framework_run import UserSteppedScheduler, FrameworkRun
 from lasgd.extras import incompatible_framework_error
+from lasgd.integrations.framework_run import FrameworkRun, UserSteppedScheduler
 from lasgd.rendezvous.group import Group
 from lasgd.rendezvous.torchrun import keep_store_alive
 from lasgd.runtime.averaging import Averaging
@@ -39,75 +39,75 @@ except ImportError as error:
 
 
 class Accelerator(accelerate.Accelerator):
-    """Takes the arguments of Accelerate's own Accelerator, and two more.
+    """An `accelerate.Accelerator` that averages models in the background. It takes two additional arguments.
 
     Args:
-        epochs: How often the script goes over its training data.
-        averaging: Further arguments of `lasgd.attach`, such as {"wire": "int8"}.
+        epochs: The number of times that the script iterates over its training data.
+        averaging: Arguments of `lasgd.attach` or fields of `lasgd.AveragingConfig`, such as {"wire": "int8"}.
     """
 
-    def __init__(self, *arguments: Any, epochs: int, averaging: Mapping[str, Any] | None = None, **named: Any):
-        disable_distributed(PartialState(cpu=named.get("cpu", False)))
-        super().__init__(*arguments, **named)
-        self.dataloader_config.dispatch_batches = False  # rank 0 would read for all
+    def __init__(self, *args: Any, epochs: int, averaging: Mapping[str, Any] | None = None, **kwargs: Any):
+        disable_distributed(PartialState(cpu=kwargs.get("cpu", False)))
+        super().__init__(*args, **kwargs)
+        self.dataloader_config.dispatch_batches = False  # otherwise rank 0 loads and broadcasts all batches
         self._epochs, self._options = epochs, dict(averaging or {})
         self._run: FrameworkRun | None = None
-        self._batches_left = 0  # until this rank has done its share of the training
-        self._is_cut_short = False  # since then, the script has left its loop over the training data
-        self._resumed = _Done(self)
+        self._batches_left = 0  # until this rank has processed 1/n of the budget
+        self._hit_step_limit = False  # the script broke out of its training loop after that point
+        self._resumed = _ProgressState(self)
         self.register_for_checkpointing(self._resumed)
 
     @property
     def averaging(self) -> Averaging:
-        """What `lasgd.attach` has returned, from the first batch on."""
+        """The handle returned by `lasgd.attach`. It is available from the first training batch on."""
         if self._run is None:
             raise ConfigurationError("there is no averaging before the first batch of the training data")
         return self._run.averaging
 
-    def prepare_data_loader(self, data_loader: Any, *arguments: Any, **named: Any) -> Any:
+    def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
         """Prepares the first data loader for training, and others for evaluation."""
         if self._dataloaders:
             with unsharded_loaders(self):
-                return super().prepare_data_loader(data_loader, *arguments, **named)
-        return _TrainingData(super().prepare_data_loader(data_loader, *arguments, **named), self)
+                return super().prepare_data_loader(data_loader, *args, **kwargs)
+        return _EpochLoader(super().prepare_data_loader(data_loader, *args, **kwargs), self)
 
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
-        """Skips none of the training data: after `load_state`, the epochs share out what is left of it."""
-        if isinstance(dataloader, _TrainingData):
+        """Skips no training batches, because after `load_state` the remaining epochs divide the remaining budget."""
+        if isinstance(dataloader, _EpochLoader):
             return dataloader
         return super().skip_first_batches(dataloader, num_batches)
 
     def wait_for_everyone(self) -> None:
-        """Waits for the last average if a limit of the script has ended this rank's training, and else for nobody."""
-        if self._run is not None and self._is_cut_short:
+        """Waits for the final average if the script's step limit ended this rank's training. Otherwise a no-op."""
+        if self._run is not None and self._hit_step_limit:
             self._run.averaging.wait_end()
 
     def get_state_dict(self, model: Any, unwrap: bool = True) -> Any:
-        """The mean of all replicas."""
-        if unwrap:  # not for save_state, after which a script may go on
+        """Returns the state dict of the mean of all replicas on the main process, and the local one elsewhere."""
+        if unwrap:  # False in save_state, after which training may continue
             self.wait_for_everyone()
         if self._run is None or model is not self._models[0] or not self.is_main_process:
             return super().get_state_dict(model, unwrap)
         return self._run.mean()
 
-    def save_state(self, *arguments: Any, **named: Any) -> Any:
-        """Saves on rank 0, because every rank is at another step. The others count the checkpoint."""
+    def save_state(self, *args: Any, **kwargs: Any) -> Any:
+        """Saves a checkpoint on the main process only, as ranks are at different steps. Other ranks just count it."""
         settings = self.project_configuration
         if self.is_local_main_process if settings.save_on_each_node else self.is_main_process:
-            return super().save_state(*arguments, **named)
+            return super().save_state(*args, **kwargs)
         settings.iteration += 1
         return None
 
     def end_training(self) -> None:
-        """Ends the training on all ranks; early, unless this one has done its share of it, and then waits for them."""
+        """Waits for the other ranks if this one has processed its 1/n of the budget, or else stops all ranks early."""
         if self._run is not None:
             if self._batches_left <= 0:
                 self._run.averaging.wait_end()
             self._run.finish()
         super().end_training()
 
-    def begun(self, loader: Any) -> FrameworkRun:
-        """Returns the training, and begins it with the first batch."""
+    def ensure_attached(self, loader: Any) -> FrameworkRun:
+        """Returns the run, attaching the prepared model and optimizers on the first call."""
         if self._run is None:
             if len(self._models) != 1 or not self._optimizers:
                 raise ConfigurationError(
@@ -115,8 +115,8 @@ class Accelerator(accelerate.Accelerator):
                     f"{len(self._optimizers)} optimizers are prepared. An nn.ModuleList can hold several models"
                 )
             options = self._options
-            batch_size = options.pop("batch_size", None) or self._samples_of_a_step(loader)
-            samples = options.pop("samples", None) or self._epochs * _samples_of_an_epoch(loader)
+            batch_size = options.pop("batch_size", None) or self._samples_per_step(loader)
+            samples = options.pop("samples", None) or self._epochs * _samples_per_epoch(loader)
             self._run = FrameworkRun(
                 self._models[0],
                 self._optimizers,
@@ -127,8 +127,8 @@ class Accelerator(accelerate.Accelerator):
                 batch_size=batch_size,
                 **options,
             )
-            share = (samples - self._resumed.samples) * self.gradient_accumulation_steps
-            self._batches_left = share // (batch_size * self.num_processes)
+            remaining = (samples - self._resumed.samples) * self.gradient_accumulation_steps
+            self._batches_left = remaining // (batch_size * self.num_processes)
             if (order := getattr(loader, "synchronized_generator", None)) and not self._run.averaging.has_joined:
                 _wait_same_order(order, self._run.averaging.group, self._run.averaging.config.start_timeout_s)
             steps = samples / batch_size / (self.num_processes if self.split_batches else 1)
@@ -137,30 +137,30 @@ class Accelerator(accelerate.Accelerator):
                     prepared.scheduler = UserSteppedScheduler(prepared.scheduler, steps, self._run)
         return self._run
 
-    def _samples_of_a_step(self, loader: Any) -> int:
+    def _samples_per_step(self, loader: Any) -> int:
         sampler = loader.batch_sampler
         if not isinstance(getattr(sampler, "batch_size", None), int):
             raise ConfigurationError(
-                "the data loader does not say how many samples a batch has. Give those of one step of one rank: "
+                "cannot infer the batch size from the data loader. Pass the samples per optimizer step of one rank: "
                 'Accelerator(averaging={"batch_size": ...})'
             )
-        parts = self.num_processes if getattr(sampler, "split_batches", False) else 1
-        return sampler.batch_size // parts * self.gradient_accumulation_steps
+        shards = self.num_processes if getattr(sampler, "split_batches", False) else 1
+        return sampler.batch_size // shards * self.gradient_accumulation_steps
 
 
-def _samples_of_an_epoch(loader: Any) -> int:
-    """Those of all ranks, without what the data loader drops."""
-    samples, sampler, parts = loader.total_dataset_length, loader.batch_sampler, 1
+def _samples_per_epoch(loader: Any) -> int:
+    """Returns the samples per epoch of all ranks together, excluding those removed by `drop_last`."""
+    samples, sampler, shards = loader.total_dataset_length, loader.batch_sampler, 1
     if isinstance(loader.dataset, IterableDatasetShard):  # then both totals of the loader are those of one rank
-        whole: Any = loader.dataset.dataset
-        samples, parts = len(whole), loader.dataset.num_processes
+        dataset: Any = loader.dataset.dataset
+        samples, shards = len(dataset), loader.dataset.num_processes
     if getattr(sampler, "drop_last", False) and getattr(sampler, "batch_size", None):
-        samples = samples - samples % (loader.total_batch_size * parts) or samples  # none: the first batch says so
+        samples = samples - samples % (loader.total_batch_size * shards) or samples  # 0 is reported later
     return samples
 
 
 def disable_distributed(state: PartialState) -> None:
-    """Lets Accelerate take this process for the only one, although it has a number and a part of the data."""
+    """Puts Accelerate into non-distributed mode, while keeping the rank and world size for data sharding."""
     if state.distributed_type not in (DistributedType.NO, DistributedType.MULTI_CPU, DistributedType.MULTI_GPU):
         raise ConfigurationError(f"lasgd cannot train with Accelerate's {state.distributed_type.value}")
     state.distributed_type = DistributedType.NO
@@ -175,8 +175,7 @@ def disable_distributed(state: PartialState) -> None:
 
 
 def wait_all_connected(store: torch.distributed.Store, ranks: int, timeout_s: float = 60.0) -> None:
-    """Waits until all `ranks` have called this: one that left earlier would break the connections of those who still
-    make them."""
+    """Blocks until all `ranks` have connected, so that none destroys the process group during its setup."""
     deadline_s = time.monotonic() + timeout_s
     store.add("lasgd/connected", 1)
     while store.add("lasgd/connected", 0) < ranks and time.monotonic() < deadline_s:
@@ -184,7 +183,7 @@ def wait_all_connected(store: torch.distributed.Store, ranks: int, timeout_s: fl
 
 
 def _wait_same_order(order: torch.Generator, group: Group, timeout_s: float) -> None:
-    """Gives every rank rank 0's order of the data, of which each takes every n-th batch."""
+    """Broadcasts the state of rank 0's shuffling generator, so that all ranks shard the same permutation."""
     state = order.get_state()
     wait_broadcast(group, [state], timeout_s)
     order.set_state(state)
@@ -192,7 +191,7 @@ def _wait_same_order(order: torch.Generator, group: Group, timeout_s: float) -> 
 
 @contextlib.contextmanager
 def unsharded_loaders(accelerator: accelerate.Accelerator) -> Iterator[None]:
-    """Data loaders that are prepared in the `with` block give every rank all data."""
+    """Context manager in which prepared data loaders are not sharded, so that every rank gets all data."""
     state: Any = accelerator.state
     ranks, state.num_processes = state.num_processes, 1
     try:
@@ -201,31 +200,31 @@ def unsharded_loaders(accelerator: accelerate.Accelerator) -> Iterator[None]:
         state.num_processes = ranks
 
 
-class _TrainingData:
-    """The prepared data loader, but each loop over it is an epoch of all ranks."""
+class _EpochLoader:
+    """Wraps the training loader so that each iteration lasts until all ranks together have completed an epoch."""
 
     def __init__(self, loader: Any, accelerator: Accelerator):
         self._loader, self._accelerator = loader, accelerator
-        self._loops = 0
+        self._epochs_started = 0
 
     def __iter__(self) -> Iterator[Any]:
-        run, accelerator = self._accelerator.begun(self._loader), self._accelerator
-        self._loops += 1
-        accelerator._is_cut_short = False
+        run, accelerator = self._accelerator.ensure_attached(self._loader), self._accelerator
+        self._epochs_started += 1
+        accelerator._hit_step_limit = False
         batch = None
         try:
-            for batch in run.epoch(run.epochs_before + self._loops - 1, self._loader):
+            for batch in run.epoch(run.epochs_before + self._epochs_started - 1, self._loader):
                 accelerator._batches_left -= 1
                 yield batch
         except GeneratorExit:
-            accelerator._is_cut_short = accelerator._batches_left <= 0
+            accelerator._hit_step_limit = accelerator._batches_left <= 0
             raise
-        if batch is None:  # the end is agreed, but the script may use the loss after its loop
+        if batch is None:  # the run has ended, but the script may use the loss after its loop
             run.finish()
             try:
                 yield from islice(self._loader, 1)
             finally:
-                run.finish()  # puts the last average back, which the script's step has changed
+                run.finish()  # restores the final average, which the script's step has changed
 
     def __len__(self) -> int:
         return len(self._loader)
@@ -234,8 +233,8 @@ class _TrainingData:
         return getattr(self._loader, name)
 
 
-class _Done:
-    """What Accelerate's checkpoints keep of the averaging: how many samples all ranks have processed."""
+class _ProgressState:
+    """Stores the number of samples processed by all ranks in Accelerate's checkpoints."""
 
     def __init__(self, accelerator: Accelerator):
         self._accelerator, self.samples = accelerator, 0

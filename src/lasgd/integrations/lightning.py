@@ -1,13 +1,13 @@
-"""Lightning: `Trainer(strategy=LasgdStrategy())` trains a LightningModule on ranks that never wait for each other.
+"""A PyTorch Lightning strategy that trains with lasgd: `Trainer(strategy=LasgdStrategy())`.
 
-Lightning treats every rank as one of many, as with DistributedDataParallel. But torch.distributed gets no process
-group, so that Lightning's reductions and gatherings do nothing, and no rank can wait in them. What changes:
+Lightning launches ranks as for DistributedDataParallel, but no default process group is created, so its reductions and
+gathers are no-ops and cannot block. The differences from DDP:
 
-    a barrier     is one before and after the training; during it, nobody waits
-    an epoch      is an equal part of what all ranks do together, however many batches of this rank that takes
-    the end       is agreed by all ranks, who then hold the last exact average before they validate and save
-    validation    is that of the mean of all replicas, on every rank, with all validation data
-    a checkpoint  holds the mean; rank 0 writes it, and any number of ranks can go on from it
+    barriers      synchronize only before and after training
+    epochs        are equal fractions of the work of all ranks together, however many batches this rank contributes
+    end of run    all ranks finish together, and hold the final average before they validate and save
+    validation    uses the mean of all replicas, on every rank, with the full validation set
+    checkpoints   hold the mean; rank 0 writes them, and any number of ranks can resume from them
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from torch import nn
 
 from lasgd.config import attach_arguments
 from lasgd.errors import ConfigurationError, PeerError
-from lasgd.integrations.framework_run import UserSteppedScheduler, FrameworkRun, ProgressScheduler
-from lasgd.extras import require_attributes, incompatible_framework_error
+from lasgd.extras import incompatible_framework_error, require_attributes
+from lasgd.integrations.framework_run import FrameworkRun, ProgressScheduler, UserSteppedScheduler
 from lasgd.rendezvous.torchrun import wait_rendezvous
 from lasgd.transport.failure_reports import STORE_ERRORS
 from lasgd.transport.gloo_process_group import first_line
@@ -42,10 +42,10 @@ except ImportError as error:
 
 
 class LasgdStrategy(DDPStrategy):
-    """Averages the LightningModules of all ranks in the background. The arguments are those of `lasgd.attach`.
+    """A Lightning strategy that averages the modules of all ranks in the background.
 
-    The budget follows from the Trainer's max_epochs or max_steps, as with DistributedDataParallel, and the batch size
-    from the data loader. Give `samples` or `batch_size` where they do not follow.
+    It accepts the arguments of `lasgd.attach` and the fields of `lasgd.AveragingConfig`. By default, `samples` is
+    inferred from the Trainer's max_epochs or max_steps, and `batch_size` from the data loader.
     """
 
     strategy_name = "lasgd"
@@ -53,72 +53,72 @@ class LasgdStrategy(DDPStrategy):
     def __init__(self, **options: Any):
         super().__init__()
         self.run: FrameworkRun | None = None
-        """The training, while there is one. `run.averaging` is what `lasgd.attach` has returned."""
+        """The current run during `fit`, otherwise None. `run.averaging` is the handle returned by `lasgd.attach`."""
         self._options = options
-        self._steps = 0.0  # of every rank, if all were equally fast
-        self._samples_before: int | None = None  # used before the checkpoint from which this run goes on, if it says so
-        self._shown_mean = ExitStack()
-        self._store: torch.distributed.Store | None = None  # in which ranks wait before and after the training
+        self._steps = 0.0  # steps per rank if all ranks were equally fast
+        self._samples_before: int | None = None  # the sample count in the checkpoint being resumed, if it has one
+        self._validation_context = ExitStack()
+        self._store: torch.distributed.Store | None = None  # for barriers before and after training
         self._broadcasts = 0
 
-    # Ranks that Lightning cannot make wait
+    # Distributed setup and collectives
 
     def setup_distributed(self) -> None:
-        """Makes the ranks known to lasgd, and no process group."""
+        """Exports the rank and rendezvous address as environment variables, without creating a process group."""
         if torch.distributed.is_initialized():
             raise ConfigurationError(
                 "torch.distributed has a process group, in which Lightning makes ranks wait for each other. Leave out "
                 "init_process_group"
             )
         self.set_world_ranks()
-        places = self.cluster_environment
-        assert places is not None
-        os.environ["RANK"], os.environ["WORLD_SIZE"] = str(places.global_rank()), str(places.world_size())
-        os.environ["MASTER_ADDR"], os.environ["MASTER_PORT"] = places.main_address, str(places.main_port)
+        cluster = self.cluster_environment
+        assert cluster is not None
+        os.environ["RANK"], os.environ["WORLD_SIZE"] = str(cluster.global_rank()), str(cluster.world_size())
+        os.environ["MASTER_ADDR"], os.environ["MASTER_PORT"] = cluster.main_address, str(cluster.main_port)
         config = attach_arguments(**self._options)["config"]
         if self.world_size > 1 and self._store is None and not config.policy.survives_lost_rank:
             self._store = wait_rendezvous(config.start_timeout_s).store
 
-    def barrier(self, *arguments: Any, **named: Any) -> None:
-        """Waits for all ranks, but not during the training."""
+    def barrier(self, *args: Any, **kwargs: Any) -> None:
+        """Waits for all ranks before and after training. During training it is a no-op."""
         self.broadcast(None)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        """What rank `src` has, if JSON can hold it; during the training, when nobody waits, what this rank has."""
+        """Returns rank `src`'s JSON-serializable `obj`. During training it returns the local `obj` without blocking."""
         if self._store is None or self.run is not None:
             return obj
         assert self._timeout is not None
         self._broadcasts += 1
-        told, heard = (
-            [f"{what}/{self._broadcasts}/{rank}" for rank in range(self.world_size)] for what in ("told", "heard")
+        value_keys, ack_keys = (
+            [f"{kind}/{self._broadcasts}/{rank}" for rank in range(self.world_size)] for kind in ("value", "ack")
         )
         try:
-            self._store.set(told[self.global_rank], json.dumps(obj, default=os.fspath))
-            self._store.wait(told, self._timeout)
-            found = self._store.get(told[src])
-            self._store.set(heard[self.global_rank], "yes")
-            if self.is_global_zero:  # its process holds the store, and may end after this
-                self._store.wait(heard, self._timeout)
+            self._store.set(value_keys[self.global_rank], json.dumps(obj, default=os.fspath))
+            self._store.wait(value_keys, self._timeout)
+            payload = self._store.get(value_keys[src])
+            self._store.set(ack_keys[self.global_rank], "yes")
+            if self.is_global_zero:  # rank 0 hosts the store and may exit after this
+                self._store.wait(ack_keys, self._timeout)
         except STORE_ERRORS as error:
             raise PeerError(
-                f"rank {self.global_rank} of {self.world_size}: has waited in vain for the others, before or after the "
+                f"rank {self.global_rank} of {self.world_size}: timed out waiting for other ranks before or after "
                 f"training ({first_line(error)}). Call fit, test and save_checkpoint on all ranks"
             ) from error
-        return json.loads(found)
+        return json.loads(payload)
 
     def _setup_model(self, model: nn.Module) -> Any:
-        return model  # where the parent would wrap it
+        return model  # DDPStrategy would wrap it in DDP
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
-        """This rank's own decision."""
+        """Returns this rank's `decision` without reducing it across ranks, which would block."""
         return decision
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
-        """Every rank trains on its part of the data, and validates on all, because nobody puts the results together."""
+        """Sampler arguments that shard only the training data, because validation results are not reduced."""
         return super().distributed_sampler_kwargs if self._trainer.training else {"num_replicas": 1, "rank": 0}
 
-    # The training
+    # Training
 
     @property
     def _trainer(self) -> Any:
@@ -126,23 +126,23 @@ class LasgdStrategy(DDPStrategy):
         return self.lightning_module.trainer
 
     def setup(self, trainer: Any) -> None:
-        """Prepares the model and its optimizers, and finds out how long the training is."""
+        """Sets up the model and optimizers, rejects unsupported Trainer options, and determines the total steps."""
         if self._layer_sync is not None:
             raise ConfigurationError("sync_batchnorm=True makes ranks wait for each other in every step; leave it out")
         if trainer.reload_dataloaders_every_n_epochs:
             raise ConfigurationError("LasgdStrategy keeps its data loader; leave out reload_dataloaders_every_n_epochs")
         if trainer.overfit_batches:
             raise ConfigurationError(
-                "LasgdStrategy trains on all data, whatever overfit_batches says; leave it out, and give the data "
+                "LasgdStrategy does not support overfit_batches; leave it out, and give the data "
                 "loader a torch.utils.data.Subset"
             )
         ParallelStrategy.setup(self, trainer)
         if trainer.state.fn == TrainerFn.FITTING:
             self._steps = trainer.estimated_stepping_batches
-            trainer.fit_loop.epoch_loop.max_steps = -1  # this rank may take more steps than its share
+            trainer.fit_loop.epoch_loop.max_steps = -1  # a fast rank may take more than 1/n of all steps
 
     def on_train_start(self) -> None:
-        """Attaches the model. From now on an epoch, and the training, ends when all ranks agree that it does."""
+        """Attaches the model, and makes epochs and schedulers follow the progress of all ranks together."""
         module: Any = self.lightning_module
         trainer, loop = module.trainer, module.trainer.fit_loop
         options = dict(self._options)
@@ -150,7 +150,7 @@ class LasgdStrategy(DDPStrategy):
         samples = options.pop("samples", self._steps * batch_size * self.world_size)
         if not 0 < samples < math.inf:
             raise ConfigurationError(
-                "the Trainer does not say how long the training is. Give it max_epochs or max_steps, or the budget of "
+                "cannot infer the length of the run from the Trainer. Set max_epochs or max_steps, or the budget of "
                 "all ranks together: LasgdStrategy(samples=...)"
             )
         steps = samples / batch_size / self.world_size
@@ -189,30 +189,30 @@ class LasgdStrategy(DDPStrategy):
                 yield next(iter(loader))[0]
             trainer.should_stop |= run.averaging.finished
 
-        loop._combined_loader = CombinedLoader(_Epochs(batches), "max_size_cycle")
+        loop._combined_loader = CombinedLoader(_EpochIterable(batches), "max_size_cycle")
         loop._data_fetcher.setup(loop._combined_loader)
         iter(loop._data_fetcher)
         loop.max_batches = math.inf
         if trainer.val_check_interval == 1.0:
             trainer.val_check_batch = math.inf
 
-    def optimizer_step(self, optimizer: Any, closure: Callable[[], Any], model: Any = None, **named: Any) -> Any:
-        """Takes no step after the agreed end, at which Lightning has already fetched one more batch."""
+    def optimizer_step(self, optimizer: Any, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
+        """Steps the optimizer, except for the batch that Lightning has already prefetched when the run ends."""
         if self.run is not None and self.run.averaging.finished:
             return closure()
-        return super().optimizer_step(optimizer, closure, model, **named)
+        return super().optimizer_step(optimizer, closure, model, **kwargs)
 
     def on_validation_start(self) -> None:
-        """Puts the mean into the model."""
+        """Loads the mean of all replicas into the model for validation."""
         if self.run is not None:
-            self._shown_mean.enter_context(self.run.use_mean_weights())
+            self._validation_context.enter_context(self.run.use_mean_weights())
 
     def on_validation_end(self) -> None:
-        """Puts this rank's own values back."""
-        self._shown_mean.close()
+        """Restores this rank's local weights after validation."""
+        self._validation_context.close()
 
     def on_train_end(self) -> None:
-        """Ends the training on all ranks, with the same model."""
+        """Finishes the run, so that all ranks have the same model and the same checkpoint paths."""
         if self.run is not None:
             self.run.finish()
             self.run = None
@@ -222,7 +222,7 @@ class LasgdStrategy(DDPStrategy):
                     callback.last_model_path = self.broadcast(callback.last_model_path)
 
     def on_exception(self, exception: BaseException) -> None:
-        """Tells the other ranks."""
+        """Closes the run and reports the exception to the other ranks."""
         if self.run is not None:
             self.run.averaging.close(f"{type(exception).__name__}: {exception}")
             self.run = None
@@ -230,27 +230,27 @@ class LasgdStrategy(DDPStrategy):
     # Checkpoints
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
-        """The mean, where it is going to be written."""
+        """Returns the mean of all replicas on rank 0 during training, and the local state dict otherwise."""
         if self.run is None or not self.is_global_zero:
             return super().lightning_module_state_dict()
         return self.run.mean()
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
-        """Writes on rank 0, together with the samples that all ranks have processed."""
+        """Writes the checkpoint on rank 0, adding the number of samples that all ranks have processed."""
         if self.run is not None:
             checkpoint["lasgd"] = {"samples": self.run.samples_done}
         super().save_checkpoint(checkpoint, filepath, storage_options)
 
-    def load_checkpoint(self, checkpoint_path: Any, *arguments: Any, **named: Any) -> dict[str, Any]:
-        """Reads a checkpoint, and from where the training goes on."""
-        checkpoint = super().load_checkpoint(checkpoint_path, *arguments, **named)
+    def load_checkpoint(self, checkpoint_path: Any, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        """Loads a checkpoint, including the sample count from which training resumes."""
+        checkpoint = super().load_checkpoint(checkpoint_path, *args, **kwargs)
         if self._trainer.state.fn == TrainerFn.FITTING:
             self._samples_before = checkpoint.get("lasgd", {}).get("samples")
         return checkpoint
 
 
-class _Epochs:
-    """What Lightning takes for a data loader without a length. Each pass is an epoch."""
+class _EpochIterable:
+    """An iterable without a length that replaces Lightning's training loader. Each iteration is one epoch."""
 
     def __init__(self, batches: Callable[[], Iterator[Any]]):
         self._batches = batches
@@ -260,24 +260,24 @@ class _Epochs:
 
 
 def _batch_size(trainer: Any) -> int:
-    """Samples of one step of this rank."""
+    """Returns the samples per optimizer step of this rank, including gradient accumulation."""
     loader = trainer.train_dataloader
-    found = getattr(loader, "batch_size", None) or getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
-    if not isinstance(found, int):
+    size = getattr(loader, "batch_size", None) or getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
+    if not isinstance(size, int):
         raise ConfigurationError(
-            "the data loader does not say how many samples a batch has. Give those of one step of one rank: "
+            "cannot infer the batch size from the data loader. Pass the samples per optimizer step of one rank: "
             "LasgdStrategy(batch_size=...)"
         )
-    return found * trainer.accumulate_grad_batches
+    return size * trainer.accumulate_grad_batches
 
 
 def _steps_before(trainer: Any) -> int:
-    """Steps of each rank before a checkpoint that was made without lasgd.
+    """Returns the steps per rank completed before a checkpoint that was saved without lasgd.
 
-    With another number of ranks an epoch had another number of steps. Then only the epochs count.
+    If the world size has changed, so has the number of steps per epoch, and only complete epochs count.
     """
     if trainer.num_training_batches == math.inf:
         return trainer.global_step
-    in_epoch = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
-    is_same = trainer.global_step // in_epoch == trainer.current_epoch
-    return trainer.global_step if is_same else trainer.current_epoch * in_epoch
+    steps_per_epoch = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
+    is_same = trainer.global_step // steps_per_epoch == trainer.current_epoch
+    return trainer.global_step if is_same else trainer.current_epoch * steps_per_epoch

@@ -1,13 +1,12 @@
-"""Hugging Face Transformers: `Trainer` from this module trains on ranks that never wait for each other.
+"""A drop-in `Trainer` for Hugging Face Transformers that trains with lasgd instead of DistributedDataParallel.
 
-Every rank has a number and a part of the data, as with DistributedDataParallel, but is on its own for the Trainer. What
-changes:
+Every process keeps its rank and its data shard, but the Trainer runs in non-distributed mode. The differences from DDP:
 
-    an epoch      is an equal part of what all ranks do together, however many steps of this rank that takes
-    a step        that the Trainer counts, for logging, evaluation and checkpoints, is one of this rank
-    the end       is agreed by all ranks, who then hold the last exact average
-    evaluation    is that of the mean of all replicas, on every rank, with all data
-    a checkpoint  holds the mean; rank 0 writes it, and any number of ranks can go on from it
+    epochs        are equal fractions of the work of all ranks together, however many steps this rank contributes
+    steps         for logging, evaluation and checkpoint intervals are this rank's local steps
+    end of run    all ranks finish together and then hold the final average
+    evaluation    uses the mean of all replicas, on every rank, with the full evaluation set
+    checkpoints   hold the mean; rank 0 writes them, and any number of ranks can resume from them
 """
 
 from __future__ import annotations
@@ -21,53 +20,55 @@ from typing import Any
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from lasgd.extras import incompatible_framework_error, require_attributes
 from lasgd.integrations.accelerate import PartialState, disable_distributed, unsharded_loaders
 from lasgd.integrations.framework_run import FrameworkRun, ProgressScheduler
-from lasgd.extras import require_attributes, incompatible_framework_error
 
 try:
     import transformers
     from transformers.optimization import GreedyLR
     from transformers.trainer_utils import IntervalStrategy, SaveStrategy
 
-    require_attributes(transformers.Trainer, "_get_dataloader", "_init_training_state", "_run_epoch", "_finalize_training")
+    require_attributes(
+        transformers.Trainer, "_get_dataloader", "_init_training_state", "_run_epoch", "_finalize_training"
+    )
 except ImportError as error:
     raise incompatible_framework_error("transformers", error) from error
 
-DONE_FILE = "lasgd.json"
-"""In each checkpoint: how many samples all ranks have processed."""
+PROGRESS_FILE = "lasgd.json"
+"""The file in each checkpoint folder that stores how many samples all ranks have processed."""
 
 
 class Trainer(transformers.Trainer):
-    """Takes what Transformers' own takes, and in `averaging` further arguments of `lasgd.attach`: {"wire": "int8"}.
+    """A `transformers.Trainer` that averages models in the background. Pass options as `averaging={"wire": "int8"}`.
 
-    Where a script has another Trainer, inherit from both: `class Mine(Trainer, SFTTrainer)`.
+    To combine it with another Trainer subclass, inherit from both: `class Mine(Trainer, SFTTrainer)`.
     """
 
-    def __init__(self, *arguments: Any, averaging: Mapping[str, Any] | None = None, **named: Any):
+    def __init__(self, *args: Any, averaging: Mapping[str, Any] | None = None, **kwargs: Any):
         self._options = dict(averaging or {})
         self._run: FrameworkRun | None = None
-        self._samples_before = 0  # used before the checkpoint from which this training goes on
-        super().__init__(*arguments, **named)
+        self._samples_before = 0  # the sample count in the checkpoint being resumed
+        super().__init__(*args, **kwargs)
 
     def create_accelerator_and_postprocess(self) -> None:
-        """Keeps Accelerate from wrapping the model, and from waiting."""
+        """Creates the Accelerator in non-distributed mode, so that it neither wraps the model nor runs collectives."""
         disable_distributed(PartialState())
         self.args.average_tokens_across_devices = False
-        loading: Any = self.args.accelerator_config
-        loading.dispatch_batches = False  # rank 0 would read for all
+        config: Any = self.args.accelerator_config
+        config.dispatch_batches = False  # otherwise rank 0 loads and broadcasts all batches
         super().create_accelerator_and_postprocess()
 
-    def _get_dataloader(self, *arguments: Any, is_training: bool = False, **named: Any) -> Any:
+    def _get_dataloader(self, *args: Any, is_training: bool = False, **kwargs: Any) -> Any:
         if is_training:
-            return super()._get_dataloader(*arguments, is_training=True, **named)
+            return super()._get_dataloader(*args, is_training=True, **kwargs)
         with unsharded_loaders(self.accelerator):
-            return super()._get_dataloader(*arguments, **named)
+            return super()._get_dataloader(*args, **kwargs)
 
-    # The training
+    # Training
 
     def set_initial_training_values(self, args: Any, dataloader: Any) -> tuple[Any, ...]:
-        """Finds out how long the training is."""
+        """Derives the run's epochs, steps and sample budget from the training arguments."""
         values = super().set_initial_training_values(args, dataloader)
         self._epochs, self._steps = values[0] if values[0] < sys.maxsize else 1, values[-1]
         self._samples = self._options.get("samples", self._steps * self.get_total_train_batch_size(args))
@@ -81,34 +82,34 @@ class Trainer(transformers.Trainer):
         resume_from_checkpoint: Any,
         trial: Any,
     ) -> tuple[int, int]:
-        if self._run is not None:  # of an earlier attempt, which an error has ended
-            self._run.averaging.close("the Trainer begins again")
+        if self._run is not None:  # left over from an attempt that failed
+            self._run.averaging.close("the Trainer is restarting")
             self._run = None
         super()._init_training_state(
             max_steps, num_update_steps_per_epoch, num_train_epochs, resume_from_checkpoint, trial
         )
-        done = Path(resume_from_checkpoint or "") / DONE_FILE
-        if resume_from_checkpoint and done.exists():
-            self._samples_before = json.loads(done.read_text())["samples"]
-        else:  # the checkpoint, if there is one, was made without lasgd and knows only the epoch
-            share = (self.state.epoch or 0) * num_update_steps_per_epoch / max_steps
-            self._samples_before = round(share * self._samples)
+        path = Path(resume_from_checkpoint or "") / PROGRESS_FILE
+        if resume_from_checkpoint and path.exists():
+            self._samples_before = json.loads(path.read_text())["samples"]
+        else:  # no checkpoint, or one saved without lasgd, which records only the epoch
+            fraction = (self.state.epoch or 0) * num_update_steps_per_epoch / max_steps
+            self._samples_before = round(fraction * self._samples)
         epochs_done = round(self._samples_before / self._samples * self._epochs)
         return (epochs_done if self._samples_before >= self._samples else min(epochs_done, self._epochs - 1)), 0
 
-    def _run_epoch(self, *arguments: Any, **lifecycle: Any) -> None:
+    def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
         if self._run is None:
-            self._begin(lifecycle["epoch"])
+            self._attach(kwargs["epoch"])
         assert self._run is not None
         steps = self._run.epoch(
-            lifecycle["epoch"], _Steps(lifecycle["train_dataloader"], self.args.gradient_accumulation_steps)
+            kwargs["epoch"], _MicroBatchLoader(kwargs["train_dataloader"], self.args.gradient_accumulation_steps)
         )
-        lifecycle |= {"train_dataloader": steps, "steps_trained_in_current_epoch": 0}
+        kwargs |= {"train_dataloader": steps, "steps_trained_in_current_epoch": 0}
         super()._run_epoch(
-            *arguments, **lifecycle | dict.fromkeys(("steps_in_epoch", "num_update_steps_per_epoch"), sys.maxsize)
+            *args, **kwargs | dict.fromkeys(("steps_in_epoch", "num_update_steps_per_epoch"), sys.maxsize)
         )
 
-    def _begin(self, epochs_before: int) -> None:
+    def _attach(self, epochs_before: int) -> None:
         model: Any = self.model
         batch_size = self._train_batch_size * self.args.gradient_accumulation_steps
         options = {"batch_size": batch_size} | self._options | {"samples": self._samples}
@@ -136,34 +137,34 @@ class Trainer(transformers.Trainer):
                 self.control.should_training_stop = True
                 self.control.should_evaluate |= self.args.eval_strategy == IntervalStrategy.STEPS
                 self.control.should_save |= self.args.save_strategy == SaveStrategy.STEPS
-        self.state.max_steps = max(self.state.max_steps, self.state.global_step + 2)  # not the end for a fast rank
+        self.state.max_steps = max(self.state.max_steps, self.state.global_step + 2)  # a fast rank must not stop
         return super().get_batch_samples(iter(batches), len(batches), device)
 
-    def _finalize_training(self, *arguments: Any, **named: Any) -> Any:
+    def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
         if self._run is not None:
             self._run.finish()
             self.state.epoch = self._run.epochs_done
             self._run = None
-        return super()._finalize_training(*arguments, **named)
+        return super()._finalize_training(*args, **kwargs)
 
-    def log(self, logs: dict[str, float], *arguments: Any, **named: Any) -> None:
-        """Logs with the epoch of all ranks."""
+    def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
+        """Logs metrics, with the epoch computed from the progress of all ranks together."""
         if self._run is not None:
             self.state.epoch = self._run.epochs_done
-        super().log(logs, *arguments, **named)
+        super().log(logs, *args, **kwargs)
 
-    def evaluate(self, *arguments: Any, **named: Any) -> dict[str, float]:
+    def evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
         """Evaluates the mean of all replicas."""
         if self._run is None:
-            return super().evaluate(*arguments, **named)
+            return super().evaluate(*args, **kwargs)
         with self._run.use_mean_weights():
-            return super().evaluate(*arguments, **named)
+            return super().evaluate(*args, **kwargs)
 
     # Checkpoints
 
-    def _save_checkpoint(self, *arguments: Any, **named: Any) -> None:
+    def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
         if self.args.should_save:
-            super()._save_checkpoint(*arguments, **named)
+            super()._save_checkpoint(*args, **kwargs)
 
     def _save(self, output_dir: str | None = None, state_dict: dict[str, Any] | None = None) -> None:
         if self._run is not None and state_dict is None and self.args.should_save:
@@ -173,18 +174,18 @@ class Trainer(transformers.Trainer):
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         super()._save_optimizer_and_scheduler(output_dir)
         if self._run is not None:
-            (Path(output_dir) / DONE_FILE).write_text(json.dumps({"samples": self._run.samples_done}))
+            (Path(output_dir) / PROGRESS_FILE).write_text(json.dumps({"samples": self._run.samples_done}))
 
 
-class _Steps:
-    """A data loader that gives the batches of a whole step at a time."""
+class _MicroBatchLoader:
+    """Wraps a data loader to yield lists of micro-batches, one list per optimizer step."""
 
     def __init__(self, loader: Iterable[Any], batches: int):
         self._loader, self._batches = loader, batches
 
     def __iter__(self) -> Iterator[list[Any]]:
         remaining = iter(self._loader)
-        while len(step := list(islice(remaining, self._batches))) == self._batches:  # what is left over is no step
+        while len(step := list(islice(remaining, self._batches))) == self._batches:  # drops an incomplete step
             yield step
 
     def __getattr__(self, name: str) -> Any:
