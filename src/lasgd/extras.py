@@ -57,6 +57,6 @@ def incompatible_framework_error(framework: str, error: ImportError) -> Configur
     except metadata.PackageNotFoundError:
         installed = "it is not installed"
     return ConfigurationError(
-        f"lasgd.integrations.{framework} needs {framework}, for instance version {TESTED_VERSIONS[framework]}, and {installed} "
+        f"lasgd.integrations.{framework} needs {framework}, such as {TESTED_VERSIONS[framework]}, and {installed} "
         f"({error}). Install a compatible version: pip install 'lasgd[{framework}]'"
     )

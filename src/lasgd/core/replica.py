@@ -467,18 +467,19 @@ class Replica:
         """Changes the number of fragments between two cycles, preserving pending corrections."""
         with self.fences.side_stream():
             states = self._create_states(fragments)  # outside the lock, because pinning memory is slow
-        with self.fences.side_stream(), self._lock:
-            self.fences.before_reading()
-            old_states, is_recovering = self._states, self.is_recovering
-            for entry in old_states:
-                views = entry.views
-                if entry.state is ResidualState.EMPTY:
-                    views.residual[: views.parameter_end].zero_()
-                if not entry.is_pending:  # a new fragment takes all its buffers from r
-                    views.read_model(views.buffer_groups, self._saved_weights, into_residual=True)
-            self._set_states(states, fragments)
-            self._divergence.remap_fragments([entry.views.fragment for entry in old_states], self.fragments)
-            for entry in self._states:
-                entry.continue_from([old for old in old_states if old.views.fragment.overlaps(entry.views.fragment)])
-                entry.awaits_mean = is_recovering  # a recovery restarts, and lasts one full cycle
-            self.fences.after_residual_access()
+            with self._lock:
+                self.fences.before_reading()
+                old_states, is_recovering = self._states, self.is_recovering
+                for entry in old_states:
+                    views = entry.views
+                    if entry.state is ResidualState.EMPTY:
+                        views.residual[: views.parameter_end].zero_()
+                    if not entry.is_pending:  # a new fragment takes all its buffers from r
+                        views.read_model(views.buffer_groups, self._saved_weights, into_residual=True)
+                self._set_states(states, fragments)
+                self._divergence.remap_fragments([entry.views.fragment for entry in old_states], self.fragments)
+                for entry in self._states:
+                    fragment = entry.views.fragment
+                    entry.continue_from([old for old in old_states if old.views.fragment.overlaps(fragment)])
+                    entry.awaits_mean = is_recovering  # a recovery restarts, and lasts one full cycle
+                self.fences.after_residual_access()
