@@ -84,7 +84,7 @@ class HealthEvent(_Record):
 
     rank: int
     round: int
-    names: Literal["not_finite", "diverged"] = "not_finite"
+    found: Literal["not_finite", "diverged"] = "not_finite"
 
 
 class MemberEvent(_Record):
