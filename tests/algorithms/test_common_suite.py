@@ -147,10 +147,10 @@ def test_a_straggler_slows_nobody_who_never_waits(name):
     slow = run(name, steps=60, step_s=[1.0, 1.0, 1.0, 4.0], network=NetworkModel(4, 30.0))
     alone = run("independent", steps=60)
     for rank in range(3):
-        steps = slow.view(rank, "compute")
-        assert steps[:40] == alone.view(rank, "compute")[:40]
+        steps = slow.of(rank, "compute")
+        assert steps[:40] == alone.of(rank, "compute")[:40]
         assert slow.ranks[rank].counters.waited_s == 0
-        assert not slow.view(rank, "wait")
+        assert not slow.of(rank, "wait")
     assert slow.steps[3] < slow.steps[0] / 3
 
 
@@ -169,7 +169,7 @@ def test_workers_of_a_server_wait_for_its_answer_and_for_no_straggler(name):
     network = NetworkModel(4, math.inf, latency_s=0.25)
     slow = run(name, steps=40, step_s=[1.0, 1.0, 1.0, 4.0], network=network)
     assert slow.steps[1] == slow.steps[2] > 2.8 * slow.steps[3], "1.5 s a step instead of 4.5"
-    assert [round(e - b, 9) for b, e in slow.view(1, "wait")[:5]] == [0.5] * 5, "there and back"
+    assert [round(e - b, 9) for b, e in slow.of(1, "wait")[:5]] == [0.5] * 5, "there and back"
     assert slow.ranks[0].counters.waited_s == 0, "what a rank writes to itself is there at once"
 
 
@@ -182,9 +182,9 @@ def test_times_add_up_whoever_waits_for_whom(name):
         assert rank.counters.boundary_s <= rank.left_s
         assert sum(rank.counters.staleness.histogram.values()) == rank.counters.staleness.merges
     for rank in range(4):
-        waits = ended.view(rank, "wait")
+        waits = ended.of(rank, "wait")
         assert sum(e - b for b, e in waits) == pytest.approx(ended.ranks[rank].counters.waited_s)
-        busy = sorted(ended.view(rank, "compute") + ended.view(rank, "update") + waits)
+        busy = sorted(ended.of(rank, "compute") + ended.of(rank, "update") + waits)
         assert all(one[1] <= other[0] for one, other in pairwise(busy)), "one thing at a time"
 
 

@@ -119,10 +119,10 @@ def test_post_local_sgd_at_its_ends_is_one_of_the_two_bit_for_bit(share, other):
 def test_an_average_that_is_over_in_time_costs_nothing_and_one_that_is_not_what_is_missing(name):
     in_time = run(name, 40, 4, round_s=3.9)
     assert all(rank.counters.waited_s == 0 for rank in in_time.ranks)
-    assert in_time.view(0, "round")[:2] == [(4.0, 7.9), (8.0, 11.9)]
+    assert in_time.of(0, "round")[:2] == [(4.0, 7.9), (8.0, 11.9)]
     late = run(name, 40, 4, round_s=5.5)
-    assert late.view(0, "wait")[:2] == [(8.0, 9.5), (13.5, 15.0)]
-    assert not [end for _, end in late.view(0, "wait") if end > (late.cluster.ended_s or 0)]
+    assert late.of(0, "wait")[:2] == [(8.0, 9.5), (13.5, 15.0)]
+    assert not [end for _, end in late.of(0, "wait") if end > (late.cluster.ended_s or 0)]
 
 
 @pytest.mark.parametrize("name", ["cocod_sgd", "overlap_local_sgd"])

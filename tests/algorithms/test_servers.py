@@ -55,7 +55,7 @@ def test_the_server_takes_updates_in_the_order_of_arrival_each_of_what_its_worke
 
 def test_a_worker_that_starts_before_the_server_has_anything_is_served_when_it_has():
     ended = Run("parameter_server", [[1.0], [1.0]], steps=4, step_s=[5.0, 1.0], lr=LR)
-    assert ended.view(1, "wait")[0] == (1.0, 5.0)
+    assert ended.of(1, "wait")[0] == (1.0, 5.0)
 
 
 @pytest.mark.parametrize("steps", [1, 3])
@@ -78,9 +78,9 @@ def test_workers_that_push_at_once_share_the_servers_link(name):
     message_s = (8 + 64) / bytes_per_s  # one float64 and the head
     ended = Run(name, [[1.0]] * 4, steps=10, lr=LR, network=NetworkModel(4, bytes_per_s))
     # Three messages share the link to the server, and then three answers the link back.
-    assert ended.view(1, "wait")[0] == pytest.approx((1.0, 1.0 + 6 * message_s))
+    assert ended.of(1, "wait")[0] == pytest.approx((1.0, 1.0 + 6 * message_s))
     alone = Run(name, [[1.0]] * 2, steps=10, lr=LR, network=NetworkModel(2, bytes_per_s, latency_s=0.1))
-    assert alone.view(1, "wait")[0] == pytest.approx((1.0, 1.0 + 2 * (message_s + 0.1)))
+    assert alone.of(1, "wait")[0] == pytest.approx((1.0, 1.0 + 2 * (message_s + 0.1)))
 
 
 def test_what_the_server_is_sent_after_the_agreed_end_is_dropped_and_nobody_waits_for_it():

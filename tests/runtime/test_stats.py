@@ -108,8 +108,8 @@ def test_a_rank_that_stands_still_has_speed_zero_and_one_that_has_not_begun_has_
 def test_the_state_of_a_rank_has_a_name(said, state):
     row = header(said)[0].tolist()
     row[StatsColumn.LOSS] = math.nan
-    assert module._rank(0, row, row).state == state
-    assert module._rank(0, row, row).loss is None
+    assert module._rank_stats(0, row, row).state == state
+    assert module._rank_stats(0, row, row).loss is None
 
 
 def test_a_logged_loss_reaches_the_other_ranks():
