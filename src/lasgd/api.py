@@ -156,7 +156,7 @@ def attach(
         parts.all.extend(outputs.parts(model, averaging))
         if config.min_ranks > 1:
             averaging.min_ranks_guard = MinRanksGuard(
-                config.min_ranks, config.wait_for_ranks, lambda said: parts.metrics_logger.note(said)
+                config.min_ranks, config.wait_for_ranks, lambda said: parts.metrics_logger.warn(said)
             )
             parts.membership_callbacks.append(averaging.min_ranks_guard.set_members)
         seed_per_rank(group.rank, averaging)

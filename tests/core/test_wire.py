@@ -23,7 +23,7 @@ def randn(size: int, seed: int = 0, scale: float = 1.0, dtype=torch.float32) -> 
 
 def of_all(coded: list[QuantizedAllReduce], values: list[Tensor], weights: list[float], begin: int = 0) -> list[Tensor]:
     """One round, the bytes handed on in memory; what counted is left in `values`."""
-    sent = [c.outgoing(v, w, begin) for c, v, w in zip(coded, values, weights, strict=True)]
+    sent = [c.encode_chunks(v, w, begin) for c, v, w in zip(coded, values, weights, strict=True)]
     codes = [pieces.clone() for pieces, _ in sent]
     everything = torch.zeros_like(codes[0])
     for k, c in enumerate(coded):
@@ -162,7 +162,7 @@ def test_reducing_works_in_the_values_own_piece_and_leaves_them_as_they_were(nam
     ranks, size = 2, 5 * BLOCK + 3
     coded = parts(name, ranks, size, dtype)
     values = [randn(size, seed=k, dtype=dtype) for k in range(ranks)]
-    codes = [c.outgoing(v, 1.0, 0)[0].clone() for c, v in zip(coded, values, strict=True)]
+    codes = [c.encode_chunks(v, 1.0, 0)[0].clone() for c, v in zip(coded, values, strict=True)]
     said = [v.clone() for v in values]
     for k, c in enumerate(coded):
         c.reduce(values[k], torch.stack([pieces[k] for pieces in codes]), float(ranks))

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from lasgd.core.autotune import LATE, WireFormatTuner
+from lasgd.core.autotune import QUANTIZE_DELAY_STEPS, WireFormatTuner
 
 
 def formats(*delays):
     choice, found = WireFormatTuner(), []
     for delay in delays:
-        choice.take(delay)
+        choice.update(delay)
         found.append(choice.wire)
     return found
 
 
 def test_averages_that_are_early_anyway_stay_in_fp32():
-    assert formats(0.3, 2.0, LATE - 0.1) == ["fp32"] * 3
+    assert formats(0.3, 2.0, QUANTIZE_DELAY_STEPS - 0.1) == ["fp32"] * 3
 
 
 def test_late_averages_take_int8_and_keep_it_if_that_makes_them_younger():
-    assert formats(LATE, 1.5, 1.5, 2.0) == ["int8"] * 4
+    assert formats(QUANTIZE_DELAY_STEPS, 1.5, 1.5, 2.0) == ["int8"] * 4
 
 
 def test_int8_is_given_up_where_latency_makes_averages_late_and_not_tried_again():

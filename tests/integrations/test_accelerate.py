@@ -82,7 +82,7 @@ def test_ranks_share_out_the_data_even_if_the_script_sets_no_seed(accelerator):
         torch.manual_seed(rank)  # as good as none, for each rank is a process of its own
         loaders.append(both[-1].prepare(model, optimizer, DataLoader(numbers, 8, shuffle=True))[2])
     with ThreadPoolExecutor() as threads:
-        list(threads.map(lambda rank: both[rank].begun(loaders[rank]), range(2)))
+        list(threads.map(lambda rank: both[rank].ensure_attached(loaders[rank]), range(2)))
     for _ in range(2):
         seen = [torch.cat([x for (x,) in loader._loader]).tolist() for loader in loaders]
         assert sorted(seen[0] + seen[1]) == list(range(64))
@@ -152,7 +152,7 @@ def budget(accelerator, ranks, data, **options):
     one = accelerator(ranks=ranks, averaging={"group": ScriptedNetwork(1, deliver_at_once=True).group(0)})
     model = small_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-    one.begun(one.prepare(model, optimizer, DataLoader(data, 8, **options))[2])
+    one.ensure_attached(one.prepare(model, optimizer, DataLoader(data, 8, **options))[2])
     one.averaging.close()
     return one.averaging.run_state.budget
 
@@ -211,7 +211,7 @@ def test_a_rank_that_a_limit_stops_after_its_share_waits_for_the_last_average(ac
         return accelerator.averaging.progress, {name: tensor.clone() for name, tensor in model.state_dict().items()}
 
     with ThreadPoolExecutor() as threads:
-        list(threads.map(lambda each: each[0].begun(each[-1]), both))
+        list(threads.map(lambda each: each[0].ensure_attached(each[-1]), both))
         ended = threads.submit(train_with_limit, *both[0])
         wait_until(lambda: fast.averaging.counters.has_left or ended.done(), "the limit")
         for _ in range(3):

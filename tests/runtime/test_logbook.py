@@ -82,7 +82,7 @@ def test_what_is_no_number_is_refused_at_once(rank, value, said):
 
 def test_an_output_that_fails_is_noted_once_and_neither_training_nor_the_others_notice(rank):
     *_, averaging = rank
-    averaging.metrics_logger.note = (notes := []).append
+    averaging.metrics_logger.warn = (notes := []).append
     averaging.metrics_logger.add_sink(Kept(OSError("No space left on device")))
     averaging.metrics_logger.add_sink(kept := Kept())
     averaging.metrics_logger._write()

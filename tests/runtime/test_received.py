@@ -78,7 +78,7 @@ def test_a_changed_bit_is_noticed_in_a_run_and_nothing_else_is(wire, faulty):
     notes = {0: [], 1: [], 2: []}
 
     def loop(rank, model, averaging, optimizer):
-        averaging.metrics_logger.note = notes[rank].append
+        averaging.metrics_logger.warn = notes[rank].append
         until_finished(rank, model, averaging, optimizer)
 
     raise_any(run_attached(3, "lasgd", loop, Network(faulty), wire=wire, samples=300))

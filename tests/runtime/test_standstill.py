@@ -91,7 +91,7 @@ def test_a_rank_that_is_stuck_is_named_while_the_others_go_on(monkeypatch):
         return [note for note in notes[rank] if note.startswith("rank 1 has taken no local step for ")]
 
     def loop(rank, model, averaging, optimizer):
-        averaging.metrics_logger.note = notes[rank].append
+        averaging.metrics_logger.warn = notes[rank].append
         while not averaging.finished:
             train_step(model, optimizer, rank)
             if rank == 1 and averaging.counters.local_steps == 20:

@@ -94,7 +94,7 @@ def _latency_fraction(f0: int, t0: float, f1: int, t1: float) -> float:
     return min(1.0, max(0.0, a / (a + b))) if a + b > 0 else 0.0
 
 
-LATE = 5.0
+QUANTIZE_DELAY_STEPS = 5.0
 """Quantization is tried once averaging the model in fp32 takes this many local steps. Below that, lower staleness has
 no measurable benefit (docs/experiments.md), and encoding costs time."""
 
@@ -116,12 +116,12 @@ class WireFormatTuner:
         self._fp32_delay = 0.0  # the delay that triggered quantization
         self._rejected_delay = 0.0  # the fp32 delay at which quantization did not help; 0 if there is none
 
-    def take(self, delay: float) -> bool:
+    def update(self, delay: float) -> bool:
         """Records how many local steps it takes to average the model, and returns whether the wire format changed."""
         previous = self.wire
         if previous == "fp32":
             is_new = not self._rejected_delay or delay > 2 * self._rejected_delay
-            if delay >= LATE and is_new:
+            if delay >= QUANTIZE_DELAY_STEPS and is_new:
                 self.wire, self._fp32_delay = AUTO_WIRE, delay
         elif delay > MAX_DELAY_RATIO * self._fp32_delay:
             self.wire, self._rejected_delay = "fp32", self._fp32_delay

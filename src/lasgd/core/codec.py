@@ -131,9 +131,9 @@ def wire(name: str) -> Codec | None:
 class QuantizedAllReduce:
     """One rank's arithmetic in a quantized all-reduce with error feedback. The caller does the communication.
 
-        outgoing   returns the encoded chunks for an all-to-all, (n, bytes) uint8, row k for rank k
-        reduce     averages the received chunks and returns the encoded result for an all-gather
-        finish     decodes the gathered chunks and returns the mean
+        encode_chunks   returns the encoded chunks for an all-to-all, (n, bytes) uint8, row k for rank k
+        reduce          averages the received chunks and returns the encoded result for an all-gather
+        finish          decodes the gathered chunks and returns the mean
 
     Rank j contributes s_j with weight w_j, and W is the sum of the weights. c is the latest mean of these elements,
     initially their common initial values. Q quantizes:
@@ -168,7 +168,7 @@ class QuantizedAllReduce:
         self.position, self.members = position, members
         self._free_buffers()
 
-    def outgoing(self, values: Tensor, weight: float, begin: int) -> tuple[Tensor, Tensor]:
+    def encode_chunks(self, values: Tensor, weight: float, begin: int) -> tuple[Tensor, Tensor]:
         """Encodes `values`, which start at offset `begin`, and returns the chunks to send and a receive buffer.
 
         Overwrites `values` with the quantized differences. Both results are valid until the next call.

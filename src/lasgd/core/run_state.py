@@ -327,7 +327,7 @@ class RunState:
             actual = int(table[:, Column.FRAGMENTS].max())  # equal on all ranks that know it
             count = self._fragment_tuner.fragments(self.fragments, actual, round_s / step_s)
             self.fragments = count if self._tunes_fragments else self.fragments
-            if self._wire_tuner and self._fragment_tuner.steps and self._wire_tuner.take(self._fragment_tuner.steps):
+            if self._wire_tuner and self._fragment_tuner.steps and self._wire_tuner.update(self._fragment_tuner.steps):
                 self._wire = self._wire_tuner.wire
                 self._fragment_tuner = FragmentCountTuner(
                     self._fragment_tuner.min_fragments

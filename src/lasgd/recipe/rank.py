@@ -173,7 +173,7 @@ class _Run:
         if self.before.samples is not None and self.rank == self.everyone.members[0]:
             self.kept.forget_later()
         self.rank_recorder = RankRecorder(self.averaging, self.everyone, Layout(self.model))
-        self.averaging.metrics_logger.note = self.notes.add
+        self.averaging.metrics_logger.warn = self.notes.add
         if display:
             self.averaging.metrics_logger.add_sink(ProgressOutput(out, _title(settings), self.averaging))
             self.averaging.metrics_logger.add_sink(Shown(display, self.averaging.run_state, self.notes.lines))

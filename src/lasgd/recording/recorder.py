@@ -71,7 +71,7 @@ class Recording(Component):
         self._writing = threading.Lock()  # the logbook's thread and the training thread both change the folder
         if out is not None:
             self._add_outputs(out, f"{settings['algorithm']}: {settings['model']}")
-        averaging.metrics_logger.note = self._note
+        averaging.metrics_logger.warn = self._note
 
     def _add_outputs(self, out: Path, title: str) -> None:
         self._averaging.metrics_logger.add_sink(ProgressOutput(out, title, self._averaging))

@@ -168,7 +168,7 @@ def assemble(
     tell = functools.partial(stats, group.rank, replica, run_state, peer_stats, per_node=intra_node_sync is not None)
     metrics_logger = MetricsLogger(replica.counters, tell, samples=lambda: run_state.samples)
     for watch in (peer_stats.stall_detector, peer_stats.checksum_verifier):
-        watch.tell(group.rank, lambda text: metrics_logger.note(text))
+        watch.tell(group.rank, lambda text: metrics_logger.warn(text))
     return Components(
         lifecycle,
         steps,

@@ -287,6 +287,6 @@ class ThroughputEstimator:
         fragment_tuner, wire_tuner, fragments = FragmentCountTuner(MIN_FRAGMENTS), WireFormatTuner(), MIN_FRAGMENTS
         for _ in range(20 * RECENT_STEPS):
             fragments = fragment_tuner.fragments(fragments, fragments, self.round_steps(fragments, wire_tuner.wire))
-            if fragment_tuner.steps and wire_tuner.take(fragment_tuner.steps):
+            if fragment_tuner.steps and wire_tuner.update(fragment_tuner.steps):
                 fragment_tuner = FragmentCountTuner(MIN_FRAGMENTS)
         return min(fragments, max_fragments), wire_tuner.wire

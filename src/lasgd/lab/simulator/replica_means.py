@@ -68,7 +68,7 @@ class Averages:
     def _coded_mean(self, contributions: Sequence[Contribution], weight: float) -> Tensor | None:
         """Each rank's part of it in turn, the pieces handed on in memory."""
         parts = list(zip(self._coded, contributions, strict=True))
-        codes = [coded.outgoing(sent.values, sent.weight, sent.begin)[0] for coded, sent in parts]
+        codes = [coded.encode_chunks(sent.values, sent.weight, sent.begin)[0] for coded, sent in parts]
         if not weight:
             return None
         received = [torch.stack(rows) for rows in zip(*codes, strict=True)]  # copies: `reduce` writes over the codes

@@ -84,7 +84,7 @@ class QuantizedAverager(Averager):
         def to_host(codes: Tensor) -> Tensor:
             return codes if is_on_host else self._outgoing.view_like(codes, capacity).copy_(codes)
 
-        codes, received = self._all_reduce.outgoing(values, sent.weight, sent.begin)
+        codes, received = self._all_reduce.encode_chunks(values, sent.weight, sent.begin)
         host_received = received if is_on_host else self._incoming.view_like(received, capacity)
         _, arrived_s = self._group.wait_all_to_all(header, to_host(codes), host_received, timeout_s)
         weight = _total_weight(header)

@@ -76,7 +76,7 @@ class MetricsLogger(Component):
 
     def __init__(self, counters: RankCounters, stats: Callable[[], Stats], samples: Callable[[], int]):
         """Creates a logger without sinks. `samples` returns the number of samples processed by all ranks together."""
-        self.note: Callable[[str], None] = logging.getLogger("lasgd").warning
+        self.warn: Callable[[str], None] = logging.getLogger("lasgd").warning
         """The function that receives warnings, such as the first failure of each sink."""
         self._counters, self._stats, self._samples = counters, stats, samples
         self._sinks: list[MetricsSink] = []
@@ -184,7 +184,7 @@ class MetricsLogger(Component):
         except Exception as error:  # a tracker may raise anything
             if id(source) not in self._failed:
                 self._failed.add(id(source))
-                self.note(f"{error or type(error).__name__}; training continues")
+                self.warn(f"{error or type(error).__name__}; training continues")
 
 
 def _stream_context(stream: Any) -> contextlib.AbstractContextManager[Any]:
