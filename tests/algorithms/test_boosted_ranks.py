@@ -67,9 +67,9 @@ def test_a_rank_that_held_nan_has_the_same_mean_as_the_others():
 @pytest.mark.parametrize("health, known", [(Health.JOINING, 0), (Health.RETURNING, 6)])
 def test_a_rank_that_has_missed_rounds_works_out_the_same_boost_as_the_others(health, known):
     ranks = descend(ranks_with("auto"), 9)
-    newcomer = ranks.replicas[1]
-    newcomer._latest = descend(ranks_with("auto"), known).replicas[1]._latest
-    newcomer.rejoin(newcomer.cycle_position, health)
+    joiner = ranks.replicas[1]
+    joiner._latest = descend(ranks_with("auto"), known).replicas[1]._latest
+    joiner.rejoin(joiner.cycle_position, health)
     for rounds in (2, 8):
         common_mean(descend(ranks, rounds).replicas)
 
@@ -141,7 +141,7 @@ def test_sgd_has_momentum_of_its_own_only_while_the_members_are_too_few_for_a_bo
         ([SGD, {"betas": (0.9, 0.999)}], "auto", {}, 0),
     ],
 )
-def test_only_sgd_whose_momentum_is_shared_out_gets_a_boost_unasked(groups, fragments, given, boost):
+def test_only_sgd_whose_momentum_is_split_gets_a_boost_unasked(groups, fragments, given, boost):
     assert default_outer_settings(groups, 16, fragments, given)["boost"] == boost
 
 

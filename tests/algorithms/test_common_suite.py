@@ -1,4 +1,4 @@
-"""What every algorithm of the registry must do: its own text, in virtual time, on quadratics with a known optimum."""
+"""What every algorithm of the registry must do: its own coroutines, in virtual time, on quadratics with a known optimum."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_every_algorithm_ends_at_the_optimum_of_the_mean_with_equal_replicas(nam
 
 
 @pytest.mark.parametrize("wire", ["bf16", "int8"])
-def test_a_coarse_wire_format_ends_there_too_with_equal_replicas(wire):
+def test_a_quantized_wire_format_ends_there_too_with_equal_replicas(wire):
     ended = run("lasgd", wire=wire, round_s=1.7)
     assert all(torch.equal(ended.x(0), x) for x in ended.xs)
     torch.testing.assert_close(ended.x(0), OPTIMUM, rtol=0, atol=0.1)
@@ -90,7 +90,7 @@ def test_one_rank_is_torchs_sgd_with_momentum_bit_for_bit(name):
         optimizer.step()
         iterates.append(plain.detach().clone())
     assert torch.equal(alone.x(0), iterates[-1])
-    # Steps after the agreed end are discarded, so at 1 s a step and 0.1 s a round the last one or two are not in it.
+    # Steps after the end of the run are discarded, so at 1 s a step and 0.1 s a round the last one or two are not in it.
     assert any(torch.equal(ended.x(0), iterate) for iterate in iterates[17:22])
 
 
@@ -192,7 +192,7 @@ def test_times_add_up_whoever_waits_for_whom(name):
 
 
 @pytest.mark.parametrize("name", AGREEING)
-def test_staleness_is_counted_by_those_whose_averages_travel_meanwhile(name):
+def test_staleness_is_counted_by_those_whose_averages_are_sent_meanwhile(name):
     tallies = [rank.counters for rank in run(name, steps=60, network=NetworkModel(4, 10.0), round_s=2.5).ranks]
     stale = {"lasgd", "cocod_sgd", "osgp", "ad_psgd", "parameter_server"}
     assert (max(counters.staleness.max_steps for counters in tallies) > 0) == (name in stale)
@@ -208,7 +208,7 @@ def test_messages_are_counted_as_exchanges_and_in_bytes(name):
 
 
 @pytest.mark.parametrize("name", AGREEING)
-def test_no_gradient_is_computed_and_no_update_made_after_the_agreed_end(name):
+def test_no_gradient_is_computed_and_no_update_made_after_the_end_of_the_run(name):
     ended = run(name, steps=30, step_s=[1.0, 1.1, 0.9, 2.5], steps_per_round=4)
     for rank, work in zip(ended.ranks, ended.works, strict=True):
         assert work.updates == rank.counters.local_steps

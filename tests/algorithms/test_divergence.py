@@ -1,4 +1,4 @@
-"""A rank whose local steps run away, finite as yet, sits out before it takes the others along."""
+"""A rank whose local steps diverge, finite as yet, recovers before it takes the others along."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ BETA = 0.5
 
 
 def ranks_of(n: int = 4, fragments: int = 4, **options) -> Ranks:
-    """All at 0, with momentum of the mean."""
+    """All at 0, with outer momentum."""
     return Ranks(
         [Point(torch.zeros(8)) for _ in range(n)],
         fragments=fragments,
@@ -44,7 +44,7 @@ def started(**options) -> Ranks:
     return ranks
 
 
-def test_a_rank_that_runs_away_contributes_nothing_from_the_round_on_in_which_it_is_found():
+def test_a_rank_that_diverges_contributes_nothing_from_the_round_on_in_which_it_is_found():
     ranks = started()
     before = [ranks.z(rank) for rank in (0, 2, 3)]
     recovered = []
@@ -61,7 +61,7 @@ def test_a_rank_that_runs_away_contributes_nothing_from_the_round_on_in_which_it
     assert not ranks.replicas[1].is_recovering
 
 
-def test_it_is_judged_anew_after_that_and_the_others_go_on_together():
+def test_it_is_judged_again_after_that_and_the_others_continue_together():
     ranks = started()
     for _ in range(2):
         move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
@@ -101,7 +101,7 @@ def test_where_all_ranks_steps_grow_at_once_nobody_ends_and_nobody_loses_a_step(
     assert min(vector(model).min() for model in ranks.models) > 900 * MAX_DRIFT_GROWTH
 
 
-def test_a_rank_in_the_middle_of_its_cycle_goes_on_too_where_the_others_then_run_away():
+def test_a_rank_in_the_middle_of_its_cycle_continues_too_where_the_others_then_diverge():
     ranks = started()
     move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
     ranks.round()
@@ -136,8 +136,8 @@ def test_what_overflows_when_squared_is_found_at_once():
     assert ranks.replicas[2].health is Health.DIVERGED
 
 
-def test_the_last_exact_average_takes_all_ranks_that_are_finite():
-    """Of the agreed end there is no way back: had all ranks run away alike, no average would be left."""
+def test_the_final_average_takes_all_ranks_that_are_finite():
+    """Of the end of the run there is no way back: had all ranks diverged alike, no average would be left."""
     ranks = started(samples=100)
     while ranks.run_states[0].end is None:
         ranks.boundary()
@@ -159,7 +159,7 @@ def test_one_rank_alone_never_stops_and_one_of_two_takes_the_other_s(n):
     assert ranks.run_states[0].end is None
 
 
-def test_without_momentum_of_the_mean_there_is_no_mean_to_measure_by():
+def test_without_outer_momentum_there_is_no_mean_to_measure_by():
     ranks = Ranks([Point(torch.zeros(8)) for _ in range(4)], fragments=4)
     for _ in range(6):
         cycle(ranks, [1.0] * 4)
@@ -168,7 +168,7 @@ def test_without_momentum_of_the_mean_there_is_no_mean_to_measure_by():
     assert ranks.run_states[0].health_incidents == []
 
 
-def test_a_large_fragment_is_measured_piece_by_piece(monkeypatch):
+def test_a_large_fragment_is_measured_chunk_by_chunk(monkeypatch):
     monkeypatch.setattr("lasgd.core.latest_mean.CPU_CHUNK_SIZE", 3)
     ranks = started(fragments=2)
     move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
@@ -176,7 +176,7 @@ def test_a_large_fragment_is_measured_piece_by_piece(monkeypatch):
     assert ranks.replicas[1].health is Health.DIVERGED
 
 
-def test_one_that_sat_out_when_it_was_stored_sits_out_when_it_goes_on():
+def test_one_that_was_recovering_when_it_was_stored_recovers_when_it_continues():
     ranks = started()
     ranks.boundary()
     ranks.replicas[1].load_state(ranks.replicas[1].wait_state(1.0) | {"is_recovering": True})
@@ -199,7 +199,7 @@ def test_it_is_found_in_a_fragment_that_has_just_been_cut_out_of_others_too():
     assert ranks.replicas[1].health is Health.DIVERGED
 
 
-def test_a_rank_whose_steps_are_larger_from_now_on_sits_out_once():
+def test_a_rank_whose_steps_are_larger_from_now_on_recovers_once():
     ranks = started()
     for _ in range(8):
         cycle(ranks, [1.0, 30 * MAX_DRIFT_GROWTH, 1.0, 1.0])

@@ -26,7 +26,7 @@ def unequal(n: int, d: int = 5, seed: int = 0) -> list[list[float]]:
 
 
 def cut_off(name: str, start, after: int, **options) -> Run:
-    """A run of lr 0 that is cut off half a step after so many local steps, before the last exact average."""
+    """A run of lr 0 that is cut off half a step after so many local steps, before the final average."""
     targets = [[0.0] * len(start[0])] * len(start)
     return Run(name, targets, steps=10**6, lr=0.0, start=start, stop_at_s=after + 0.5, **options)
 
@@ -142,30 +142,30 @@ def test_an_even_rank_of_ad_psgd_does_not_wait_for_a_partner_that_computes():
 def test_a_passive_rank_serves_who_has_not_seen_the_end_yet_after_another_one_has_left():
     # Rank 0 sees the end first and leaves; rank 2 asks once more before it does.
     replica = Replica(torch.nn.Linear(1, 1), RankCounters(batch_size=1, rank=1))
-    text = ad_psgd.exchange(replica, RunState(4, samples=10), ad_psgd.Settings())
-    assert isinstance(next(text), Receive)
-    assert isinstance(text.send(Message(0, None, 1.0, ad_psgd.HandshakeTag.DONE)), Receive)
-    answer = text.send(Message(2, None, 1.0, ad_psgd.HandshakeTag.REQUEST))
+    coroutine = ad_psgd.exchange(replica, RunState(4, samples=10), ad_psgd.Settings())
+    assert isinstance(next(coroutine), Receive)
+    assert isinstance(coroutine.send(Message(0, None, 1.0, ad_psgd.HandshakeTag.DONE)), Receive)
+    answer = coroutine.send(Message(2, None, 1.0, ad_psgd.HandshakeTag.REQUEST))
     assert isinstance(answer, Send) and (answer.peer, answer.note) == (2, ad_psgd.HandshakeTag.ACCEPT)
-    sent = text.send(None)
+    sent = coroutine.send(None)
     assert isinstance(sent, Send) and sent.values is not None
-    assert text.send(None) == Receive(2)
-    assert isinstance(text.send(Message(2, torch.zeros(2), 1.0, 0)), Receive)
+    assert coroutine.send(None) == Receive(2)
+    assert isinstance(coroutine.send(Message(2, torch.zeros(2), 1.0, 0)), Receive)
     with pytest.raises(StopIteration):
-        text.send(Message(2, None, 1.0, ad_psgd.HandshakeTag.DONE))
+        coroutine.send(Message(2, None, 1.0, ad_psgd.HandshakeTag.DONE))
 
 
 def test_what_a_rank_of_sgp_gives_away_is_a_share_of_the_weight_that_it_has():
     replica = Replica(torch.nn.Linear(1, 1), RankCounters(batch_size=1, rank=0))
-    text = sgp.compute(replica, RunState(2, samples=10), sgp.Settings())
+    coroutine = sgp.compute(replica, RunState(2, samples=10), sgp.Settings())
     given = []
-    request = next(text)
+    request = next(coroutine)
     while len(given) < 3:
         answer = None
         if isinstance(request, Send):
             given.append(request.weight)
         elif isinstance(request, Receive):
             answer = Message(1, torch.zeros(2), 0.8, 0)
-        request = text.send(answer)
+        request = coroutine.send(answer)
     # It keeps as much as it gives, and is given 0.8: 1 -> 0.5 + 0.8 -> 0.65 + 0.8
     assert given == pytest.approx([0.5, 0.65, 0.725])

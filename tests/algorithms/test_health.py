@@ -1,4 +1,4 @@
-"""A rank with NaN or Inf contributes nothing, adopts every mean for one cycle, and goes on."""
+"""A rank with NaN or Inf contributes nothing, adopts every mean for one cycle, and continues."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ def test_a_rank_with_nan_or_inf_contributes_nothing_and_takes_the_others_mean(va
         ranks.boundary()
     assert recovered == [True]
     assert all(torch.isfinite(vector(m)).all() for m in ranks.models)
-    healthy = at < 6 // fragments  # where fragment 0 is sick, rank 1 has never contributed
+    healthy = at < 6 // fragments  # where fragment 0 is unhealthy, rank 1 has never contributed
     if healthy:
         assert all(vector(m).tolist() == [1.0] * 6 for m in ranks.models)  # the mean of 0 and 2
     assert [s.rank for s in ranks.run_states[0].health_incidents] == [1]
     assert ranks.run_states[0].health_incidents == ranks.run_states[2].health_incidents
 
 
-def test_a_sick_rank_shows_nothing_until_it_has_adopted_a_whole_cycle():
+def test_an_unhealthy_rank_applies_nothing_until_it_has_adopted_a_whole_cycle():
     ranks = three(3)
     spoil(ranks, 2)
     ranks.round()
@@ -51,9 +51,9 @@ def test_a_sick_rank_shows_nothing_until_it_has_adopted_a_whole_cycle():
     assert vector(ranks.models[2]).tolist() == [0.5] * 6
 
 
-def test_a_correction_that_was_still_to_be_shown_when_the_rank_fell_ill_is_not_shown_twice():
+def test_a_correction_that_was_still_to_be_applied_when_the_rank_became_unhealthy_is_not_applied_twice():
     ranks = three(3)
-    ranks.cycle()  # all three fragments have arrived on rank 1, none is shown
+    ranks.cycle()  # all three fragments have arrived on rank 1, none is applied
     spoil(ranks, 1)
     ranks.round()
     ranks.round()  # two of three are adopted
@@ -64,7 +64,7 @@ def test_a_correction_that_was_still_to_be_shown_when_the_rank_fell_ill_is_not_s
     assert vector(ranks.models[1]).tolist() == [1.0] * 6
 
 
-def test_the_sickness_is_reported_once_with_rank_and_round():
+def test_the_incident_is_reported_once_with_rank_and_round():
     ranks = three(2)
     ranks.round()
     ranks.boundary()
@@ -75,7 +75,7 @@ def test_the_sickness_is_reported_once_with_rank_and_round():
     assert ranks.run_states[1].health_incidents == [HealthIncident(rank=0, round=2)]
 
 
-def test_a_rank_that_falls_ill_twice_is_reported_twice():
+def test_a_rank_that_becomes_unhealthy_twice_is_reported_twice():
     ranks = three()
     for _ in range(2):
         spoil(ranks, 0)
@@ -94,7 +94,7 @@ def test_nan_on_all_ranks_is_the_end_on_all_in_the_same_round():
     assert ranks.pending == [None] * 3
 
 
-def test_nan_on_all_ranks_found_only_in_the_last_exact_average_is_divergence_too():
+def test_nan_on_all_ranks_found_only_in_the_final_average_is_divergence_too():
     ranks = Ranks([Point([1.0]), Point([2.0])], samples=1)
     ranks.step(0)
     ranks.begin_round()
@@ -107,7 +107,7 @@ def test_nan_on_all_ranks_found_only_in_the_last_exact_average_is_divergence_too
     assert ranks.pending == [None, None]
 
 
-def test_a_rank_that_falls_ill_at_the_very_end_takes_the_others_average():
+def test_a_rank_that_becomes_unhealthy_at_the_very_end_takes_the_others_average():
     ranks = Ranks([Point([1.0] * 4), Point([3.0] * 4), Point([5.0] * 4)], samples=1, fragments=2)
     ranks.step(0)
     ranks.begin_round()
@@ -121,7 +121,7 @@ def test_a_rank_that_falls_ill_at_the_very_end_takes_the_others_average():
 
 
 @pytest.mark.parametrize("to", [1, 2, 6])
-def test_a_cut_anew_while_a_rank_sits_out_makes_it_take_a_whole_new_cycle(to):
+def test_a_repartition_while_a_rank_recovers_makes_it_take_a_whole_new_cycle(to):
     ranks = three(3)
     ranks.round()
     spoil(ranks, 1, at=3)
@@ -135,7 +135,7 @@ def test_a_cut_anew_while_a_rank_sits_out_makes_it_take_a_whole_new_cycle(to):
     assert not ranks.replicas[1].is_recovering
 
 
-def test_a_cut_anew_before_the_recovered_rank_has_shown_anything_loses_nothing():
+def test_a_repartition_before_the_recovered_rank_has_applied_anything_loses_nothing():
     ranks = three(2)
     spoil(ranks, 1)
     ranks.cycle()  # adopted, but rank 1 is in the middle of a long step
@@ -151,7 +151,7 @@ def test_a_cut_anew_before_the_recovered_rank_has_shown_anything_loses_nothing()
     assert torch.allclose(vector(ranks.models[0]), vector(ranks.models[1]))
 
 
-def test_a_failed_round_leaves_the_sick_rank_waiting_for_the_fragment_it_missed():
+def test_a_failed_round_leaves_the_unhealthy_rank_waiting_for_the_fragment_it_missed():
     ranks = three(2)
     spoil(ranks, 1)
     ranks.round()
@@ -164,7 +164,7 @@ def test_a_failed_round_leaves_the_sick_rank_waiting_for_the_fragment_it_missed(
     assert torch.isfinite(vector(ranks.models[1])).all()
 
 
-def test_the_healthy_ranks_go_on_as_if_the_sick_one_were_not_there():
+def test_the_healthy_ranks_continue_as_if_the_unhealthy_one_were_not_there():
     ranks, without = three(), Ranks([Point([0.0] * 6), Point([2.0] * 6)])
     spoil(ranks, 1)
     ranks.round()

@@ -87,7 +87,7 @@ def test_a_snapshot_torn_by_an_update_changes_neither_the_sum_nor_the_steps():
     assert vector(ranks.models[1]).tolist() == [4.0, 4.0, 4.5, 4.5]
 
 
-def test_a_straggler_changes_others_staleness_but_not_their_steps_nor_the_pace_of_rounds():
+def test_a_straggler_changes_others_staleness_but_not_their_steps_nor_the_round_interval():
     def run(straggles: bool):
         ranks = Ranks(unequal(3))
         finish = None
@@ -214,7 +214,7 @@ def play(ranks: Ranks, schedule, check) -> None:
 
 @settings(max_examples=80, deadline=None)
 @given(moves)
-def test_no_schedule_of_steps_rounds_failures_and_recuts_creates_or_destroys_anything(schedule):
+def test_no_schedule_of_steps_rounds_failures_and_repartitions_creates_or_destroys_anything(schedule):
     # float64 and values that are multiples of a power of two: exact but for the mean's division by three
     ranks = Ranks(unequal(3, dtype=torch.float64), fragments=2, lr=0.5)
     ranks.moved = 0.0
@@ -228,7 +228,7 @@ def test_no_schedule_of_steps_rounds_failures_and_recuts_creates_or_destroys_any
 
 @settings(max_examples=40, deadline=None)
 @given(moves, st.sampled_from([torch.bfloat16, torch.float16]))
-def test_coarse_parameters_lose_nothing_because_the_rounding_rest_stays_in_the_residual(schedule, dtype):
+def test_low_precision_parameters_lose_nothing_because_the_rounding_rest_stays_in_the_residual(schedule, dtype):
     ranks = Ranks(unequal(3, dtype=dtype), fragments=2, lr=0.0)  # no local progress: that would round by itself
     ranks.moved = 0.0
     start = ranks.sum_of_z()
@@ -251,12 +251,12 @@ def test_the_end_is_identical_everywhere_and_the_mean_of_all_that_was_done():
     torch.testing.assert_close(vector(ranks.models[0]), total / 3, rtol=0, atol=1e-12)
 
 
-def test_local_steps_that_finish_after_the_agreed_end_are_discarded():
+def test_local_steps_that_finish_after_the_end_of_the_run_are_discarded():
     ranks = Ranks([Point([0.0]), Point([4.0])], samples=1, lr=1.0)
     finish = ranks.start_step(1, towards(100.0))
     ranks.step(0)
     ranks.round()  # the end is agreed
-    ranks.begin_round()  # the last exact average takes its snapshots
+    ranks.begin_round()  # the final average takes its snapshots
     finish()
     ranks.deliver()
     for replica in ranks.replicas:

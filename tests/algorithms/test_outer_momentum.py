@@ -1,4 +1,4 @@
-"""Momentum of the mean in `lasgd`: on quadratics in virtual time, and through a checkpoint."""
+"""Outer momentum in `lasgd`: on quadratics in virtual time, and through a checkpoint."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def replica_with(values: list[float], fragments: int = 1) -> Replica:
 
 
 def corrected(replica: Replica, means: list[float], fragments: int = 1) -> None:
-    """One cycle, whose means are given; all is shown."""
+    """One cycle, whose means are given; all is applied."""
     for _ in range(fragments):
         fragment = replica.next_fragment(fragments)
         sent = replica.snapshot(fragment)
@@ -111,7 +111,7 @@ def test_the_first_mean_has_no_momentum_and_the_second_has():
     assert x_of(replica) == [3.0 + 0.5 * 2.0, 2.0]
 
 
-def test_each_fragment_reckons_from_its_own_mean_and_new_cuts_keep_it():
+def test_each_fragment_reckons_from_its_own_mean_and_new_partitions_keep_it():
     replica = replica_with([0.0, 0.0], fragments=2)
     corrected(replica, [1.0, 2.0], fragments=2)
     corrected(replica, [2.0, 2.0], fragments=1)
@@ -157,12 +157,12 @@ def test_momentum_of_both_that_nobody_means_is_refused():
         registry.find("lasgd", {"outer_momentum": 0.8}).check_momentum(0.9)
     found.check_momentum(0.5)
     found.check_momentum(0.0)
-    registry.find("lasgd", {"outer_momentum": 0.98}).check_momentum(0.5)  # 0.99, shared out
+    registry.find("lasgd", {"outer_momentum": 0.98}).check_momentum(0.5)  # 0.99, split
     registry.find("lasgd").check_momentum(0.99)
     registry.find("diloco").check_momentum(0.9)
 
 
-def test_a_mean_that_is_shared_with_its_maker_gives_the_same_momentum_also_when_cut_anew():
+def test_a_mean_that_is_shared_with_its_maker_gives_the_same_momentum_also_when_repartitioned():
     draw = torch.Generator().manual_seed(0)
     alone, sharing = replica_with([0.0] * 6, fragments=2), replica_with([0.0] * 6, fragments=2)
     made = sharing.share_mean()

@@ -83,7 +83,7 @@ def test_workers_that_push_at_once_share_the_servers_link(name):
     assert alone.of(1, "wait")[0] == pytest.approx((1.0, 1.0 + 2 * (message_s + 0.1)))
 
 
-def test_what_the_server_is_sent_after_the_agreed_end_is_dropped_and_nobody_waits_for_it():
+def test_what_the_server_is_sent_after_the_end_of_the_run_is_dropped_and_nobody_waits_for_it():
     ended = Run("parameter_server", [[1.0]] * 3, steps=3, lr=LR, network=NetworkModel(3, math.inf, latency_s=50.0))
     assert ended.cluster.ended_s is not None and ended.cluster.ended_s < 50.0
     assert all(rank.counters.waited_s <= ended.cluster.ended_s for rank in ended.ranks)

@@ -1,4 +1,4 @@
-"""The boost of the mean: what it adds, that every processor gets the same bits, and that it does not run away."""
+"""The boost of the mean: what it adds, that every CPU gets the same bits, and that it does not diverge."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_a_steady_movement_is_boosted_with_its_singular_values_evened_out(rows, 
     assert (found - found.diagonal().diag()).abs().max() < 0.02  # movements are rounded to 13 bits
 
 
-def test_there_is_none_at_first_none_without_movement_and_none_for_a_mean_that_swings():
+def test_there_is_none_at_first_none_without_movement_and_none_for_a_mean_that_oscillates():
     moved = noise(32, 40)
     assert not boost_after(moved).any()
     assert not boost_after(moved, moved, torch.zeros_like(moved)).any()

@@ -119,7 +119,7 @@ def test_what_has_counted_sums_up_to_the_mean(name, ranks, size, seed, weights):
 
 @pytest.mark.parametrize("name", FORMATS)
 def test_rounding_errors_are_in_the_next_contributions_and_the_mean_over_rounds_is_exact(name):
-    """Ranks that take no local steps: each round the differences that are left are rounded anew, and shrink."""
+    """Ranks that take no local steps: each round the differences that are left are rounded again, and shrink."""
     ranks, size = 4, 3000
     starts = [randn(size, k, dtype=torch.float64) for k in range(ranks)]
     true, z, coded = sum(starts) / ranks, [start.clone() for start in starts], parts(name, ranks, size, torch.float64)
@@ -131,13 +131,13 @@ def test_rounding_errors_are_in_the_next_contributions_and_the_mean_over_rounds_
             own.add_(mean - what)  # the correction, of a replica that has taken no step
         torch.testing.assert_close(sum(z) / ranks, true, rtol=0, atol=1e-14)
         errors.append(max((own - true).abs().max().item() for own in z))
-    assert errors[0] > 1e-4  # the first mean is coarse
+    assert errors[0] > 1e-4  # the first mean is quantized
     assert errors[-1] < 1e-12
     assert all(after < before / 20 or after < 1e-12 for before, after in itertools.pairwise(errors))
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_fragments_of_different_sizes_take_turns_in_the_same_room(name):
+def test_fragments_of_different_sizes_take_turns_in_the_same_buffers(name):
     ranks, cuts = 3, (0, 700, 2500, 2600)
     coded, true = parts(name, ranks, cuts[-1]), [randn(cuts[-1], k) for k in range(ranks)]
     for _ in range(6):
@@ -148,7 +148,7 @@ def test_fragments_of_different_sizes_take_turns_in_the_same_room(name):
     assert all(torch.equal(c.latest, coded[0].latest) for c in coded)
 
 
-def test_a_rank_without_weight_says_nothing_and_hears_the_same():
+def test_a_rank_without_weight_contributes_nothing_and_gets_the_same_mean():
     coded = parts("int8", 3, 600)
     values = [torch.zeros(600), randn(600, 1), randn(600, 2)]
     means = of_all(coded, values, [0.0, 1.0, 1.0])
@@ -158,7 +158,7 @@ def test_a_rank_without_weight_says_nothing_and_hears_the_same():
 
 @pytest.mark.parametrize("name", FORMATS)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_reducing_works_in_the_values_own_piece_and_leaves_them_as_they_were(name, dtype):
+def test_reducing_works_in_the_values_own_chunk_and_leaves_them_as_they_were(name, dtype):
     ranks, size = 2, 5 * BLOCK + 3
     coded = parts(name, ranks, size, dtype)
     values = [randn(size, seed=k, dtype=dtype) for k in range(ranks)]

@@ -1,4 +1,4 @@
-"""When a drift counts as a runaway: by what the same rank's was, whatever steps and networks do meanwhile."""
+"""When a drift counts as divergence: by what the same rank's was, whatever steps and networks do meanwhile."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ def watched(drifts: list[float], steps: list[int] | None = None) -> list[bool]:
     return [watch.has_diverged(0, drift, step) for drift, step in zip(drifts, steps, strict=True)]
 
 
-def test_a_drift_that_grows_beyond_the_factor_is_a_runaway_and_one_below_it_is_not():
+def test_a_drift_that_grows_beyond_the_factor_is_divergence_and_one_below_it_is_not():
     assert watched([9.0, 1.0, 0.99 * MAX_DRIFT_GROWTH]) == [False] * 3
     assert watched([9.0, 1.0, 1.01 * MAX_DRIFT_GROWTH]) == [False, False, True]
 
 
-def test_with_nothing_before_it_nothing_is_a_runaway():
+def test_with_nothing_before_it_nothing_is_divergence():
     assert watched([1.0, 1e9]) == [False, False]
     assert watched([0.0, 0.0, 1.0, 1.0]) == [False] * 4, "a learning rate of 0 to begin with"
 
@@ -41,13 +41,13 @@ def test_what_was_refused_does_not_become_the_measure():
     assert watched([1.0, 1.0, 100.0, 100.0]) == [False, False, True, True]
 
 
-def test_a_small_drift_in_between_does_not_make_the_usual_one_a_runaway():
+def test_a_small_drift_in_between_does_not_make_the_usual_one_divergence():
     assert watched([1.0, 1.0, 0.0, 1.0, 0.0, 0.0, 1.0]) == [False] * 7
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.8, 0.95])
 @pytest.mark.parametrize("stalled", [20, 1000, 100_000])
-def test_a_network_that_stands_still_makes_no_runaway_then_nor_afterwards(momentum, stalled):
+def test_a_network_that_stalls_makes_no_divergence_then_nor_afterwards(momentum, stalled):
     watch, velocity, at = DivergenceDetector(), 0.0, 0
     for cycle in range(200):
         steps = stalled if cycle in (5, 50) else 10
@@ -57,7 +57,7 @@ def test_a_network_that_stands_still_makes_no_runaway_then_nor_afterwards(moment
 
 
 @pytest.mark.parametrize("others", [1, 10])
-def test_a_rank_that_becomes_slow_or_stops_taking_steps_has_not_run_away(others):
+def test_a_rank_that_becomes_slow_or_stops_taking_steps_has_not_diverged(others):
     watch, at = DivergenceDetector(), 0
     for cycle in range(100):
         at += 20 if cycle < 30 else (1 if cycle < 60 else 0)
@@ -65,18 +65,18 @@ def test_a_rank_that_becomes_slow_or_stops_taking_steps_has_not_run_away(others)
         assert not watch.has_diverged(0, own + others * 20, at), cycle
 
 
-def test_a_rank_that_stands_still_has_not_run_away_from_others_who_train_the_faster():
+def test_a_rank_that_stalls_has_not_diverged_from_others_who_train_the_faster():
     steps = [*range(1, 11), *[10] * 50, *range(11, 21)]
     assert watched([1.0] * 10 + [20.0] * 60, steps) == [False] * 70
     assert watched([1.0] * 10 + [20.0], list(range(1, 12))) == [False] * 10 + [True]
 
 
-def test_a_warm_up_from_nothing_is_no_runaway():
+def test_a_warm_up_from_nothing_is_no_divergence():
     assert watched([0.0, *(float(cycle) for cycle in range(1, 50))]) == [False] * 50
 
 
 @pytest.mark.parametrize("to", [1, 2, 5, 8])
-def test_fragments_cut_anew_are_measured_by_those_they_are_cut_from(to):
+def test_fragments_repartitioned_are_measured_by_those_they_are_cut_from(to):
     layout = Layout(Point([0.0] * 40))
     watch, before, after = DivergenceDetector(), layout.cut(4), layout.cut(to)
     for cycle in range(3):

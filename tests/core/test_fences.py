@@ -33,8 +33,8 @@ STRIDE = 1024
 SIZE = 5
 SCHEDULES = int(os.environ.get("LASGD_SCHEDULES", "60"))
 RARE = (162, 190, 288, 831)
-"""Schedules that show what goes wrong without those fences that matter most rarely. They are tried first."""
-MOST = 3000
+"""Schedules that reveal what goes wrong without those fences that matter most rarely. They are tried first."""
+MAX_SCHEDULES = 3000
 """Schedules that are tried after them."""
 
 NEEDED = {
@@ -68,11 +68,11 @@ NEEDED_ON_HOST = {
 
 
 class Model(nn.Module):
-    """With `is_coarse`, some parameters have less precision than the vector, whose residual keeps what they lose."""
+    """With `mixed_precision`, some parameters have less precision than the vector, whose residual keeps what they lose."""
 
-    def __init__(self, is_coarse: bool = False) -> None:
+    def __init__(self, mixed_precision: bool = False) -> None:
         super().__init__()
-        self.first = nn.Parameter(torch.zeros(2, dtype=torch.float64 if is_coarse else torch.float32))
+        self.first = nn.Parameter(torch.zeros(2, dtype=torch.float64 if mixed_precision else torch.float32))
         self.second = nn.Parameter(torch.zeros(SIZE - 2))
 
 
@@ -86,7 +86,7 @@ class Run:
         self.above = 0  # how far the latest mean lies above its snapshot
         self.cuts, self.communicator_is = (1, 2, 3), "between"
         self.haste = dict.fromkeys(("between", "reading", "correcting"), gpu.random.choice((0.0, 0.1, 0.5)))
-        if gpu.random.random() < 0.3:  # what has arrived is shown just when it is read, or when the next mean arrives
+        if gpu.random.random() < 0.3:  # what has arrived is applied just when it is read, or when the next mean arrives
             self.cuts, busy = (1,), gpu.random.choice(("reading", "correcting"))
             self.haste = {place: 0.5 * (place == busy) for place in self.haste}
         gpu.meanwhile = self.train
@@ -136,7 +136,7 @@ class Run:
         assert set(corrections.tolist()) <= ({0, self.above} if self.communicator_is == "correcting" else {0})
 
     def end(self) -> None:
-        """The last average replaces x."""
+        """The final average replaces x."""
         self.replica.freeze()
         means = []
         for _ in self.replica.fragments:
@@ -215,7 +215,7 @@ class WaitingRun:
             assert parameter.unique().tolist() == [self.expected]
 
 
-class Watched:
+class TracedFences:
     """Notes from where each fence is called, and leaves out the calls of one place."""
 
     left_out: tuple[str, str] | None = None
@@ -227,7 +227,7 @@ class Watched:
         return place != self.left_out
 
 
-def watched(kind: type[_CudaFences]) -> type[Watched]:
+def watched(kind: type[_CudaFences]) -> type[TracedFences]:
     """The fences `kind`, watched."""
 
     def carried_out(fence: str) -> Callable[[Any], None]:
@@ -253,13 +253,13 @@ def watched(kind: type[_CudaFences]) -> type[Watched]:
         "wait_side_stream",
     )
     made = {fence: carried_out(fence) for fence in fences}
-    return type(kind.__name__, (Watched, kind), made | {"side_stream": side_stream})
+    return type(kind.__name__, (TracedFences, kind), made | {"side_stream": side_stream})
 
 
 OnDevice, OnHost = watched(_CudaFences), watched(_OffloadFences)
 
 
-def run(seed: int, monkeypatch: pytest.MonkeyPatch, kind: type[Watched] = OnDevice) -> None:
+def run(seed: int, monkeypatch: pytest.MonkeyPatch, kind: type[TracedFences] = OnDevice) -> None:
     gpu = FakeGpu(seed)
     gpu.installed(monkeypatch)
     monkeypatch.setattr(replica_module, "create_fences", lambda device, averages_on_host: kind(device))
@@ -271,10 +271,10 @@ def run(seed: int, monkeypatch: pytest.MonkeyPatch, kind: type[Watched] = OnDevi
 
 
 def test_no_order_that_the_events_allow_changes_what_is_learnt(monkeypatch):
-    monkeypatch.setattr(Watched, "places", set())
+    monkeypatch.setattr(TracedFences, "places", set())
     for seed in range(SCHEDULES):
         run(seed, monkeypatch)
-    assert Watched.places == NEEDED, "test each fence below"
+    assert TracedFences.places == NEEDED, "test each fence below"
 
 
 def test_nor_does_any_if_the_averages_lie_in_the_hosts_memory(monkeypatch):
@@ -282,7 +282,7 @@ def test_nor_does_any_if_the_averages_lie_in_the_hosts_memory(monkeypatch):
         run(seed, monkeypatch, OnHost)
 
 
-class Alone:
+class LoopbackGroup:
     """A group of one rank, whose pieces of a mean come back to it."""
 
     rank, members, world_size, bytes_sent = 0, (0,), 1, 0
@@ -299,7 +299,7 @@ class Alone:
 
 
 @pytest.mark.parametrize("kind", [OnDevice, OnHost], ids=lambda kind: kind.__name__)
-def test_averages_in_a_wire_format_lose_no_step_wherever_they_are_coded(kind, monkeypatch):
+def test_averages_in_a_wire_format_lose_no_step_wherever_they_are_quantized(kind, monkeypatch):
     for seed in range(SCHEDULES // 2):
         gpu = FakeGpu(seed)
         gpu.installed(monkeypatch)
@@ -311,7 +311,7 @@ def test_averages_in_a_wire_format_lose_no_step_wherever_they_are_coded(kind, mo
         assert wire is not None
         with gpu:
             one = Run(gpu, keeps_mean=True)
-            averager = QuantizedAverager(wire, Alone(), one.replica, run_state)
+            averager = QuantizedAverager(wire, LoopbackGroup(), one.replica, run_state)
             for _ in range(6):
                 fragment = one.replica.next_fragment(2)
                 sent = one.replica.snapshot(fragment)
@@ -333,9 +333,9 @@ def test_averages_in_a_wire_format_lose_no_step_wherever_they_are_coded(kind, mo
     ids=lambda value: " ".join(value) if isinstance(value, tuple) else value.__name__,
 )
 def test_without_any_one_of_the_fences_something_is_learnt_wrongly(kind, place, monkeypatch):
-    monkeypatch.setattr(Watched, "left_out", place)
+    monkeypatch.setattr(TracedFences, "left_out", place)
     with pytest.raises(AssertionError):
-        for seed in (*RARE, *range(MOST)):
+        for seed in (*RARE, *range(MAX_SCHEDULES)):
             run(seed, monkeypatch, kind)
 
 

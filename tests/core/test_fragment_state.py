@@ -33,7 +33,7 @@ def test_a_move_is_in_the_table_or_raises_and_changes_nothing(holds, event):
         assert one.state is holds
 
 
-def test_a_correction_is_as_old_as_the_first_that_has_not_been_shown():
+def test_a_correction_is_as_old_as_the_first_that_has_not_been_applied():
     one = record()
     for step in (3, 7):
         one.sent_step = step
@@ -54,13 +54,13 @@ def test_a_correction_is_as_old_as_the_first_that_has_not_been_shown():
         ((ResidualState.REPLACEMENT, ResidualState.CORRECTION), ResidualState.REPLACEMENT),
     ],
 )
-def test_a_fragment_of_a_new_cut_holds_what_it_was_cut_from(before, after):
+def test_a_fragment_of_a_new_partition_holds_what_it_was_cut_from(before, after):
     one = record()
     one.continue_from([record(holds) for holds in before])
     assert one.state is after
 
 
-def test_a_fragment_of_a_new_cut_is_as_old_as_the_oldest_correction_within():
+def test_a_fragment_of_a_new_partition_is_as_old_as_the_oldest_correction_within():
     old = [record(ResidualState.CORRECTION), record(ResidualState.CORRECTION), record(ResidualState.EMPTY)]
     for one, step in zip(old, (8, 5, 1), strict=True):
         one.pending_since_step = step

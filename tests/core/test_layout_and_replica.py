@@ -21,7 +21,7 @@ from scripted_driver import Point, Ranks, towards, vector
 
 
 def averaged(models: list[nn.Module], fragments: int = 1) -> Ranks:
-    """One cycle of rounds, shown."""
+    """One cycle of rounds, applied."""
     ranks = Ranks(models, fragments=fragments)
     ranks.cycle()
     ranks.boundary()
@@ -247,8 +247,8 @@ def test_staleness_counts_local_steps_from_the_snapshot_to_the_merge():
     assert (ranks.tallies[0].staleness.merges, ranks.tallies[0].staleness.max_steps) == (2, 4)
 
 
-def test_staleness_does_not_grow_where_each_round_begins_before_the_last_mean_is_shown():
-    # 1. m arrives within a local step;  2. the next snapshot is taken at once;  3. the boundary shows m;  and again
+def test_staleness_does_not_grow_where_each_round_begins_before_the_last_mean_is_applied():
+    # 1. m arrives within a local step;  2. the next snapshot is taken at once;  3. the boundary applies m;  and again
     ranks = Ranks([Point([0.0]), Point([2.0])])
     ranks.begin_round()
     for _ in range(20):
@@ -260,7 +260,7 @@ def test_staleness_does_not_grow_where_each_round_begins_before_the_last_mean_is
     assert (staleness.merges, staleness.mean_steps, staleness.max_steps) == (20, 2.0, 2)
 
 
-def test_a_cut_anew_counts_no_staleness_for_what_has_been_shown_already():
+def test_a_repartition_counts_no_staleness_for_what_has_been_applied_already():
     ranks = Ranks([Point([0.0] * 8), Point([2.0] * 8)], fragments=4)
     for _ in range(8):
         ranks.round()
@@ -273,10 +273,10 @@ def test_a_cut_anew_counts_no_staleness_for_what_has_been_shown_already():
     assert (ranks.tallies[0].staleness.merges, ranks.tallies[0].staleness.max_steps) == (9, 1)
 
 
-def test_a_cut_anew_joins_what_is_shown_and_what_is_not_without_showing_anything_twice():
+def test_a_repartition_joins_what_is_applied_and_what_is_not_without_applying_anything_twice():
     ranks = Ranks([Point([0.0] * 4), Point([8.0] * 4)], fragments=2)
     ranks.round()
-    ranks.boundary()  # the first half is shown, its residual is spent
+    ranks.boundary()  # the first half is applied, its residual is spent
     ranks.round()  # the second half is not
     for run_state in ranks.run_states:
         run_state.fragments = 1
@@ -288,12 +288,12 @@ def test_a_cut_anew_joins_what_is_shown_and_what_is_not_without_showing_anything
     assert [vector(m).tolist() for m in ranks.models] == [[4.0] * 4] * 2
 
 
-def test_a_cut_anew_sends_the_buffers_own_values_where_no_mean_is_to_be_shown():
+def test_a_repartition_sends_the_buffers_own_values_where_no_mean_is_to_be_applied():
     models = [nn.BatchNorm1d(2) for _ in range(2)]
     ranks = Ranks(models, fragments=2)  # parameters, then buffers
     ranks.cycle()
     ranks.boundary()
-    ranks.round()  # the parameters' mean is still to be shown
+    ranks.round()  # the parameters' mean is still to be applied
     for model in models:
         model.running_mean.fill_(5.0)  # a local forward pass
     ranks.begin_round()
@@ -304,7 +304,7 @@ def test_a_cut_anew_sends_the_buffers_own_values_where_no_mean_is_to_be_shown():
     assert ranks.sent[0].tolist() == [1.0, 1.0, 0.0, 0.0, 5.0, 5.0, 1.0, 1.0]
 
 
-def test_a_merge_finds_the_lock_taken_and_shows_at_the_next_boundary_instead():
+def test_a_merge_finds_the_lock_taken_and_applies_at_the_next_boundary_instead():
     # 1. a correction has arrived;  2. the communicator holds the lock;  3. the boundary comes and does not wait.
     ranks = Ranks([Point([0.0]), Point([2.0])])
     ranks.round()
@@ -320,7 +320,7 @@ def test_a_merge_finds_the_lock_taken_and_shows_at_the_next_boundary_instead():
 
 def test_the_residual_survives_saving_and_loading():
     ranks = Ranks([Point([0.0] * 4), Point([2.0] * 4)], fragments=2)
-    ranks.round()  # a correction that is not shown yet
+    ranks.round()  # a correction that is not applied yet
     saved = ranks.replicas[0].wait_state(1.0)
     assert saved["residual"].tolist() == [1.0, 1.0, 0.0, 0.0]
     again = Ranks([Point(vector(m)) for m in ranks.models], fragments=2)
@@ -337,7 +337,7 @@ def test_the_residual_survives_saving_and_loading():
 @pytest.mark.parametrize("fragments", [1, 4])
 def test_no_round_allocates_after_the_first_cycle(fragments):
     torch.manual_seed(0)
-    # Torch casts a coarser parameter in a temporary of that tensor's size; where all have one dtype there is none.
+    # Torch casts a lower-precision parameter in a temporary of that tensor's size; where all have one dtype there is none.
     models = [nn.Sequential(nn.Linear(64, 64), nn.BatchNorm1d(64), nn.Conv2d(16, 32, 3)) for _ in range(2)]
     ranks = Ranks(models, fragments=fragments)
     replica = ranks.replicas[0]
@@ -483,7 +483,7 @@ class Mixed(nn.Module):
         self.register_buffer("seen", torch.tensor([5.0]))
 
 
-def test_gradients_travel_whole_with_zeros_for_missing_ones_and_the_buffers_behind():
+def test_gradients_are_sent_whole_with_zeros_for_missing_ones_and_the_buffers_behind():
     model = Mixed()
     model.fine.grad, model.coarse.grad = torch.tensor([0.5, -0.5]), torch.tensor([2.0], dtype=torch.bfloat16)
     replica = Replica(model, RankCounters(1))
@@ -517,7 +517,7 @@ def test_a_failed_round_leaves_the_gradients_as_they_are():
     assert model.fine.grad.tolist() == [0.5, -0.5] and model.unused.grad is None
 
 
-def test_an_adopted_average_is_shown_bit_for_bit_and_the_next_snapshot_is_of_the_replica_again():
+def test_an_adopted_average_is_applied_bit_for_bit_and_the_next_snapshot_is_of_the_replica_again():
     model = Point([0.1, 0.2, 0.3])
     replica = Replica(model, RankCounters(1))
     fragment = replica.next_fragment(1)

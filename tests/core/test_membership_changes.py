@@ -33,7 +33,7 @@ def round_of(run_states: list[RunState], members: tuple[int, ...], samples: tupl
         run_state.agree(Mean(None, total.clone()))
 
 
-def test_what_the_dead_had_counted_stays_counted():
+def test_what_lost_ranks_had_counted_stays_counted():
     run_states = [RunState(3, samples=100) for _ in range(3)]
     agree(run_states, [counters(10), counters(20), counters(30)])
     set_members(run_states[:2], (0, 1))
@@ -53,7 +53,7 @@ def test_one_that_comes_back_is_counted_once():
     assert [run_state.samples for run_state in run_states] == [45, 45]
 
 
-def test_a_newcomer_draws_the_same_conclusions_as_the_others():
+def test_a_joining_rank_draws_the_same_conclusions_as_the_others():
     def new() -> RunState:
         return RunState(2, samples=1000, fragments="auto", min_fragments=4, wire="auto", checkpoints=10, evaluations=5)
 
@@ -72,7 +72,7 @@ def test_a_newcomer_draws_the_same_conclusions_as_the_others():
     assert {run_state.end for run_state in everybody} == {EndReason.SAMPLES}
 
 
-def test_averages_travel_in_fp32_while_a_newcomer_sits_out():
+def test_averages_are_sent_in_fp32_while_a_joining_rank_recovers():
     run_states = [RunState(2, samples=1000, wire="int8") for _ in range(2)]
     set_members(run_states, (0, 1), has_joining_ranks=True)
     assert run_states[0].wire == "fp32"
@@ -82,7 +82,7 @@ def test_averages_travel_in_fp32_while_a_newcomer_sits_out():
     assert run_states[0].wire == "int8"
 
 
-def test_ranks_keep_their_numbers_in_what_is_told_of_them():
+def test_ranks_keep_their_numbers_in_health_incidents():
     run_states = [RunState(2, samples=1000) for _ in range(2)]
     set_members(run_states, (3, 8))
     round_of(run_states, (3, 8), (1, 1), sick={8: Health.JOINING})

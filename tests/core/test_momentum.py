@@ -78,7 +78,7 @@ def outer_momentum(settings: Settings) -> float:
         ({"algorithm": "diloco"}, 0.9, 0.9),
     ],
 )
-def test_settings_share_momentum_out_for_lasgd_alone_and_only_where_it_is_cut(given_, ranks, mean):
+def test_settings_split_momentum_for_lasgd_alone_and_only_where_it_is_cut(given_, ranks, mean):
     settings = Settings.model_validate(given_)
     assert settings.local_momentum == pytest.approx(ranks)
     assert outer_momentum(settings) == pytest.approx(mean)

@@ -28,11 +28,13 @@ def counters(samples=0, step_s=0.0, **flags) -> RankCounters:
     return RankCounters(1, local_steps=samples, samples=samples, recent_s=[step_s], **flags)
 
 
-def agree(run_states: list[RunState], tallies: list[RankCounters], weights=None, sick=(), round_s=0.0, parts=1) -> None:
+def agree(
+    run_states: list[RunState], tallies: list[RankCounters], weights=None, unhealthy=(), round_s=0.0, parts=1
+) -> None:
     """One round: the headers' sum reaches every rank."""
     weights = weights or [1.0] * len(run_states)
     headers = [
-        run_state.header(rank, tallies[rank], weights[rank], rank in sick, round_s, parts).clone()
+        run_state.header(rank, tallies[rank], weights[rank], rank in unhealthy, round_s, parts).clone()
         for rank, run_state in enumerate(run_states)
     ]
     total = torch.stack(headers).sum(0)
@@ -58,7 +60,7 @@ def test_a_first_step_that_has_compiled_the_model_does_not_put_off_the_next_roun
     assert ranks[0].due_s == 0.1
 
 
-def test_rounds_far_apart_come_sooner_where_a_mark_or_the_end_is_near():
+def test_rounds_far_apart_come_sooner_where_a_milestone_or_the_end_is_near():
     ranks = run_states(2, samples=1000, steps_per_round=1e6, evaluations=4)
     agree(ranks, [counters(100, step_s=0.1), counters(50, step_s=0.2)])  # 15 samples a second, the next mark at 250
     assert ranks[0].due_s == pytest.approx(100 / 15)
@@ -67,7 +69,7 @@ def test_rounds_far_apart_come_sooner_where_a_mark_or_the_end_is_near():
 
 
 @pytest.mark.parametrize("step_s, due_s", [(0.1, MAX_ROUND_INTERVAL_S), (100.0, 100.0)])
-def test_ranks_hear_of_each_other_after_a_while_whatever_the_pace(step_s, due_s):
+def test_ranks_run_a_round_after_a_while_whatever_the_round_interval(step_s, due_s):
     ranks = run_states(2, samples=10**9, steps_per_round=1e6)
     agree(ranks, [counters(10, step_s=step_s)] * 2)
     assert ranks[0].due_s == due_s
@@ -88,7 +90,7 @@ def test_ranks_that_do_not_know_their_step_time_yet_do_not_count():
 
 
 @given(st.lists(st.lists(st.integers(0, 40), min_size=3, max_size=3), min_size=1, max_size=20), st.integers(0, 4))
-def test_all_ranks_see_every_mark_and_the_end_in_the_same_round(rounds, marks):
+def test_all_ranks_see_every_milestone_and_the_end_in_the_same_round(rounds, marks):
     ranks = run_states(3, samples=100, evaluations=marks, checkpoints=marks)
     tallies = [counters(), counters(), counters()]
     for steps in rounds:
@@ -101,7 +103,7 @@ def test_all_ranks_see_every_mark_and_the_end_in_the_same_round(rounds, marks):
         assert ranks[0].progress == min(1.0, total / 100)
 
 
-def test_marks_divide_the_budget_and_the_last_is_the_end_itself():
+def test_milestones_divide_the_budget_and_the_last_is_the_end_itself():
     (run_state,) = run_states(1, samples=100, evaluations=4, checkpoints=2)
     seen = []
     for samples in (0, 24, 25, 49, 50, 75, 99, 100):
@@ -110,7 +112,7 @@ def test_marks_divide_the_budget_and_the_last_is_the_end_itself():
     assert seen == [(0, 0), (0, 0), (1, 0), (1, 0), (2, 1), (3, 1), (3, 1), (3, 1)]
 
 
-def test_without_marks_none_is_ever_reached():
+def test_without_milestones_none_is_ever_reached():
     (run_state,) = run_states(1, samples=10)
     agree([run_state], [counters(10)])
     assert (run_state.evaluation, run_state.checkpoint, run_state.end) == (0, 0, EndReason.SAMPLES)
@@ -144,7 +146,7 @@ def test_the_checkpoint_of_an_early_end_does_not_swallow_the_next_regular_one_af
     assert again.checkpoint == stopped_at + 1
 
 
-def test_the_run_goes_on_while_one_rank_has_not_left():
+def test_the_run_continues_while_one_rank_has_not_left():
     ranks = run_states(2)
     agree(ranks, [counters(1, has_left=True), counters(1)])
     assert ranks[0].end is None
@@ -161,7 +163,7 @@ def test_the_end_once_agreed_stays():
 
 def test_no_weight_at_all_is_divergence():
     ranks = run_states(2)
-    agree(ranks, [counters(), counters()], weights=[0.0, 0.0], sick=(0, 1))
+    agree(ranks, [counters(), counters()], weights=[0.0, 0.0], unhealthy=(0, 1))
     assert ranks[1].end is EndReason.DIVERGED
     assert ranks[1].health_incidents == [HealthIncident(0, 1), HealthIncident(1, 1)]
 
@@ -182,7 +184,7 @@ def test_a_failed_round_changes_nothing():
     assert {k: v for k, v in vars(run_state).items() if k != "_header"} == before
 
 
-def test_resume_goes_on_from_the_agreement_of_the_checkpoint():
+def test_resume_resumes_from_the_agreement_of_the_checkpoint():
     (run_state,) = run_states(1, samples=100, checkpoints=10)
     run_state.resume(round_=7, samples=40, checkpoint=4, evaluation=2)
     assert (run_state.round, run_state.progress, run_state.checkpoint, run_state.durable_checkpoint) == (7, 0.4, 4, 4)
@@ -219,7 +221,7 @@ def test_staleness_before_the_first_merge_is_zero():
 # fragments="auto"
 
 
-class Codec:
+class SimulatedLink:
     """Rounds over a network where one of F fragments takes latency + bandwidth/F local steps, as ranks run it: what is
     asked for takes effect when a cycle is complete, and a round tells how long the one before it took."""
 
@@ -247,14 +249,14 @@ class Codec:
 
 @pytest.mark.parametrize("delay, fragments", [(0.2, 1), (1.0, 1), (2.5, 3), (4.2, 5), (9.7, 10), (17, 17), (35, 20)])
 def test_on_pure_bandwidth_the_fragments_are_the_delay_in_steps_rounded_up(delay, fragments):
-    wire = Codec(bandwidth=delay)
+    wire = SimulatedLink(bandwidth=delay)
     assert wire.run(60) == fragments
     assert wire.changes() <= 1
 
 
 @pytest.mark.parametrize("latency", [0.5, 1.6, 3.3, 8.5])
 def test_on_pure_latency_the_vector_is_whole_again_once_cutting_has_won_nothing(latency):
-    wire = Codec(latency=latency)
+    wire = SimulatedLink(latency=latency)
     assert wire.run(200) == 1
     assert wire.changes() <= 2
 
@@ -267,7 +269,7 @@ def age(fragments: int, latency: float, bandwidth: float) -> float:
 
 @pytest.mark.parametrize("latency, bandwidth", [(1, 9), (3, 3), (0.2, 6), (0.5, 4), (2, 15), (6, 1)])
 def test_of_both_the_number_is_the_one_with_the_freshest_averages(latency, bandwidth):
-    wire = Codec(latency, bandwidth)
+    wire = SimulatedLink(latency, bandwidth)
     best = min(range(1, MAX_FRAGMENTS + 1), key=lambda f: age(f, latency, bandwidth))
     assert abs(wire.run(200) - best) <= 1
     assert age(wire.asked[-1], latency, bandwidth) <= 1.1 * age(best, latency, bandwidth)
@@ -277,7 +279,7 @@ def test_of_both_the_number_is_the_one_with_the_freshest_averages(latency, bandw
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("latency, bandwidth, least, most", [(0, 10, 6, 16), (0.5, 4, 3, 7), (4, 0, 1, 2)])
 def test_noise_does_not_make_it_flap(latency, bandwidth, least, most, seed):
-    wire = Codec(latency, bandwidth, noise=0.2, seed=seed)
+    wire = SimulatedLink(latency, bandwidth, noise=0.2, seed=seed)
     wire.run(600)
     assert wire.changes() <= 4
     late = wire.asked[100:]
@@ -285,8 +287,8 @@ def test_noise_does_not_make_it_flap(latency, bandwidth, least, most, seed):
 
 
 @pytest.mark.parametrize("before, after, fragments", [((8, 0), (0, 8), 8), ((0, 8), (8, 0), 1), ((4, 0), (1, 19), 7)])
-def test_a_network_that_becomes_another_one_is_learnt_anew(before, after, fragments):
-    wire = Codec(*before)
+def test_a_network_that_becomes_another_one_is_learnt_again(before, after, fragments):
+    wire = SimulatedLink(*before)
     wire.run(100)
     wire.latency, wire.bandwidth = 3 * after[0], 3 * after[1]  # and three times slower, or nothing tells it
     wire.run(200)
@@ -295,7 +297,7 @@ def test_a_network_that_becomes_another_one_is_learnt_anew(before, after, fragme
 
 
 def test_one_slow_round_changes_nothing():
-    wire = Codec(bandwidth=5.0)
+    wire = SimulatedLink(bandwidth=5.0)
     wire.run(50)
     wire.bandwidth = 500.0
     wire.run(1)
@@ -306,7 +308,7 @@ def test_one_slow_round_changes_nothing():
 
 @pytest.mark.parametrize("before, after, fragments", [(4, 16, 16), (16, 4, 4), (5, 7, 7), (12, 0.5, 1), (0.5, 12, 12)])
 def test_a_link_that_changes_its_speed_mid_run_is_followed(before, after, fragments):
-    wire = Codec(bandwidth=before)
+    wire = SimulatedLink(bandwidth=before)
     wire.run(100)
     wire.bandwidth = after
     assert abs(wire.run(300) - fragments) <= 1
@@ -314,7 +316,7 @@ def test_a_link_that_changes_its_speed_mid_run_is_followed(before, after, fragme
 
 
 def test_rows_too_long_for_the_fragments_asked_for_end_in_a_stable_number():
-    wire = Codec(bandwidth=10.0, most_parts=3)
+    wire = SimulatedLink(bandwidth=10.0, most_parts=3)
     wire.run(200)
     assert wire.asked[-1] <= MAX_FRAGMENTS
     assert wire.changes() <= 2
@@ -337,7 +339,7 @@ def test_a_given_number_of_fragments_is_never_changed():
 
 @pytest.mark.parametrize("latency, bandwidth, fragments", [(0, 0, 4), (0.1, 0.1, 4), (8, 0, 4), (0, 3, 4), (0, 8, 8)])
 def test_it_begins_with_the_least_number_and_does_not_go_below(latency, bandwidth, fragments):
-    wire = Codec(latency, bandwidth, least=4)
+    wire = SimulatedLink(latency, bandwidth, least=4)
     assert abs(wire.run(200) - fragments) <= (fragments > 4)
     assert wire.asked[0] == min(wire.asked) == 4
     assert max(wire.asked) <= 8, "twice as many are enough to tell latency from bandwidth"
@@ -426,7 +428,7 @@ def test_ranks_that_agree_on_nothing_end_by_their_own_clock():
     assert run_state.end is EndReason.SAMPLES
 
 
-def test_a_resumed_run_goes_on_counting_its_seconds():
+def test_a_resumed_run_continues_counting_its_seconds():
     counters = RankCounters(batch_size=1)
     counters.resume(local_steps=3, samples=3, checkpoint=1, elapsed_s=7.0)
     counters.start_clock(100.0)

@@ -72,7 +72,7 @@ def test_a_rank_trains_on_its_part_of_the_data_and_evaluates_with_all(accelerato
     assert not second.is_main_process
 
 
-def test_ranks_share_out_the_data_even_if_the_script_sets_no_seed(accelerator):
+def test_ranks_shard_the_data_even_if_the_script_sets_no_seed(accelerator):
     network, both, loaders = ScriptedNetwork(2, deliver_at_once=True), [], []
     numbers = TensorDataset(torch.arange(64))
     for rank in range(2):
@@ -127,7 +127,7 @@ def test_a_schedule_advances_with_the_steps_or_with_the_epochs_as_the_script_has
 
 @pytest.mark.parametrize("algorithm", ["lasgd", "local_sgd"])
 @pytest.mark.parametrize("is_early", [False, True])
-def test_loops_after_the_agreed_end_have_a_batch_that_does_not_change_the_model(accelerator, algorithm, is_early):
+def test_loops_after_the_end_of_the_run_have_a_batch_that_does_not_change_the_model(accelerator, algorithm, is_early):
     one = accelerator(averaging={"algorithm": algorithm})
     model, optimizer, loader = prepared(one)
     for _ in range(3):
@@ -174,7 +174,7 @@ def test_an_iterable_dataset_with_a_length_counts_with_the_samples_of_all_ranks(
     assert budget(accelerator, 3, Numbers(), drop_last=drops) == 3 * samples
 
 
-def test_a_saved_state_goes_on_with_the_epochs_that_are_left(accelerator, tmp_path):
+def test_a_saved_state_continues_with_the_epochs_that_are_left(accelerator, tmp_path):
     one = accelerator()
     model, optimizer, loader = prepared(one)
     steps = len(list(train(one, model, optimizer, loader)))
@@ -192,7 +192,7 @@ def test_a_saved_state_goes_on_with_the_epochs_that_are_left(accelerator, tmp_pa
 
 @pytest.mark.filterwarnings("ignore:.*its loop has ended")
 @pytest.mark.parametrize("ending", ["wait_for_everyone", "end_training"])
-def test_a_rank_that_a_limit_stops_after_its_share_waits_for_the_last_average(accelerator, ending):
+def test_a_rank_that_a_limit_stops_after_its_share_waits_for_the_final_average(accelerator, ending):
     network, both = ScriptedNetwork(2, deliver_at_once=True), []
     for rank in range(2):
         one = accelerator(ranks=2, rank=rank, averaging={"group": network.group(rank)})

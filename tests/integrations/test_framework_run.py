@@ -75,7 +75,7 @@ def train(model, optimizer, run, epochs):
     return steps
 
 
-def test_a_training_goes_on_from_a_checkpoint_with_the_samples_and_epochs_that_are_left():
+def test_a_training_resumes_from_a_checkpoint_with_the_samples_and_epochs_that_are_left():
     model = small_model()
     optimizer, run = run_of(model, samples_before=40, epochs_before=2)
     assert run.progress == 0.5
@@ -95,7 +95,7 @@ def test_a_rank_that_comes_too_late_for_an_epoch_has_one_batch_in_it():
     run.averaging.close()
 
 
-def test_a_batch_that_was_fetched_ahead_does_not_change_the_last_average():
+def test_a_batch_that_was_fetched_ahead_does_not_change_the_final_average():
     model = small_model()
     optimizer, run = run_of(model)
     train(model, optimizer, run, range(4))
@@ -107,7 +107,7 @@ def test_a_batch_that_was_fetched_ahead_does_not_change_the_last_average():
     assert all(torch.equal(tensor, last[name]) for name, tensor in model.state_dict().items())
 
 
-def test_a_rank_has_its_own_values_again_after_the_mean_was_shown():
+def test_a_rank_has_its_own_values_again_after_the_mean_was_evaluated():
     model = small_model()
     optimizer, run = run_of(model)
     for x, y in run.epoch(0, [batch(0)]):
@@ -122,7 +122,7 @@ def test_a_rank_has_its_own_values_again_after_the_mean_was_shown():
     run.averaging.close()
 
 
-def test_a_frozen_parameter_is_not_copied_where_the_mean_is_shown():
+def test_a_frozen_parameter_is_not_copied_when_the_mean_is_evaluated():
     model = torch.nn.Sequential(torch.nn.Linear(4, 1000), torch.nn.Linear(1000, 2))
     model[0].requires_grad_(False)
     _, run = run_of(model)

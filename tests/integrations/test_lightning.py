@@ -70,7 +70,7 @@ def fit(tmp_path, monkeypatch):
     return fit
 
 
-def test_a_checkpoint_holds_the_last_average_and_more_epochs_go_on_from_it(fit, tmp_path):
+def test_a_checkpoint_holds_the_final_average_and_more_epochs_resume_from_it(fit, tmp_path):
     trainer = fit(max_epochs=2)
     trainer.save_checkpoint(tmp_path / "end.ckpt")
     end = torch.load(tmp_path / "end.ckpt", weights_only=False)["state_dict"]
@@ -84,7 +84,7 @@ def test_a_checkpoint_holds_the_last_average_and_more_epochs_go_on_from_it(fit, 
     assert 8 <= longer.global_step - trainer.global_step < 16
 
 
-def test_the_last_average_is_saved_by_a_rank_that_learns_of_the_end_between_two_epochs(fit, tmp_path):
+def test_the_final_average_is_saved_by_a_rank_that_learns_of_the_end_between_two_epochs(fit, tmp_path):
     from lightning.pytorch.callbacks import LambdaCallback
 
     def end(trainer, module):
@@ -154,7 +154,7 @@ def test_after_the_training_all_ranks_name_the_best_model_that_rank_0_has_writte
     assert [callback.best_model_path for callback in saved] == ["step=0.ckpt"] * 2
 
 
-def test_a_rank_that_waits_in_vain_says_so(both):
+def test_a_rank_that_times_out_raises(both):
     both[0]._timeout = timedelta(seconds=0.01)
     with pytest.raises(PeerError, match=r"rank 0 of 2: timed out waiting .* on all ranks"):
         both[0].barrier()

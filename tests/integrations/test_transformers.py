@@ -30,7 +30,7 @@ def trainer(tmp_path, monkeypatch):
     return trainer
 
 
-def test_a_training_goes_on_from_the_newest_checkpoint_with_the_epochs_that_are_left(trainer, tmp_path):
+def test_a_training_resumes_from_the_newest_checkpoint_with_the_epochs_that_are_left(trainer, tmp_path):
     first = trainer(num_train_epochs=2, save_strategy="epoch", eval_strategy="epoch")
     first.train()
     evaluated = [line["epoch"] for line in first.state.log_history if "eval_loss" in line]

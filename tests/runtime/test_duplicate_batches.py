@@ -16,7 +16,7 @@ from lasgd.config import attach_arguments
 from lasgd.transport.scripted import ScriptedNetwork
 
 
-def said_when_beginning_with(seeds: list[int], by_hand: bool, named: bool = False) -> list[str]:
+def warnings_for(seeds: list[int], by_hand: bool, named: bool = False) -> list[str]:
     """Trains a rank for each seed, which says what its batches are; returns the warnings of all of them."""
     n = len(seeds)
     network = ScriptedNetwork(n, deliver_at_once=True)
@@ -45,14 +45,14 @@ def said_when_beginning_with(seeds: list[int], by_hand: bool, named: bool = Fals
 @pytest.mark.parametrize("by_hand", [False, True], ids=["batches", "a loop by hand"])
 @pytest.mark.parametrize("named", [False, True], ids=["x", "input=x"])
 def test_every_rank_names_those_that_begin_with_the_same_batch(by_hand, named):
-    said = said_when_beginning_with([7, 1, 7], by_hand, named)
+    said = warnings_for([7, 1, 7], by_hand, named)
     assert len(said) == 3
     assert all(text.startswith("ranks 0, 2 have begun with the same batch") for text in said)
 
 
 @pytest.mark.parametrize("by_hand", [False, True], ids=["batches", "a loop by hand"])
-def test_ranks_with_data_of_their_own_hear_nothing(by_hand):
-    assert said_when_beginning_with([7, 1, 3], by_hand) == []
+def test_ranks_with_data_of_their_own_get_no_warning(by_hand):
+    assert warnings_for([7, 1, 3], by_hand) == []
 
 
 def test_an_evaluation_before_the_first_step_is_not_taken_for_the_first_batch():

@@ -43,7 +43,7 @@ def stepped(weight, optimizer, steps=4):
         ),
     ],
 )
-def test_an_optimizer_steps_as_one_that_was_made_with_a_ranks_numbers(kind, users, ranks_own):
+def test_an_optimizer_steps_as_one_that_was_made_with_a_ranks_hyperparameters(kind, users, ranks_own):
     weight, optimizer = made(kind, **users)
     before = copy.deepcopy({name: optimizer.param_groups[0][name] for name in users})
     HyperparameterOverride([optimizer], ranks=RANKS, outer_momentum=0.8)
@@ -52,7 +52,7 @@ def test_an_optimizer_steps_as_one_that_was_made_with_a_ranks_numbers(kind, user
     assert {name: optimizer.param_groups[0][name] for name in users} == before
 
 
-def test_schedulers_change_the_users_numbers_and_steps_follow():
+def test_schedulers_change_the_users_hyperparameters_and_steps_follow():
     weight, optimizer = made(torch.optim.AdamW, lr=0.8, weight_decay=0.0)
     HyperparameterOverride([optimizer], ranks=RANKS, outer_momentum=0.5)  # 2 * 0.5: the learning rate stays
     schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
@@ -67,7 +67,7 @@ def test_schedulers_change_the_users_numbers_and_steps_follow():
     assert lengths[2] < 0.5 * lengths[0]
 
 
-def test_users_get_their_numbers_back_after_a_step_that_failed():
+def test_users_get_their_hyperparameters_back_after_a_step_that_failed():
     weight, optimizer = made(torch.optim.SGD, lr=0.1, momentum=0.9)
     HyperparameterOverride([optimizer], ranks=RANKS, outer_momentum=0.8)
 

@@ -92,7 +92,7 @@ def test_a_step_that_a_gradscaler_skips_counts_no_samples(fused):
         averaging.stop()
 
 
-def test_a_turn_of_two_fused_optimizers_that_are_both_skipped_is_one_skipped_turn():
+def test_an_iteration_of_two_fused_optimizers_that_are_both_skipped_is_one_skipped_iteration():
     model = small_model()
     optimizers = [torch.optim.SGD(model[i].parameters(), lr=0.1, fused=True) for i in (0, 2)]
     scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
@@ -110,7 +110,7 @@ def test_a_turn_of_two_fused_optimizers_that_are_both_skipped_is_one_skipped_tur
         averaging.stop()
 
 
-class Moody(torch.optim.SGD):
+class FailingOptimizer(torch.optim.SGD):
     """Raises in the middle of its second step."""
 
     calls = 0
@@ -133,7 +133,7 @@ def test_a_step_that_raises_and_is_retried_is_one_local_step():
                 optimizer.step()
             optimizer.zero_grad()
 
-    assert both(train, lambda p: Moody(p, lr=0.1)).counters.local_steps == 6
+    assert both(train, lambda p: FailingOptimizer(p, lr=0.1)).counters.local_steps == 6
 
 
 def test_two_optimizers_share_a_boundary_so_that_a_graph_may_live_between_their_steps():
@@ -211,7 +211,7 @@ def test_clipping_a_scheduler_and_bf16_autocast_work_as_ever():
 
 
 @pytest.mark.filterwarnings("ignore")  # torch's own, of its compiler
-def test_a_compiled_model_sees_merges_and_is_not_compiled_anew():
+def test_a_compiled_model_sees_merges_and_is_not_compiled_again():
     network = ScriptedNetwork(2, deliver_at_once=True)
     torch._dynamo.reset()
     models = [small_model(seed) for seed in (0, 1)]
@@ -354,7 +354,7 @@ def test_an_optimizer_given_twice_is_refused():
 
 
 @pytest.mark.parametrize("name", ["SGD", "Adam", "Adagrad", "RMSprop", "Adamax", "NAdam", "RAdam", "Rprop", "ASGD"])
-def test_a_rank_that_has_recovered_from_nan_starts_its_optimizer_afresh_and_goes_on(name):
+def test_a_rank_that_has_recovered_from_nan_starts_its_optimizer_afresh_and_continues(name):
     network = ScriptedNetwork(2, deliver_at_once=True)
 
     def rank(r):
@@ -373,7 +373,7 @@ def test_a_rank_that_has_recovered_from_nan_starts_its_optimizer_afresh_and_goes
             step, recoveries = 0, []
             averaging.on_recovery(nn.Parameter(torch.ones(1)).zero_)  # as of a moving average: needs autograd off
             averaging.on_recovery(lambda: recoveries.append(True))
-            while not (recoveries or averaging.finished):  # rank 0 goes on until rank 1 stops the run
+            while not (recoveries or averaging.finished):  # rank 0 continues until rank 1 stops the run
                 train_step(model, optimizer, 100 * r + step)
                 step += 1
                 if r == 1 and step == 2:

@@ -9,19 +9,19 @@ import pytest
 
 from helpers import LIMIT_S, raise_any, run_attached, train_step
 from lasgd.core.header import HEADER_COLUMNS, Column
-from lasgd.runtime.monitoring import stall_detector as standstill
+from lasgd.runtime.monitoring import stall_detector
 from lasgd.runtime.monitoring.stall_detector import MIN_STALL_S, StallDetector
 
 RANKS = range(3)
 
 
-class GatheredReports:
+class SimulatedRounds:
     """Three ranks in virtual time, of which each round tells `rank` how many steps they have taken."""
 
     def __init__(self, rank: int = 0, step_s: float = 0.1) -> None:
         self.notes: list[str] = []
-        self.found = StallDetector()
-        self.found.tell(rank, self.notes.append)
+        self.detector = StallDetector()
+        self.detector.tell(rank, self.notes.append)
         self.table = np.zeros((3, HEADER_COLUMNS))
         self.table[:, Column.STEP_S] = step_s
         self.now_s = 0.0
@@ -31,59 +31,59 @@ class GatheredReports:
             self.now_s += 1.0
             self.table = self.table.copy()
             self.table[list(moving), Column.LOCAL_STEPS] += 10
-            self.found.update(RANKS, self.table, self.now_s)
+            self.detector.update(RANKS, self.table, self.now_s)
 
 
-def test_a_rank_without_steps_is_named_with_the_time_and_again_when_it_goes_on():
-    told = GatheredReports()
-    told.rounds(10)
-    told.rounds(MIN_STALL_S, moving=(0, 1))
-    assert (told.notes, told.found.stalled) == ([], {})
-    told.rounds(20, moving=(0, 1))
-    assert told.found.stalled == {2: 50.0}
-    assert len(told.notes) == 1
-    assert told.notes[0].startswith("rank 2 has taken no local step for 31 s, since ")
-    told.rounds(1)
-    assert told.found.stalled == {}
-    assert told.notes[1:] == ["rank 2 takes local steps again, after 51 s"]
+def test_a_rank_without_steps_is_named_with_the_time_and_again_when_it_continues():
+    run = SimulatedRounds()
+    run.rounds(10)
+    run.rounds(MIN_STALL_S, moving=(0, 1))
+    assert (run.notes, run.detector.stalled) == ([], {})
+    run.rounds(20, moving=(0, 1))
+    assert run.detector.stalled == {2: 50.0}
+    assert len(run.notes) == 1
+    assert run.notes[0].startswith("rank 2 has taken no local step for 31 s, since ")
+    run.rounds(1)
+    assert run.detector.stalled == {}
+    assert run.notes[1:] == ["rank 2 takes local steps again, after 51 s"]
 
 
-def test_slow_steps_and_pauses_as_long_as_earlier_ones_are_nothing_to_tell():
-    told = GatheredReports(step_s=10.0)
-    told.rounds(10)
-    told.rounds(190, moving=(0, 1))  # a step of usually 10 s
-    told.rounds(1)
-    assert told.notes == []
-    told = GatheredReports()
-    told.rounds(10)
-    told.rounds(60, moving=(1, 2))  # rank 0 evaluates
-    told.rounds(10)
-    assert len(told.notes) == 2
-    told.rounds(100, moving=(1, 2))
-    told.rounds(1)
-    assert len(told.notes) == 2
+def test_slow_steps_and_pauses_as_long_as_earlier_ones_are_not_reported():
+    run = SimulatedRounds(step_s=10.0)
+    run.rounds(10)
+    run.rounds(190, moving=(0, 1))  # a step of usually 10 s
+    run.rounds(1)
+    assert run.notes == []
+    run = SimulatedRounds()
+    run.rounds(10)
+    run.rounds(60, moving=(1, 2))  # rank 0 evaluates
+    run.rounds(10)
+    assert len(run.notes) == 2
+    run.rounds(100, moving=(1, 2))
+    run.rounds(1)
+    assert len(run.notes) == 2
 
 
-def test_a_rank_that_has_left_does_not_stand_still():
-    told = GatheredReports()
-    told.rounds(10)
-    told.table[2, Column.LEFT] = 1
-    told.rounds(1000, moving=(0, 1))
-    assert told.notes == []
+def test_a_rank_that_has_left_does_not_stall():
+    run = SimulatedRounds()
+    run.rounds(10)
+    run.table[2, Column.LEFT] = 1
+    run.rounds(1000, moving=(0, 1))
+    assert run.notes == []
 
 
 @pytest.mark.parametrize("rank, notes", [(0, 1), (1, 0), (2, 1)])
-def test_the_first_rank_tells_and_the_one_concerned_says_where_it_stands(rank, notes):
-    told = GatheredReports(rank)
-    told.rounds(10)
-    told.rounds(40, moving=(0, 1))
-    assert len(told.notes) == notes
-    assert [f"It is stalled at {__file__}, line " in note for note in told.notes] == [rank == 2] * notes
+def test_the_leader_reports_and_the_one_concerned_names_its_line(rank, notes):
+    run = SimulatedRounds(rank)
+    run.rounds(10)
+    run.rounds(40, moving=(0, 1))
+    assert len(run.notes) == notes
+    assert [f"It is stalled at {__file__}, line " in note for note in run.notes] == [rank == 2] * notes
 
 
-def test_a_rank_that_is_stuck_is_named_while_the_others_go_on(monkeypatch):
-    monkeypatch.setattr(standstill, "MIN_STALL_S", 0.2)
-    monkeypatch.setattr(standstill, "STEP_TIME_FACTOR", 0.0)
+def test_a_rank_that_is_stuck_is_named_while_the_others_continue(monkeypatch):
+    monkeypatch.setattr(stall_detector, "MIN_STALL_S", 0.2)
+    monkeypatch.setattr(stall_detector, "STEP_TIME_FACTOR", 0.0)
     notes: dict[int, list[str]] = {0: [], 1: []}
     seen = []
 

@@ -95,7 +95,7 @@ def test_when_members_change_speeds_are_those_since_then():
     assert [module._speed(*rows, Column.LOCAL_STEPS) for rows in zip(earlier, latest, strict=True)] == [10.0] * 3
 
 
-def test_a_rank_that_stands_still_has_speed_zero_and_one_that_has_not_begun_has_none():
+def test_a_rank_that_stalls_has_speed_zero_and_one_that_has_not_begun_has_none():
     told = header({Column.LOCAL_STEPS: 7, Column.ELAPSED_S: 3.0}, {})
     assert module._speed(told[0].tolist(), told[0].tolist(), Column.LOCAL_STEPS) == 0.0
     assert module._speed(told[1].tolist(), told[1].tolist(), Column.LOCAL_STEPS) is None
