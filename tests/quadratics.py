@@ -23,7 +23,8 @@ from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
-from lasgd.lab.simulator.rank_state import ScheduledCall, SimulatedRank
+from lasgd.lab.simulator.rank_state import SimulatedRank
+from lasgd.lab.simulator.virtual_clock import ScheduledCall
 from scripted_driver import Point
 
 Rate = float | Callable[[float], float]
@@ -140,7 +141,7 @@ class Run:
             means=means,
         )
         if stop_at_s is not None:
-            self.cluster.clock.at(stop_at_s, ScheduledCall(lambda moment: self.cluster.stop()))
+            self.cluster.clock.at(stop_at_s, ScheduledCall(self.cluster.stop))
         self.cluster.run()
 
     def x(self, rank: int) -> Tensor:

@@ -10,8 +10,7 @@ from torch.optim import Optimizer
 from lasgd.core.counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import EndReason
-from lasgd.lab.emulation.fault_injection import missed_faults_error
-from lasgd.lab.simulator.elastic import happened
+from lasgd.lab.emulation.fault_injection import match_fault_records, missed_faults_error
 from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster
 from lasgd.recipe.local_step import lr_factor
 from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
@@ -78,6 +77,6 @@ def train_simulated(simulation: SimulationConfig, loops: Sequence[TrainingLoop],
     cluster.run()
     if run_states[0].end is EndReason.DIVERGED:
         return None
-    if (error := missed_faults_error(happened(simulation.faults, cluster))) is not None:
+    if (error := missed_faults_error(match_fault_records(simulation.faults, cluster.fault_records))) is not None:
         raise RuntimeError(error)
     return loops[cluster.present[0].counters.rank].model

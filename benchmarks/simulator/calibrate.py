@@ -37,12 +37,12 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+
 from lasgd.algorithms import registry
 from lasgd.core.header import Column
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.cluster.spec import parse_condition
 from lasgd.lab.simulator.bandwidth_sharing import FlowSimulator
-from lasgd.lab.simulator.conditions import from_condition
 from lasgd.lab.simulator.simulation import SimulationConfig, simulate
 from lasgd.lab.simulator.timing_replica import VectorSize
 from lasgd.run_folder.records import RunRecord, read_metrics, read_run
@@ -213,7 +213,8 @@ def command_options(algorithm: str, condition: str, samples: int, seed: int) -> 
 
 def predict_stats(algorithm: str, condition: str, samples: int, seed: int, elements: int) -> RunStats:
     """Simulates a run without gradients and returns its statistics."""
-    compute, network = from_condition(parse_condition(condition), RANKS, seed)
+    spec = parse_condition(condition)
+    compute, network = spec.compute_model(RANKS, seed), spec.network_model(RANKS)
     simulation = SimulationConfig(
         registry.find(algorithm),
         ranks=RANKS,
@@ -312,7 +313,7 @@ def calibrate_network(report: Report, repeats: int) -> None:
     for link in LINKS:
         condition = parse_condition(f"link={link}+step=100ms")
         assert condition.bandwidth_bytes_per_s is not None
-        _, network = from_condition(condition, RANKS, 0)
+        network = condition.network_model(RANKS)
         timings = {}
         if skip_reason is None:
             for pause_s in (0.0, PAUSE_S):
@@ -357,7 +358,7 @@ def calibrate_messages(report: Report, repeats: int) -> None:
     for link in LINKS:
         condition = parse_condition(f"link={link}+step=100ms")
         assert condition.bandwidth_bytes_per_s is not None
-        _, network = from_condition(condition, world_size, 0)
+        network = condition.network_model(world_size)
         alone_s = network.message_s(1, 0, n_bytes)
         cases = {name: [fraction * alone_s for fraction in fractions] for name, fractions in SEND_OFFSETS.items()}
         timings = None
@@ -383,7 +384,7 @@ def simulate_messages(network: NetworkModel, begins_s: Sequence[float], n_bytes:
     flows, took_s = FlowSimulator(network), {}
     for sender, begin_s in enumerate(begins_s, start=1):
         flows.start(begin_s, sender, 0, n_bytes)
-    while (turn := flows.next_turn()) is not None:
+    while (turn := flows.next_event()) is not None:
         for at_s, flow in flows.advance(turn[0]):
             took_s[flow] = at_s - begins_s[flow]
     return took_s

@@ -66,8 +66,7 @@ CELLS = {
 def measure(cell: Cell, ranks: int, steps: int, seed: int) -> dict[str, Any]:
     """Simulates one size in this process and returns its time and peak memory. Short runs are repeated."""
     from lasgd.algorithms import registry
-    from lasgd.lab.simulator.compute_text import parse_compute
-    from lasgd.lab.simulator.network_text import parse_network
+    from lasgd.lab.cluster.spec import parse_compute, parse_network
     from lasgd.lab.simulator.simulation import SimulationConfig, simulate
     from lasgd.lab.simulator.timing_replica import VectorSize
 

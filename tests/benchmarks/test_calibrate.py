@@ -31,7 +31,8 @@ def test_messages_that_share_a_link_are_predicted_from_when_each_begins():
 
     assert simulate_messages(NetworkModel(3, 100.0), [0.0, 0.5], 100) == pytest.approx({0: 1.5, 1: 1.5})
     assert (
-        simulate_messages(NetworkModel(3, 100.0, first_window_bytes=1.0, full_window_s=10.0), [0.0, 0.5], 100)[0] < 1.2
+        simulate_messages(NetworkModel(3, 100.0, initial_window_bytes=1.0, full_window_s=10.0), [0.0, 0.5], 100)[0]
+        < 1.2
     )
 
 

@@ -106,7 +106,7 @@ def test_a_planned_death_ends_a_run_that_cannot_lose_ranks_and_is_distinguished_
 def test_a_run_whose_faults_did_not_all_happen_fails_and_names_them(fakes):
     has_trained(fakes.out, rounds=7)
     fakes.behave(other="end")
-    with pytest.raises(LasgdError, match=r"not everything has happened: kill=1@round8 \(the run ended before"):
+    with pytest.raises(LasgdError, match=r"some faults were not injected: kill=1@round8 \(the run ended before"):
         fakes.launch(2, faults="kill=1@round8")
     run = read_run(fakes.out)
     assert run.status == "failed"

@@ -47,8 +47,7 @@ def print_advice(settings: SimulationSettings, explicit: frozenset[str], run: Pa
 
 def _profile_from_settings(settings: SimulationSettings) -> ClusterProfile:
     workload = recipe_setup.load_workload(settings)
-    step_time = recipe_setup.default_step_time(settings, workload)
-    compute, network = recipe_setup.build_cluster_models(settings, step_time.seconds)
+    compute, network = recipe_setup.build_cluster_models(settings, workload.default_step_s)
     origin = "as given" if workload.data is None else f"{settings.model} on {Path(settings.data).name}"
     notes = [
         f"{counted(settings.world_size, 'rank')}, batch size {settings.batch_size} per rank",
@@ -56,7 +55,9 @@ def _profile_from_settings(settings: SimulationSettings) -> ClusterProfile:
         f"cluster: {describe_cluster(settings)}",
     ]
     if recipe_setup.lacks_step_time(settings):
-        notes.append(f"a local step: {step_time.seconds * 1e3:.4g} ms, {step_time.said}")
+        assumed = "assumed, because neither --compute nor step= in --condition is given"
+        source = "measured here" if settings.compute == "measured" else assumed
+        notes.append(f"a local step: {workload.default_step_s * 1e3:.4g} ms, {source}")
     if _lacks_network(settings):
         notes.append("links: infinitely fast, because neither --network nor link= in --condition is given")
     return ClusterProfile(settings.world_size, compute, network, workload.vector, settings.batch_size, notes)

@@ -112,14 +112,14 @@ def _draw_faults(settings: Settings, number: int, kinds: str) -> FaultPlan:
         if kind not in KINDS:
             raise unknown("--kinds:", kind, KINDS)
     seconds = settings.seconds or 0.0
-    settle_s, lasts_s = min(2.0, seconds / 30), (min(2.0, seconds / 60), min(8.0, seconds / 12))
+    settle_s, duration_s = min(2.0, seconds / 30), (min(2.0, seconds / 60), min(8.0, seconds / 12))
     return draw_fault_plan(
         settings.seed,
         settings.world_size,
         number,
         seconds * FAULT_WINDOW_FRACTION,
         kinds=cast(list[FaultKind], kind_names),
-        lasts_s=lasts_s,
+        duration_s=duration_s,
         settle_s=settle_s,
     )
 

@@ -90,4 +90,4 @@ def check_simulation(settings: SimulationSettings) -> None:
     if not settings.no_gradients:
         raise ConfigurationError("--model-bytes works only with --no-gradients, because gradients need a model.")
     workload = recipe_setup.load_workload(settings)
-    recipe_setup.build_simulation(settings, workload, recipe_setup.default_step_time(settings, workload).seconds)
+    recipe_setup.build_simulation(settings, workload)

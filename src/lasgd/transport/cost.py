@@ -1,4 +1,4 @@
-"""What collectives cost at least, on equal links, in seconds and bytes.
+"""Closed-form lower bounds on the duration and the traffic of collectives on equal links.
 
 The functions that take a bandwidth raise ValueError if it is not positive, or if world_size < 1.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 
 def ring_all_reduce_s(n_bytes: float, world_size: int, latency_s: float, bandwidth_bytes_per_s: float) -> float:
-    """Seconds for a ring all-reduce of `n_bytes` over `world_size` equal links.
+    """Returns the duration of a ring all-reduce of `n_bytes` over `world_size` equal links.
 
     2(n-1) messages of n_bytes/n each, one after another: 2(n-1) latency + 2 (n-1)/n n_bytes/bandwidth.
     Source: Patarasuk & Yuan (2009), J. Parallel Distrib. Comput. 69(2).
@@ -20,13 +20,13 @@ def ring_all_reduce_s(n_bytes: float, world_size: int, latency_s: float, bandwid
 def halving_doubling_all_reduce_s(
     n_bytes: float, world_size: int, latency_s: float, bandwidth_bytes_per_s: float
 ) -> float:
-    """Seconds for an all-reduce by recursive halving and doubling of `n_bytes` over `world_size` equal links.
+    """Returns the duration of an all-reduce of `n_bytes` by recursive halving and doubling on equal links.
 
     Reduce-scatter by recursive halving, all-gather by recursive doubling (Rabenseifner): for n = 2^k
     2k exchanges, of 1/2, 1/4, ... 1/n of the bytes and back: 2 log2 n latency + 2 (n-1)/n n_bytes/bandwidth.
 
     For other n, let p be the largest power of two below n. First, n - p ranks send their whole vectors to neighbours,
-    who add them to their own; p ranks go on as above; the neighbours send the result back. That costs another
+    which add them to their own; p ranks proceed as above; the neighbours send the result back. That costs another
     2 latency + 2 n_bytes/bandwidth.
     Source: Thakur, Rabenseifner & Gropp (2005), Int. J. High Perform. Comput. Appl. 19(1); for other n, their code in
     MPICH.
@@ -40,7 +40,7 @@ def halving_doubling_all_reduce_s(
 
 
 def tree_all_reduce_s(n_bytes: float, world_size: int, latency_s: float, bandwidth_bytes_per_s: float) -> float:
-    """Seconds for a reduce and a broadcast of `n_bytes` along a binomial tree of `world_size` equal links.
+    """Returns the duration of an all-reduce of `n_bytes` by a binomial-tree reduce and broadcast on equal links.
 
     ceil(log2 n) messages of all the bytes each way, one after another: 2 ceil(log2 n) (latency + n_bytes/bandwidth).
     Source: Thakur, Rabenseifner & Gropp (2005), Int. J. High Perform. Comput. Appl. 19(1).
@@ -50,7 +50,7 @@ def tree_all_reduce_s(n_bytes: float, world_size: int, latency_s: float, bandwid
 
 
 def broadcast_s(n_bytes: float, world_size: int, latency_s: float, bandwidth_bytes_per_s: float) -> float:
-    """Seconds that a broadcast of `n_bytes` from one rank to all others takes at least.
+    """Returns the minimum duration of a broadcast of `n_bytes` from one rank to all others.
 
     The bytes cross every receiver's link once, and within one latency the number of ranks that have received something
     can at most double: ceil(log2 n) latency + n_bytes/bandwidth. For one rank it is 0.
@@ -69,12 +69,12 @@ def _check(world_size: int, bandwidth_bytes_per_s: float) -> None:
 
 
 def ring_bytes_sent(n_bytes: int, world_size: int) -> int:
-    """Bytes that each rank sends in a ring all-reduce of `n_bytes`: 2 (n-1)/n of them."""
+    """Returns the bytes that each rank sends in a ring all-reduce of `n_bytes`: 2 (n-1)/n of them."""
     return 2 * (world_size - 1) * n_bytes // world_size
 
 
 def pieces_bytes_sent(n_bytes: int, world_size: int) -> int:
-    """Bytes that each rank sends in an all-to-all or an all-gather of `n_bytes` in n pieces: all but its own piece."""
+    """Returns the bytes that each rank sends in an all-to-all or all-gather of `n_bytes`: all but its own chunk."""
     return (world_size - 1) * n_bytes // world_size
 
 

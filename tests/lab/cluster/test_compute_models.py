@@ -17,7 +17,8 @@ from lasgd.lab.cluster.compute_models import (
     StepTimesWithStragglers,
 )
 from lasgd.lab.cluster.spec import ClusterSpec
-from lasgd.lab.emulation.step_padding import stall_s
+from lasgd.lab.emulation.step_padding import StepPadding
+from virtual_clock import VirtualClock
 
 STEPS = 3 * CHUNK + 7
 
@@ -89,7 +90,13 @@ def test_a_stragglers_steps_are_longer_by_its_factor_and_nobody_elses():
 def test_steps_stall_exactly_where_real_runs_stall(seed, rank):
     condition = ClusterSpec(stall_s=1.0, stall_probability=0.05)
     stalls = [step_s - 0.5 for step_s in first(StepTimesWithStalls(ConstantStepTime(0.5), 1.0, 0.05, seed), rank)]
-    assert stalls == [stall_s(condition, seed, rank, step) for step in range(STEPS)]
+    clock = VirtualClock()
+    padding = StepPadding(condition, rank, rank + 1, seed, clock=clock, sleep=clock.sleep)
+    for stall_s in stalls:
+        start_s = clock()
+        padding.begin()
+        padding.wait_step_end()
+        assert clock() - start_s == stall_s
     assert set(stalls) == {0.0, 1.0}
 
 

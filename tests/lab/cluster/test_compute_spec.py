@@ -16,7 +16,7 @@ from lasgd.lab.cluster.compute_models import (
     StepTimesWithStalls,
     StepTimesWithStragglers,
 )
-from lasgd.lab.simulator.compute_text import parse_compute
+from lasgd.lab.cluster.spec import parse_compute
 
 
 @pytest.mark.parametrize(
@@ -52,7 +52,7 @@ def test_a_trace_is_read_from_a_file_of_any_name(tmp_path, name):
     "text, shown",
     [
         ("", "'' is not a duration (a positive decimal number and s or ms or us). Expected 100ms, lognormal="),
-        ("100", "compute part '100': '100' is not a duration"),
+        ("100", "compute term '100': '100' is not a duration"),
         ("0ms", "Expected 1us to 3600s"),
         ("lognorml=100ms,sigma=0.2", "Did you mean 'lognormal'?"),
         ("lognormal", "`lognormal` needs a value. Expected lognormal=100ms,sigma=0.2"),
@@ -60,15 +60,15 @@ def test_a_trace_is_read_from_a_file_of_any_name(tmp_path, name):
         ("lognormal=100ms,sigma=-1", "sigma is '-1'"),
         ("lognormal=100ms,sigma=99", "sigma is 99.0; expected 0 to 10"),
         ("lognormal=100ms,sgma=0.2", "Did you mean 'sigma'?"),
-        ("lognormal=100ms,sigma=1,sigma=1", "sigma is given twice"),
+        ("lognormal=100ms,sigma=1,sigma=1", "`sigma=` is given twice"),
         ("lognormal=fast,sigma=1", "'fast' is not a duration"),
         ("trace", "`trace` needs a value"),
-        ("trace=", "no file is named. Expected trace=runs/first/timeline.json.gz"),
-        ("straggler=last:4x", "the time of a step comes first. Expected 100ms+straggler=last:4x"),
+        ("trace=", "the file name is missing. Expected trace=runs/first/timeline.json.gz"),
+        ("straggler=last:4x", "the step time must come first. Expected 100ms+straggler=last:4x"),
         ("100ms+stragler=last:4x", "Did you mean 'straggler'?"),
-        ("100ms+step=100ms", "part 'step' is not known. Known: stall, straggler."),
+        ("100ms+step=100ms", "term 'step' is not known. Known: stall, straggler."),
         ("100ms+lognormal=100ms,sigma=1", "step times are given twice"),
-        ("100ms+", "part '' is not known"),
+        ("100ms+", "the term is empty"),
         ("100ms+straggler=7:4x", "no rank 7 among 4 ranks"),
         ("100ms+stall=1s", "Expected stall=1s@1%"),
     ],

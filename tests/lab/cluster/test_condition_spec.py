@@ -88,9 +88,9 @@ def test_presets_join_with_parts():
 @pytest.mark.parametrize(
     ("text", "shown"),
     [
-        ("", "a part is empty"),
-        ("+", "a part is empty"),
-        ("step=100ms+", "a part is empty"),
+        ("", "the term is empty"),
+        ("+", "the term is empty"),
+        ("step=100ms+", "the term is empty"),
         ("lnk=20mbit", "Did you mean 'link'?"),
         ("slwo", "Did you mean 'slow'?"),
         ("latency=20ms", "link=100mbit,latency=20ms"),
@@ -102,7 +102,7 @@ def test_presets_join_with_parts():
         ("link=0mbit", "Expected 1kbit to 1000gbit"),
         ("link=5000gbit", "Expected 1kbit to 1000gbit"),
         ("link=20mbit,latncy=2ms", "Did you mean 'latency'?"),
-        ("link=20mbit,latency=2ms,latency=2ms", "latency is given twice"),
+        ("link=20mbit,latency=2ms,latency=2ms", "`latency=` is given twice"),
         ("link=20mbit,latency=0ms", "Expected 1us to 3600s"),
         ("step=100", "'100' is not a duration (a positive decimal number and s or ms or us)"),
         ("step=0ms", "Expected 1us to 3600s"),

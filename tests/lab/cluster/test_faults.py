@@ -22,7 +22,7 @@ def plans(draw):
                 kind,
                 at,
                 rank=None if kind in ("cut", "join") else named[0],
-                lasts_s=draw(SECONDS) if kind in ("cut", "hang") else None,
+                duration_s=draw(SECONDS) if kind in ("cut", "hang") else None,
                 sides=((named[0],), tuple(named[1:])) if kind == "cut" else (),
             )
         )
@@ -40,8 +40,8 @@ def test_text_parses_to_the_same_faults(faults):
     ("text", "fault"),
     [
         ("kill=2@round5", Fault("kill", FaultTrigger(round=5), 2)),
-        ("hang=1@20s:8s", Fault("hang", FaultTrigger(seconds=20.0), 1, lasts_s=8.0)),
-        ("cut=1,0|2,3@30s:10s", Fault("cut", FaultTrigger(seconds=30.0), lasts_s=10.0, sides=((0, 1), (2, 3)))),
+        ("hang=1@20s:8s", Fault("hang", FaultTrigger(seconds=20.0), 1, duration_s=8.0)),
+        ("cut=1,0|2,3@30s:10s", Fault("cut", FaultTrigger(seconds=30.0), duration_s=10.0, sides=((0, 1), (2, 3)))),
         ("join=@40s", Fault("join", FaultTrigger(seconds=40.0))),
         (" NaN = 3 @ Round7 ", Fault("nan", FaultTrigger(round=7), 3)),
     ],
@@ -61,27 +61,27 @@ def test_parts_are_joined_and_keep_their_text():
 @pytest.mark.parametrize(
     ("text", "shown"),
     [
-        ("", "a part is empty"),
-        ("kill=2@5s+", "a part is empty"),
+        ("", "the term is empty"),
+        ("kill=2@5s+", "the term is empty"),
         ("none+kill=2@5s", "cannot be joined"),
         ("kil=2@5s", "Did you mean 'kill'?"),
-        ("kill", "`kill` does not say when. Expected kill=2@round5"),
-        ("kill=2", "`kill` does not say when"),
+        ("kill", "`kill` needs a value. Expected kill=2@round5"),
+        ("kill=2", "'2' is not followed by `@`"),
         ("kill=@5s", "'' is not a rank"),
         ("kill=last@5s", "'last' is not a rank"),
         ("kill=2@5", "'5' is not a duration"),
-        ("kill=2@round", "'round' is not a round"),
-        ("kill=2@round0", "counted from round1"),
+        ("kill=2@round", "'' is not a round"),
+        ("kill=2@round0", "'0' is not a round (1 or more)"),
         ("kill=2@5s:3s", "`kill` takes no duration"),
-        ("hang=2@5s", "`hang` does not say for how long. Expected hang=1@20s:8s"),
+        ("hang=2@5s", "`hang` needs a duration. Expected hang=1@20s:8s"),
         ("hang=2@5s:", "'' is not a duration"),
         ("hang=2@5s:2h", "'2h' is not a duration"),
-        ("join=3@5s", "gets the next free number by itself"),
+        ("join=3@5s", "gets the next unused number"),
         ("cut=0,1@5s:2s", "a cut needs a `|`"),
         ("cut=0|@5s:2s", "'' is not a rank"),
         ("cut=0,1|1@5s:2s", "a rank is named twice"),
-        ("keep=3", "`keep` comes once, beside faults"),
-        ("kill=2@5s+keep=2+keep=3", "`keep` comes once"),
+        ("keep=3", "`keep` may be given only once, together with faults"),
+        ("kill=2@5s+keep=2+keep=3", "`keep` may be given only once"),
         ("kill=2@5s+keep=0", "'0' is not a number of ranks"),
     ],
 )
@@ -105,22 +105,22 @@ def test_a_rank_that_can_never_be_there_is_refused():
     parse_faults("join=@5s+kill=4@20s").check(4)
     with pytest.raises(ConfigurationError, match="no rank 4 among 4 ranks"):
         parse_faults("kill=4@20s").check(4)
-    with pytest.raises(ConfigurationError, match="no rank 5 among 4 ranks, with 1 joiner"):
+    with pytest.raises(ConfigurationError, match="no rank 5 among 4 ranks and 1 joining rank"):
         parse_faults("join=@5s+kill=5@20s").check(4)
 
 
 def test_a_moment_comes_with_its_round_or_its_second():
-    assert FaultTrigger(round=5).has_come(5, 0.0)
-    assert not FaultTrigger(round=5).has_come(4, 1e9)
-    assert FaultTrigger(seconds=2.0).has_come(0, 2.0)
-    assert not FaultTrigger(seconds=2.0).has_come(10**9, 1.9)
+    assert FaultTrigger(round=5).is_due(5, 0.0)
+    assert not FaultTrigger(round=5).is_due(4, 1e9)
+    assert FaultTrigger(seconds=2.0).is_due(0, 2.0)
+    assert not FaultTrigger(seconds=2.0).is_due(10**9, 1.9)
 
 
 @on_a_busy_machine
 @given(st.integers(0, 10**6), st.integers(3, 12), st.integers(1, 60))
 def test_drawn_plans_name_only_ranks_that_live_and_leave_a_majority(seed, ranks, number):
     seconds = 20.0 + 12.0 * number
-    faults = draw_fault_plan(seed, ranks, number, seconds, kinds=KINDS, lasts_s=(1.0, 4.0), settle_s=2.0)
+    faults = draw_fault_plan(seed, ranks, number, seconds, kinds=KINDS, duration_s=(1.0, 4.0), settle_s=2.0)
     assert len(faults.planned) == number
     assert parse_faults(faults.canonical) == faults
     faults.check(ranks)
@@ -138,7 +138,7 @@ def test_drawn_plans_name_only_ranks_that_live_and_leave_a_majority(seed, ranks,
         elif fault.kind in ("hang", "cut"):
             away = (fault.rank,) if fault.kind == "hang" else fault.sides[1]
             assert all(away_until_s.get(rank, 0.0) <= now_s for rank in away)
-            away_until_s |= dict.fromkeys(away, now_s + fault.lasts_s)
+            away_until_s |= dict.fromkeys(away, now_s + fault.duration_s)
         present = [rank for rank in living if away_until_s.get(rank, 0.0) <= now_s]
         assert len(present) > ranks / 2
         assert len(living) <= ranks
@@ -152,5 +152,5 @@ def test_the_seed_decides_a_drawn_plan():
 def test_more_faults_than_there_is_room_for_are_refused():
     with pytest.raises(ConfigurationError, match="Plan fewer, or a longer run"):
         draw_fault_plan(0, 4, 100, 60.0)
-    with pytest.raises(ConfigurationError, match="Allow `join` beside `kill`"):
+    with pytest.raises(ConfigurationError, match="Allow `join` in addition to `kill`"):
         draw_fault_plan(0, 4, 10, 200.0, kinds=("kill",))

@@ -19,6 +19,6 @@ def test_no_frame_takes_longer_than_an_ordinary_one_or_4_ms(bandwidth):
     assert frame_bytes(bandwidth) <= max(1514, 4e-3 * bandwidth)
 
 
-@pytest.mark.parametrize(("mbit", "share"), [(1, 1448 / 1514), (20, 8948 / 9014)])
-def test_of_a_full_frame_66_bytes_are_headers(mbit, share):
-    assert payload_fraction(mbit * MBIT) == pytest.approx(share)
+@pytest.mark.parametrize(("mbit", "fraction"), [(1, 1448 / 1514), (20, 8948 / 9014)])
+def test_of_a_full_frame_66_bytes_are_headers(mbit, fraction):
+    assert payload_fraction(mbit * MBIT) == pytest.approx(fraction)

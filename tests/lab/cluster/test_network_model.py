@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lasgd.errors import ConfigurationError
-from lasgd.lab.cluster import all_reduce_schedules as schedules
+from lasgd.lab.cluster import all_reduce_schedules
 from lasgd.lab.cluster.network_model import METHODS, NetworkModel, NodeTopology
 from lasgd.lab.simulator.bandwidth_sharing import FlowSimulator
 from lasgd.transport.cost import halving_doubling_all_reduce_s, ring_all_reduce_s, tree_all_reduce_s
@@ -20,18 +20,22 @@ COSTS = {
     "halving_doubling": halving_doubling_all_reduce_s,
     "tree": tree_all_reduce_s,
 }
-STEPS = {"ring": schedules.ring, "halving_doubling": schedules.halving_doubling, "tree": schedules.tree}
+STEPS = {
+    "ring": all_reduce_schedules.ring,
+    "halving_doubling": all_reduce_schedules.halving_doubling,
+    "tree": all_reduce_schedules.tree,
+}
 
 
 def in_steps_s(network: NetworkModel, steps, n_bytes: float) -> float:
     """Every message of every step through `FlowSimulator`; a step begins when the one before has arrived."""
     now_s = 0.0
     for step in steps:
-        for _ in range(step.times):
+        for _ in range(step.repeats):
             flows, last_s = FlowSimulator(network), now_s
             for source, target in step.pairs:
-                flows.start(now_s, source, target, n_bytes * step.share)
-            while (turn := flows.next_turn()) is not None:
+                flows.start(now_s, source, target, n_bytes * step.fraction)
+            while (turn := flows.next_event()) is not None:
                 last_s = max([last_s, *(arrival.at_s for arrival in flows.advance(turn[0]))])
             now_s = last_s
     return now_s
@@ -49,7 +53,7 @@ def ring_s(network: NetworkModel, members: list[int], n_bytes: float) -> float:
             if not sending[i] and sent[i] < 2 * (n - 1) and sent[i] <= received[i]:
                 sending[i] = True
                 position[flows.start(now_s, members[i], members[(i + 1) % n], n_bytes / n)] = i
-        turn = flows.next_turn()
+        turn = flows.next_event()
         now_s = min([*(at_s for at_s, _ in due), *([turn[0]] if turn else [])])
         for at_s, flow in flows.advance(now_s):
             sender = position[flow]
@@ -115,7 +119,7 @@ def test_after_a_tree_or_halving_everybody_has_heard_of_everybody(n):
 @pytest.mark.parametrize("n", [2, 3, 5, 8, 13])
 def test_nobody_sends_or_receives_two_messages_at_once(n):
     nodes = [list(range(first, min(first + 3, n))) for first in range(0, n, 3)]
-    for steps in (*(steps(range(n)) for steps in STEPS.values()), schedules.hierarchical(nodes)):
+    for steps in (*(steps(range(n)) for steps in STEPS.values()), all_reduce_schedules.hierarchical(nodes)):
         for step in steps:
             for ends in zip(*step.pairs, strict=True):
                 assert len(set(ends)) == len(ends)
@@ -165,7 +169,7 @@ def test_costs_are_what_sharing_the_links_takes_step_by_step(up, node_up, node_d
     nodes = NodeTopology(3, node_up, node_down, inside_latency_s=LATENCY_S)
     network = NetworkModel(7, up, latency_s=LATENCY_S, nodes=nodes, backbone_bytes_per_s=backbone)
     groups = [[m for m in members if m // 3 == node] for node in range(3)]
-    steps = STEPS[method](members) if method in STEPS else schedules.hierarchical([g for g in groups if g])
+    steps = STEPS[method](members) if method in STEPS else all_reduce_schedules.hierarchical([g for g in groups if g])
     brute_s = in_steps_s(network, steps, N_BYTES)
     assert network.all_reduce_s(N_BYTES, members, method) == pytest.approx(brute_s)
 
@@ -219,7 +223,7 @@ def test_the_last_node_may_have_fewer_ranks():
 def test_a_rounds_length_is_a_least_and_a_part_takes_its_share():
     network = NetworkModel(4, 100.0, round_s=8.0)
     assert network.all_reduce_s(100, range(4)) == 8.0
-    assert network.all_reduce_s(100, range(4), share=0.25) == 2.0
+    assert network.all_reduce_s(100, range(4), fraction=0.25) == 2.0
     assert network.all_reduce_s(1000, range(4)) == 15.0
 
 
@@ -234,24 +238,24 @@ def test_unlimited_links_cost_nothing():
 @pytest.mark.parametrize(
     "make, shown",
     [
-        (lambda: NetworkModel(4, [1.0, 1.0, 1.0, 0.0]), "rank 3 is isolated: its up link has 0.0 bytes/s"),
-        (lambda: NetworkModel(4, 1.0, [1.0, -1.0, 1.0, 1.0]), "rank 1 is isolated: its down link has -1.0 bytes/s"),
-        (lambda: NetworkModel(4, [1.0, 1.0, math.nan, 1.0]), "rank 2 is isolated: its up link has nan bytes/s"),
-        (lambda: NetworkModel(4, [1.0, 1.0, 1.0]), "rank 3 is isolated: its up link is missing (3 for 4)"),
-        (lambda: NetworkModel(2, [1.0, None]), "rank 1 is isolated: its up link is missing"),  # pyright: ignore
-        (lambda: NetworkModel(2, 0.0), "rank 0 is isolated: its up link has 0.0 bytes/s"),
-        (lambda: NetworkModel(2, [1.0] * 3), "3 up links are given for 2; expected one for each"),
+        (lambda: NetworkModel(4, [1.0, 1.0, 1.0, 0.0]), "up_bytes_per_s of rank 3 is 0.0"),
+        (lambda: NetworkModel(4, 1.0, [1.0, -1.0, 1.0, 1.0]), "down_bytes_per_s of rank 1 is -1.0"),
+        (lambda: NetworkModel(4, [1.0, 1.0, math.nan, 1.0]), "up_bytes_per_s of rank 2 is nan"),
+        (lambda: NetworkModel(4, [1.0, 1.0, 1.0]), "up_bytes_per_s is 3; expected 4, one for each rank"),
+        (lambda: NetworkModel(2, [1.0, None]), "up_bytes_per_s of rank 1 is None"),  # pyright: ignore
+        (lambda: NetworkModel(2, 0.0), "up_bytes_per_s is 0.0; expected more than 0"),
+        (lambda: NetworkModel(2, [1.0] * 3), "up_bytes_per_s is 3; expected 2"),
         (
             lambda: NetworkModel(4, 1.0, nodes=NodeTopology(2, [1.0, 0.0])),
-            "rank 2 is isolated: node 1's up link has 0.0 bytes/s",
+            "up_bytes_per_s of node 1 is 0.0",
         ),
-        (lambda: NetworkModel(4, 1.0, nodes=NodeTopology(2, [1.0])), "rank 2 is isolated: node 1's up link is missing"),
+        (lambda: NetworkModel(4, 1.0, nodes=NodeTopology(2, [1.0])), "is 1; expected 2, one for each node"),
         (lambda: NetworkModel(4, 1.0, nodes=NodeTopology(0, 1.0)), "ranks_per_node is 0"),
         (lambda: NetworkModel(4, 1.0, nodes=NodeTopology(2, 1.0, inside_latency_s=-1.0)), "inside_latency_s is -1.0"),
-        (lambda: NetworkModel(4, 1.0, backbone_bytes_per_s=0.0), "the backbone carries 0.0 bytes/s"),
-        (lambda: NetworkModel(4, 1.0, latency_s=[0.0] * 3), "3 latencies are given for 4 ranks"),
+        (lambda: NetworkModel(4, 1.0, backbone_bytes_per_s=0.0), "backbone_bytes_per_s is 0.0"),
+        (lambda: NetworkModel(4, 1.0, latency_s=[0.0] * 3), "the length of latency_s is 3; expected 4"),
         (lambda: NetworkModel(4, 1.0, latency_s=[0.0, 0.0, -1.0, 0.0]), "latency_s of rank 2 is -1.0"),
-        (lambda: NetworkModel(4, 1.0, latency_s=math.inf), "latency_s of rank 0 is inf"),
+        (lambda: NetworkModel(4, 1.0, latency_s=math.inf), "latency_s is inf"),
         (lambda: NetworkModel(4, 1.0, round_s=-1.0), "round_s is -1.0"),
         (lambda: NetworkModel(0, 1.0), "world_size is 0; expected at least 1"),
         (lambda: NetworkModel(4, 1.0).all_reduce_s(1, range(4), "rink"), "Did you mean 'ring'?"),

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from lasgd.errors import ConfigurationError
 from lasgd.lab.cluster.network_model import NetworkModel, NodeTopology
-from lasgd.lab.simulator.network_text import parse_network
+from lasgd.lab.cluster.spec import parse_network
 
 
 @pytest.mark.parametrize(
@@ -43,7 +43,7 @@ def test_text_becomes_a_network(text, network):
 
 
 def test_ranks_that_join_later_have_the_common_link_and_last_is_the_last_of_the_others():
-    network = parse_network("20mbit+rank=last:1mbit", 2, joiners=1)
+    network = parse_network("20mbit+rank=last:1mbit", 2, joining_ranks=1)
     assert network == NetworkModel(3, [2.5e6, 1.25e5, 2.5e6], latency_s=[0.0] * 3)
 
 
@@ -51,33 +51,33 @@ def test_ranks_that_join_later_have_the_common_link_and_last_is_the_last_of_the_
     "text, shown",
     [
         ("", "'' is not an option. Expected 20mbit or 100mbit,latency=20ms or up=10mbit,down=100mbit"),
-        ("20", "network part '20': '20' is not a bandwidth (a positive decimal number and gbit or mbit or kbit)"),
+        ("20", "network term '20': '20' is not a bandwidth (a positive decimal number and gbit or mbit or kbit)"),
         ("20mbit,20mbit", "'20mbit' is not an option"),
         ("5000gbit", "Expected 1kbit to 1000gbit"),
-        ("0mbit", "'0mbit' would isolate every rank"),
-        ("latency=20ms", "that would isolate every rank"),
-        ("up=10mbit", "no `down=`: that would isolate every rank"),
-        ("up=10mbit,down=0mbit", "'0mbit' would isolate every rank"),
+        ("0mbit", "'0mbit' is out of range"),
+        ("latency=20ms", "the link needs a bandwidth"),
+        ("up=10mbit", "a bandwidth for both directions, or `down=`"),
+        ("up=10mbit,down=0mbit", "'0mbit' is out of range"),
         ("20mbit,up=10mbit", "`up=` contradicts '20mbit'"),
         ("20mbit,latncy=20ms", "Did you mean 'latency'?"),
         ("20mbit,latency=20ms,latency=20ms", "`latency=` is given twice"),
         ("20mbit,latency=20", "'20' is not a duration"),
-        ("20mbit,inside=1gbit", "`inside=` needs `nodes=`. Expected nodes=8x4,inside=10gbit"),
-        ("nodes=2x4", "nodes need `inside=`. Expected nodes=8x4,inside=10gbit,between=1gbit,latency=50us"),
-        ("nodes=2x4,inside=10gbit", "nodes need `between=`"),
+        ("20mbit,inside=1gbit", "needs `nodes=`. Expected nodes=8x4,inside=10gbit"),
+        ("nodes=2x4", "nodes needs `inside=`. Expected nodes=8x4,inside=10gbit,between=1gbit,latency=50us"),
+        ("nodes=2x4,inside=10gbit", "nodes needs `between=`"),
         ("nodes=8,inside=10gbit,between=1gbit", "'8' is not a number of nodes and of ranks in each"),
         ("nodes=8x4,inside=10gbit,between=1gbit", "8 nodes of 4 are 32 ranks, and the run has 8"),
-        ("nodes=2x4,inside=10gbit,between=0gbit", "'0gbit' would isolate every rank"),
-        ("nodes=2x4,up=1mbit,inside=10gbit,between=1gbit", "`up=` beside nodes; a rank's link is `inside=`"),
-        ("20mbit,nodes=2x4,inside=10gbit,between=1gbit", "'20mbit' beside nodes"),
-        ("20mbit+", "after `+` comes the link of a single rank. Expected rank=3:1mbit or"),
-        ("20mbit+latency=20ms", "after `+` comes the link of a single rank"),
-        ("20mbit+rnk=3:1mbit", "Did you mean 'rank'?"),
+        ("nodes=2x4,inside=10gbit,between=0gbit", "'0gbit' is out of range"),
+        ("nodes=2x4,up=1mbit,inside=10gbit,between=1gbit", "`inside=` gives the bandwidth of a rank's link"),
+        ("20mbit,nodes=2x4,inside=10gbit,between=1gbit", "`inside=` gives the bandwidth of a rank's link"),
+        ("20mbit+", "only the link of a single rank may follow `+`. Expected rank=3:1mbit or"),
+        ("20mbit+latency=20ms", "only the link of a single rank may follow `+`"),
+        ("20mbit+rnk=3:1mbit", "Expected rank=3:1mbit"),
         ("20mbit+rank=3", "'3' is not a rank and its link"),
         ("20mbit+rank=first:1mbit", "'first' is not a rank"),
         ("20mbit+rank=8:1mbit", "there is no rank 8 among 8 ranks. Expected 0 to 7, or `last`"),
-        ("20mbit+rank=3:0mbit", "network part 'rank=3:0mbit': '0mbit' would isolate rank 3"),
-        ("20mbit+rank=3:latency=20ms", "no bandwidth is given, or no `up=`: that would isolate rank 3"),
+        ("20mbit+rank=3:0mbit", "network term 'rank=3:0mbit': '0mbit' is out of range"),
+        ("20mbit+rank=3:latency=20ms", "'rank=3:latency=20ms': the link needs a bandwidth"),
         ("20mbit+rank=3:1mbit,backbone=1gbit", "option 'backbone' is not known. Known: down, latency, up."),
         ("20mbit+rank=7:1mbit+rank=last:1mbit", "rank 7 is given twice"),
     ],

@@ -11,11 +11,15 @@ import pytest
 from lasgd.errors import ConfigurationError
 from lasgd.lab.cluster.compute_models import ConstantStepTime
 from lasgd.lab.cluster.network_model import NetworkModel
-from lasgd.lab.cluster.spec import parse_condition
+from lasgd.lab.cluster.spec import FLOW_WEIGHT_SIGMA, parse_condition
 from lasgd.lab.emulation.step_padding import StepPadding
-from lasgd.lab.simulator.conditions import SHARE_SPREAD, from_condition
 from lasgd.transport.cost import ring_all_reduce_s
 from virtual_clock import VirtualClock
+
+
+def models(spec, world_size, seed, default_step_s=None, network=None):
+    spec = dataclasses.replace(spec, network=network)
+    return spec.compute_model(world_size, seed, default_step_s), spec.network_model(world_size)
 
 
 def padded(text, rank, *, compute_s, seed=5, world_size=4, steps=300):
@@ -37,45 +41,45 @@ def padded(text, rank, *, compute_s, seed=5, world_size=4, steps=300):
     "text", ["fast", "step=100ms", "straggler", "straggler=0:2x+straggler=last:4x", "jitter", "stall=1s@20%+straggler"]
 )
 def test_steps_last_as_long_as_real_padded_ones(text, rank):
-    compute, _ = from_condition(parse_condition(text), 4, seed=5, own_step_s=0.02)
+    compute, _ = models(parse_condition(text), 4, seed=5, default_step_s=0.02)
     assert list(islice(compute.durations(rank), 300)) == pytest.approx(padded(text, rank, compute_s=0.02))
 
 
 def test_a_link_makes_rounds_as_long_as_on_the_emulated_one():
-    _, network = from_condition(parse_condition("link=20mbit,latency=20ms"), 4, 0, 0.1)
+    _, network = models(parse_condition("link=20mbit,latency=20ms"), 4, 0, 0.1)
     on_the_wire = 1_570_000 * 9014 / 8948  # full frames of 9014 bytes, each with 8948 bytes of payload
     assert network.all_reduce_s(1_570_000, range(4)) == pytest.approx(ring_all_reduce_s(on_the_wire, 4, 0.02, 2.5e6))
 
 
 def test_a_round_takes_at_least_what_the_condition_says_and_a_part_its_share():
-    _, network = from_condition(parse_condition("round=1s+link=20mbit"), 4, 0, 0.1)
+    _, network = models(parse_condition("round=1s+link=20mbit"), 4, 0, 0.1)
     assert network.all_reduce_s(1000, range(4)) == 1.0
-    assert network.all_reduce_s(100, range(4), share=0.1) == pytest.approx(0.1)
+    assert network.all_reduce_s(100, range(4), fraction=0.1) == pytest.approx(0.1)
     assert network.all_reduce_s(10_000_000, range(4)) == pytest.approx(6.0 * 9014 / 8948)
 
 
 def test_without_a_link_the_own_network_is_kept_and_costs_nothing_if_there_is_none():
     own = NetworkModel(4, 100.0)
-    kept = from_condition(parse_condition("step=100ms"), 4, 0, own_network=own)[1]
-    tcp = {"share_spread": SHARE_SPREAD, "first_window_bytes": 15_000}
+    kept = models(parse_condition("step=100ms"), 4, 0, network=own)[1]
+    tcp = {"flow_weight_sigma": FLOW_WEIGHT_SIGMA, "initial_window_bytes": 15_000}
     assert kept == dataclasses.replace(own, **tcp)
-    assert from_condition(parse_condition("round=1s"), 4, 0, 0.1, own)[1] == NetworkModel(4, 100.0, round_s=1.0, **tcp)
-    assert from_condition(parse_condition("step=100ms"), 4, 0) == (
+    assert models(parse_condition("round=1s"), 4, 0, 0.1, own)[1] == NetworkModel(4, 100.0, round_s=1.0, **tcp)
+    assert models(parse_condition("step=100ms"), 4, 0) == (
         ConstantStepTime(0.1),
         NetworkModel(4, math.inf, **tcp),
     )
 
 
 def test_a_first_window_is_ten_frames_of_the_link():
-    assert from_condition(parse_condition("link=20mbit+step=100ms"), 4, 0)[1].first_window_bytes == 90_000
-    assert from_condition(parse_condition("link=1mbit+step=100ms"), 4, 0)[1].first_window_bytes == 15_000
+    assert models(parse_condition("link=20mbit+step=100ms"), 4, 0)[1].initial_window_bytes == 90_000
+    assert models(parse_condition("link=1mbit+step=100ms"), 4, 0)[1].initial_window_bytes == 15_000
 
 
 def test_a_step_without_a_length_is_refused():
-    with pytest.raises(ConfigurationError, match="condition 'fast' does not say how long a step takes"):
-        from_condition(parse_condition("fast"), 4, 0)
+    with pytest.raises(ConfigurationError, match="condition 'fast' has no step time"):
+        models(parse_condition("fast"), 4, 0)
 
 
 def test_a_straggler_who_does_not_exist_is_refused():
     with pytest.raises(ConfigurationError, match="no rank 4 among 4 ranks"):
-        from_condition(parse_condition("straggler=4:2x"), 4, 0, 0.1)
+        models(parse_condition("straggler=4:2x"), 4, 0, 0.1)

@@ -7,7 +7,7 @@ from torch import nn
 
 from lasgd.errors import ConfigurationError
 from lasgd.lab.cluster.faults import parse_faults
-from lasgd.lab.emulation import fault_injection as injection
+from lasgd.lab.emulation import fault_injection
 from lasgd.lab.emulation.fault_injection import (
     FaultInjector,
     RankFaultInjector,
@@ -50,7 +50,7 @@ class Trial:
     def __init__(self, out, monkeypatch, text, network=None, start_rank=None):
         (out / "logs").mkdir()
         self.out, self.faults, self.ranks, self.now_s = out, parse_faults(text), FakeRanks(), 1000.0
-        monkeypatch.setattr(injection.time, "time", lambda: self.now_s)
+        monkeypatch.setattr(fault_injection.time, "time", lambda: self.now_s)
         self._injector = FaultInjector(self.faults, out, self.ranks, network, start_rank)
 
     def at(self, seconds, rounds=0, members=()):
@@ -58,7 +58,7 @@ class Trial:
         self.now_s = 1000.0 + seconds
         line = {"samples": 1, "elapsed_s": seconds, "at": self.now_s, "rounds": rounds, "ranks": {"rank": members}}
         (self.out / "progress.jsonl").write_text(json.dumps(line) + "\n")
-        self._injector.look()
+        self._injector.poll()
 
     @property
     def happened(self):
@@ -124,7 +124,7 @@ def test_a_fault_does_not_wait_for_a_rank_that_has_ended(trial):
     run = trial("kill=7@1s+kill=1@1s+keep=1")
     run.at(1.0, members=[0, 1])
     records = read_fault_records(run.faults, run.out)
-    assert [record.why_not for record in records] == ["rank 7 did not run", None]
+    assert [record.why_not for record in records] == ["rank 7 was not running", None]
 
 
 def test_a_join_has_not_happened_if_nobody_can_join_any_more(trial):
@@ -135,7 +135,7 @@ def test_a_join_has_not_happened_if_nobody_can_join_any_more(trial):
 
 def test_nothing_happens_before_the_first_local_step(tmp_path, trial):
     run = trial("kill=2@1us")
-    run._injector.look()
+    run._injector.poll()
     assert run.ranks.got == []
 
 
@@ -144,10 +144,10 @@ def test_what_cannot_happen_is_recorded_with_the_reason(trial):
     run.at(1.0)
     records = read_fault_records(run.faults, run.out)
     assert [record.why_not for record in records] == [
-        "rank 7 did not run",
-        "the run takes in no ranks",
+        "rank 7 was not running",
+        "the run does not accept joining ranks",
         "there is no rank 9 among 4 ranks.",
-        "the run ended before its moment",
+        "the run ended before it was due",
     ]
     error = str(missed_faults_error(records))
     assert all(str(fault) in error for fault in run.faults.planned)

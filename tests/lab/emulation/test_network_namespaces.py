@@ -17,9 +17,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lasgd.errors import ConfigurationError
-from lasgd.lab.cluster.network_model import bucket_bytes, frame_bytes
-from lasgd.lab.emulation import network_namespaces as links
-from lasgd.lab.emulation.network_namespaces import ShapedNetwork, namespaces_unavailable_reason, remove_leftovers
+from lasgd.lab.cluster.network_model import frame_bytes
+from lasgd.lab.emulation import network_namespaces
+from lasgd.lab.emulation.network_namespaces import (
+    ShapedNetwork,
+    namespaces_unavailable_reason,
+    remove_stale_networks,
+    token_bucket_bytes,
+)
 from lasgd.transport.cost import ring_all_reduce_s
 from warm_python import enter_network, server
 
@@ -73,12 +78,12 @@ class FakeMachine:
 @pytest.fixture
 def machine(monkeypatch, tmp_path):
     fake = FakeMachine()
-    monkeypatch.setattr(links, "_run", fake.run)
-    monkeypatch.setattr(links, "_LOCK", tmp_path / "lock")
-    monkeypatch.setattr(links, "_path_of", lambda tool: f"/usr/sbin/{tool}")
+    monkeypatch.setattr(network_namespaces, "_run", fake.run)
+    monkeypatch.setattr(network_namespaces, "_LOCK", tmp_path / "lock")
+    monkeypatch.setattr(network_namespaces, "_path_of", lambda tool: f"/usr/sbin/{tool}")
     monkeypatch.setattr(ShapedNetwork, "_check_reachable", lambda self: None)
     # /proc decides who is alive: this process has started at tick 77, everybody else is dead
-    monkeypatch.setattr(links, "_start_time", lambda pid: 77 if pid == os.getpid() else None)
+    monkeypatch.setattr(network_namespaces, "_start_time", lambda pid: 77 if pid == os.getpid() else None)
     return fake
 
 
@@ -144,7 +149,7 @@ def test_what_cannot_be_removed_is_reported_and_the_rest_is_removed(machine, mon
             raise ConfigurationError("emulated network: r0 is stuck")
         return machine.run(*command)
 
-    monkeypatch.setattr(links, "_run", run)
+    monkeypatch.setattr(network_namespaces, "_run", run)
     shaped = ShapedNetwork(2, LINK_BYTES_PER_S)
     with pytest.raises(ConfigurationError, match="r0 is stuck"), shaped:
         pass
@@ -189,14 +194,14 @@ def test_leftovers_of_the_dead_are_removed_and_nothing_else_is(machine):
     kept = [f"lasgd-{os.getpid()}-77-3-hub", "lasgd", "lasgd-mine", "other"]
     machine.namespaces += [dead + "hub", dead + "r0", reused + "r1", *kept]
     machine.devices += ["lasgd4194304n0", "lasgd-of-somebody"]
-    remove_leftovers()
+    remove_stale_networks()
     assert machine.namespaces == kept
     assert machine.devices == ["lo", "eth0", "lasgd-of-somebody"]
 
 
 @given(st.floats(125.0, 1.25e11))
 def test_buckets_hold_a_full_frame_and_a_millisecond_and_the_queue_a_window(bandwidth):
-    burst, limit = bucket_bytes(bandwidth)
+    burst, limit = token_bucket_bytes(bandwidth)
     assert burst >= 2 * frame_bytes(bandwidth)
     assert burst >= 0.99e-3 * bandwidth
     assert burst <= max(2 * 1514, 0.011 * bandwidth)  # what a pause lets through stays small
@@ -264,7 +269,9 @@ def test_off_linux_the_reason_says_so(monkeypatch):
 def test_a_missing_tool_is_named(monkeypatch):
     monkeypatch.setattr(sys, "platform", "linux")
     monkeypatch.setattr(os, "geteuid", lambda: 0)
-    monkeypatch.setattr(links.shutil, "which", lambda tool, path=None: None if tool == "tc" else f"/sbin/{tool}")
+    monkeypatch.setattr(
+        network_namespaces.shutil, "which", lambda tool, path=None: None if tool == "tc" else f"/sbin/{tool}"
+    )
     assert "`tc` is not installed" in str(namespaces_unavailable_reason())
 
 
@@ -282,14 +289,14 @@ def test_a_kernel_that_refuses_is_quoted_and_the_probe_is_gone(machine, monkeypa
 @pytest.mark.processes
 def test_a_failing_command_is_shown_with_what_it_said():
     with pytest.raises(ConfigurationError, match=r"`/bin/sh -c .*` failed \(exit 2\): no such link"):
-        links._run("/bin/sh", "-c", "echo no such link >&2; exit 2")
+        network_namespaces._run("/bin/sh", "-c", "echo no such link >&2; exit 2")
 
 
 @pytest.mark.processes
 def test_a_command_that_hangs_is_given_up(monkeypatch):
-    monkeypatch.setattr(links, "_COMMAND_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(network_namespaces, "_COMMAND_TIMEOUT_S", 0.01)
     with pytest.raises(ConfigurationError, match=r"`/bin/cat /dev/zero` did not end within 0.01 s"):
-        links._run("/bin/cat", "/dev/zero")
+        network_namespaces._run("/bin/cat", "/dev/zero")
 
 
 # From here on: real namespaces.
@@ -346,7 +353,7 @@ def test_an_all_reduce_over_shaped_links_takes_the_rings_time():
 
 
 def namespaces_of(pid: int) -> list[str]:
-    return [name for name in links._namespaces() if name.startswith(f"lasgd-{pid}-")]
+    return [name for name in network_namespaces._namespaces() if name.startswith(f"lasgd-{pid}-")]
 
 
 @pytest.mark.processes
@@ -357,7 +364,7 @@ def test_after_an_exception_the_machine_is_as_it_was():
         assert len(namespaces_of(os.getpid())) == 4
         raise RuntimeError("mine")
     assert namespaces_of(os.getpid()) == []
-    assert not any(name.startswith(f"lasgd{os.getpid()}n") for name in links._devices())
+    assert not any(name.startswith(f"lasgd{os.getpid()}n") for name in network_namespaces._devices())
 
 
 OWNER_PROGRAM = """
@@ -379,11 +386,11 @@ def test_what_a_killed_run_leaves_behind_is_gone_when_the_next_network_is_up():
         try:
             assert owner.stdout is not None and owner.stdout.readline() == "up\n"
             assert len(namespaces_of(owner.pid)) == 3
-            remove_leftovers()  # the owner is alive: nothing happens
+            remove_stale_networks()  # the owner is alive: nothing happens
             assert len(namespaces_of(owner.pid)) == 3
         finally:
             owner.kill()
     assert owner.returncode == -signal.SIGKILL
     with ShapedNetwork(1, LINK_BYTES_PER_S):
         assert namespaces_of(owner.pid) == []
-        assert f"lasgd{owner.pid}n0" not in links._devices()
+        assert f"lasgd{owner.pid}n0" not in network_namespaces._devices()

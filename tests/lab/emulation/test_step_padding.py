@@ -1,9 +1,14 @@
 import pytest
 
 from lasgd.errors import ConfigurationError, ProtocolError
+from lasgd.lab.cluster.compute_models import is_stalled
 from lasgd.lab.cluster.spec import ClusterSpec, parse_condition
-from lasgd.lab.emulation.step_padding import StepPadding, stall_s
+from lasgd.lab.emulation.step_padding import StepPadding
 from virtual_clock import VirtualClock
+
+
+def stall_s(spec, seed, rank, step):
+    return spec.stall_s * is_stalled(spec.stall_probability, seed, rank, step)
 
 
 def durations(text, compute_s, *, rank=0, world_size=4, seed=0, local_step=0, late_s=0.0):

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from lasgd.lab.cluster import all_reduce_schedules as schedules
+from lasgd.lab.cluster import all_reduce_schedules
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.bandwidth_sharing import FlowSimulator
 
@@ -73,7 +73,7 @@ def ends_s(up, down, messages) -> list[float]:
     flows = FlowSimulator(NetworkModel(len(up), up, down, latency_s=LATENCY_S))
     numbers = {flows.start(*messages[k]): k for k in sorted(range(len(messages)), key=lambda k: messages[k][0])}
     ends = [0.0] * len(messages)
-    while (turn := flows.next_turn()) is not None:
+    while (turn := flows.next_event()) is not None:
         for at_s, flow in flows.advance(turn[0]):
             ends[numbers[flow]] = at_s
     return ends
@@ -86,7 +86,7 @@ PLANS = {
     "both directions": [(0.0, 0, 1, 1_000_000), (0.0, 1, 0, 1_000_000)],
     "to a server": [(0.0, rank, 0, 1_570_000) for rank in (1, 2, 3)],
     "to and from a server": [(0.1 * k, *pair, 500_000) for k, pair in enumerate([(1, 0), (2, 0), (0, 3), (0, 1)])],
-    "a step of the ring": [(0.0, *pair, 392_500) for pair in schedules.ring(range(4))[0].pairs],
+    "a step of the ring": [(0.0, *pair, 392_500) for pair in all_reduce_schedules.ring(range(4))[0].pairs],
     "everybody to everybody": [
         (0.05 * s, s, t, 100_000 * (1 + s + 2 * t)) for s in range(4) for t in range(4) if s != t
     ],

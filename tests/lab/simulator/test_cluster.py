@@ -68,7 +68,7 @@ class Run:
             )
             for i, replica in enumerate(replicas)
         ]
-        seconds = round_s if callable(round_s) else lambda n_bytes, share: round_s * share
+        seconds = round_s if callable(round_s) else lambda n_bytes, fraction: round_s * fraction
         self.cluster = SimulatedCluster(
             text,
             self.ranks,
@@ -197,7 +197,10 @@ def test_ranks_that_wait_for_each_other_for_ever_are_reported_not_waited_for():
     run_state = RunState(3, 10**9)
     ranks = [SimulatedRank(r, iter([1.0] * 5)) for r in replicas]
     cluster = SimulatedCluster(
-        Algorithm("quits", _five_steps, quits), ranks, [run_state], CommunicationModel(lambda n_bytes, share: 1.0, 40)
+        Algorithm("quits", _five_steps, quits),
+        ranks,
+        [run_state],
+        CommunicationModel(lambda n_bytes, fraction: 1.0, 40),
     )
     with pytest.raises(ProtocolError, match=r"ranks 0, 2 in round 1 wait for rank 1\."):
         cluster.run()
@@ -208,7 +211,7 @@ def test_a_cluster_that_has_run_is_gone_when_nobody_needs_it_any_more(algorithm)
     text, ranks = registry.find(algorithm), [SimulatedRank(replica, repeat(1.0)) for replica in timed(3)]
     run_states = [RunState(3, 30) for _ in range(1 if text.shares_run_state else 3)]
     cluster = SimulatedCluster(
-        text, ranks, run_states, CommunicationModel(lambda n_bytes, share: 0.5, 40, NetworkModel(3, 100.0))
+        text, ranks, run_states, CommunicationModel(lambda n_bytes, fraction: 0.5, 40, NetworkModel(3, 100.0))
     )
     cluster.run()
     still_there = weakref.ref(cluster)

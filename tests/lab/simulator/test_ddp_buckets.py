@@ -46,18 +46,18 @@ def test_the_last_bucket_is_never_empty_nor_larger_than_a_bucket(n_bytes):
 
 def test_the_first_bucket_is_full_when_its_share_of_the_backward_pass_is_done():
     buckets = GradientBuckets()
-    assert buckets.ready_before_end_s(10 * MIB, 3.0) == pytest.approx(2.0 * 0.9)
-    assert buckets.ready_before_end_s(10**15, 3.0) == pytest.approx(2.0)
+    assert buckets.overlap_s(10 * MIB, 3.0) == pytest.approx(2.0 * 0.9)
+    assert buckets.overlap_s(10**15, 3.0) == pytest.approx(2.0)
 
 
 @given(st.integers(1, MIB))
 def test_a_vector_of_one_bucket_is_ready_when_the_step_ends(n_bytes):
-    assert GradientBuckets().ready_before_end_s(n_bytes, 3.0) == 0.0
+    assert GradientBuckets().overlap_s(n_bytes, 3.0) == 0.0
 
 
 @given(st.integers(1, 10**11), st.floats(1e-6, 3600))
 def test_without_overlap_all_is_sent_when_the_step_ends(n_bytes, step_s):
-    assert NO_OVERLAP.ready_before_end_s(n_bytes, step_s) == 0.0
+    assert NO_OVERLAP.overlap_s(n_bytes, step_s) == 0.0
     assert NO_OVERLAP.last_bytes(n_bytes) == n_bytes
 
 
@@ -66,7 +66,7 @@ def seconds_per_step(round_s: float, buckets: GradientBuckets, steps=(1.0, 1.0),
     vector, text = VectorSize(10_000_000), registry.find(algorithm)
     ranks = [SimulatedRank(TimingReplica(vector, RankCounters(1)), iter([step_s] * 50)) for step_s in steps]
     run_state = RunState(len(steps), 20 * len(steps))
-    seconds = lambda n_bytes, share: round_s * share  # noqa: E731
+    seconds = lambda n_bytes, fraction: round_s * fraction  # noqa: E731
     cluster = SimulatedCluster(text, ranks, [run_state], CommunicationModel(seconds, vector.nbytes, buckets=buckets))
     cluster.run()
     assert ranks[0].left_s is not None

@@ -67,7 +67,9 @@ class Run:
                 for replica, work in zip(self.replicas, self.works, strict=True)
             ],
             [self.run_state],
-            CommunicationModel(lambda n_bytes, share: 0.05 * share, models[0].x.nbytes, NetworkModel(n, math.inf)),
+            CommunicationModel(
+                lambda n_bytes, fraction: 0.05 * fraction, models[0].x.nbytes, NetworkModel(n, math.inf)
+            ),
             faults=self.faults,
         )
         self.cluster.run()
@@ -78,12 +80,12 @@ class Run:
 
     @property
     def missed_faults_error(self):
-        return [record for record in self.cluster.happened if record.happened_s is None]
+        return [record for record in self.cluster.fault_records if record.happened_s is None]
 
     def check(self):
         """What must hold whatever has happened."""
         assert self.run_state.end is EndReason.SAMPLES
-        assert len(self.cluster.happened) == len(self.faults.planned)
+        assert len(self.cluster.fault_records) == len(self.faults.planned)
         assert self.missed_faults_error == []
         present = [rank.counters.rank for rank in self.cluster.present]
         assert len({tuple(self.works[rank].model.x.tolist()) for rank in present}) == 1
@@ -200,12 +202,12 @@ def test_without_values_ranks_come_and_go_in_the_same_way():
 
 def test_faults_by_round_happen_after_that_round():
     run = Run("kill=2@round50+join=@round60").check()
-    assert [record.round for record in run.cluster.happened] == [50, 60]
+    assert [record.round for record in run.cluster.fault_records] == [50, 60]
 
 
 def test_what_befalls_a_rank_that_is_gone_does_not_happen():
     run = Run("kill=2@5s+hang=2@10s:3s")
-    assert [record.why_not for record in run.cluster.happened] == [None, "rank 2 was not there"]
+    assert [record.why_not for record in run.cluster.fault_records] == [None, "rank 2 was not a member"]
 
 
 def test_all_faults_at_once_leave_equal_replicas():
@@ -215,7 +217,7 @@ def test_all_faults_at_once_leave_equal_replicas():
 
 def test_a_thousand_faults_lose_no_sample_and_leave_equal_replicas():
     kinds = ("kill", "hang", "cut", "join", "nan")
-    faults = draw_fault_plan(1, 10, 1000, 3600.0, kinds=kinds, lasts_s=(0.5, 8.0), settle_s=4.0)
+    faults = draw_fault_plan(1, 10, 1000, 3600.0, kinds=kinds, duration_s=(0.5, 8.0), settle_s=4.0)
     run = Run(faults, founders=10, seconds=3600.0, fragments=2, momentum=0.5, step_s=2.0).check()
     assert len(run.cluster.present) > 5
     assert {fault.kind for fault in faults.planned} == set(kinds)
@@ -223,6 +225,8 @@ def test_a_thousand_faults_lose_no_sample_and_leave_equal_replicas():
 
 def test_a_plan_that_keeps_ranks_puts_a_death_off_until_another_rank_has_joined():
     run = Run("kill=0@5s+join=@6s+kill=1@6s+keep=3").check()
-    first, join, second = (record.happened_s for record in run.cluster.happened)
+    first, join, second = (record.happened_s for record in run.cluster.fault_records)
     assert (first, join) == (5.0, 6.0) and 6.0 < second < 8.0
-    assert [record.fault for record in Run("kill=0@5s+kill=1@6s+join=@7s+keep=3").cluster.happened] == ["kill=0@5s"]
+    assert [record.fault for record in Run("kill=0@5s+kill=1@6s+join=@7s+keep=3").cluster.fault_records] == [
+        "kill=0@5s"
+    ]

@@ -14,31 +14,25 @@ from hypothesis import strategies as st
 from lasgd.algorithms import common
 from lasgd.algorithms.registry import Algorithm
 from lasgd.core.counters import RankCounters
-from lasgd.core.requests import Channel, Gradient, Message, NextExchange, Receive, Send, Stop, Update, WaitExchangeEnd
+from lasgd.core.requests import Channel, Gradient, NextExchange, Receive, Send, Stop, Update, WaitExchangeEnd
 from lasgd.core.run_state import RunState
 from lasgd.errors import ProtocolError
-from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.lab.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkModel
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
-from lasgd.lab.simulator.point_to_point import HEAD_BYTES, Post, links_for_messages
-from lasgd.lab.simulator.rank_state import ScheduledCall, SimulatedRank
+from lasgd.lab.simulator.point_to_point import SimulatedConnections, limit_to_round_time
+from lasgd.lab.simulator.rank_state import SimulatedRank
 from lasgd.lab.simulator.timing_replica import TensorSize, TimingReplica, VectorSize
-from lasgd.lab.simulator.virtual_clock import EventClock
+from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
 
 
-def posted(network: NetworkModel, letters: list[tuple[float, int, int, int]]) -> list[tuple[float, int, int, int]]:
+def transmit(network: NetworkModel, messages: list[tuple[float, int, int, int]]) -> list[tuple[float, int, int, int]]:
     """Sends (when, from, to, bytes), each with its number for a note; (when, from, to, number) as they arrive."""
     clock, arrived = EventClock(), []
 
-    def take(letter) -> None:
-        arrived.append((clock.now_s, letter.message.source, letter.target, letter.message.note))
-
-    post = Post(clock, network, take)
-    for number, (when, source, target, n_bytes) in enumerate(letters):
-
-        def send(moment, source=source, target=target, n_bytes=n_bytes, number=number) -> None:
-            post.send(target, Channel.COMPUTE, Message(source, None, 1.0, number), n_bytes)
-
-        clock.at(when, ScheduledCall(send))
+    connections = SimulatedConnections(clock, network)
+    for number, (when, source, target, n_bytes) in enumerate(messages):
+        on_arrival = ScheduledCall(lambda *message: arrived.append((clock.now_s, *message)), source, target, number)
+        clock.at(when, ScheduledCall(connections.send, source, target, n_bytes, on_arrival))
     clock.run()
     return arrived
 
@@ -48,23 +42,23 @@ def posted(network: NetworkModel, letters: list[tuple[float, int, int, int]]) ->
 
 def test_a_message_takes_its_latency_and_its_bytes_over_the_slower_end():
     network = NetworkModel(3, [100.0, 50.0, 20.0], latency_s=0.25)
-    assert posted(network, [(1.0, 0, 1, 100)]) == [(1.0 + 0.25 + 100 / 50, 0, 1, 0)]
-    assert posted(network, [(1.0, 2, 0, 100)]) == [(1.0 + 0.25 + 100 / 20, 2, 0, 0)]
+    assert transmit(network, [(1.0, 0, 1, 100)]) == [(1.0 + 0.25 + 100 / 50, 0, 1, 0)]
+    assert transmit(network, [(1.0, 2, 0, 100)]) == [(1.0 + 0.25 + 100 / 20, 2, 0, 0)]
 
 
 def test_two_messages_to_one_rank_share_its_link_and_the_longer_one_has_it_alone_then():
-    arrived = posted(NetworkModel(3, math.inf, down_bytes_per_s=100.0), [(0.0, 1, 0, 100), (0.0, 2, 0, 300)])
+    arrived = transmit(NetworkModel(3, math.inf, down_bytes_per_s=100.0), [(0.0, 1, 0, 100), (0.0, 2, 0, 300)])
     assert arrived == [(2.0, 1, 0, 0), (4.0, 2, 0, 1)]
 
 
 def test_a_later_and_smaller_message_does_not_overtake_on_the_same_way():
-    arrived = posted(NetworkModel(2, 100.0), [(0.0, 0, 1, 1000), (0.5, 0, 1, 1), (0.5, 1, 0, 1)])
+    arrived = transmit(NetworkModel(2, 100.0), [(0.0, 0, 1, 1000), (0.5, 0, 1, 1), (0.5, 1, 0, 1)])
     assert [(source, number) for _, source, _, number in arrived] == [(1, 2), (0, 0), (0, 1)]
     assert [when for when, *_ in arrived] == pytest.approx([0.51, 10.0, 10.01])
 
 
 def test_what_a_rank_writes_to_itself_is_there_at_once():
-    assert posted(NetworkModel(2, 1.0, latency_s=9.0), [(3.0, 1, 1, 10**9)]) == [(3.0, 1, 1, 0)]
+    assert transmit(NetworkModel(2, 1.0, latency_s=9.0), [(3.0, 1, 1, 10**9)]) == [(3.0, 1, 1, 0)]
 
 
 @settings(max_examples=80, deadline=None)
@@ -76,28 +70,30 @@ def test_what_a_rank_writes_to_itself_is_there_at_once():
     st.sampled_from([2.0, math.inf]),
 )
 def test_every_message_arrives_once_in_the_order_of_its_way_and_in_time(
-    letters, bytes_per_s, latency_s, uneven, window_bytes
+    messages, bytes_per_s, latency_s, uneven, window_bytes
 ):
-    network = NetworkModel(4, bytes_per_s, latency_s=latency_s, share_spread=uneven, first_window_bytes=window_bytes)
-    arrived = posted(network, letters)
-    assert sorted(number for *_, number in arrived) == list(range(len(letters)))
-    assert arrived == posted(network, letters)
+    network = NetworkModel(
+        4, bytes_per_s, latency_s=latency_s, flow_weight_sigma=uneven, initial_window_bytes=window_bytes
+    )
+    arrived = transmit(network, messages)
+    assert sorted(number for *_, number in arrived) == list(range(len(messages)))
+    assert arrived == transmit(network, messages)
     for source in range(4):
         for target in range(4):
-            sent = sorted((when, n) for n, (when, s, t, _) in enumerate(letters) if (s, t) == (source, target))
+            sent = sorted((when, n) for n, (when, s, t, _) in enumerate(messages) if (s, t) == (source, target))
             assert [n for _, s, t, n in arrived if (s, t) == (source, target)] == [n for _, n in sent]
     for when, source, target, number in arrived:
-        least_s = network.message_s(source, target, letters[number][3])
-        assert when >= letters[number][0] + least_s - 1e-9
+        least_s = network.message_s(source, target, messages[number][3])
+        assert when >= messages[number][0] + least_s - 1e-9
 
 
 def test_where_only_an_all_reduces_time_is_known_messages_are_as_slow_as_on_its_links():
-    network = links_for_messages(NetworkModel(4, 1000.0, latency_s=0.1, round_s=3.0), vector_bytes=300)
+    network = limit_to_round_time(NetworkModel(4, 1000.0, latency_s=0.1, round_s=3.0), vector_bytes=300)
     # In a ring each of 4 ranks sends 2 x 3/4 of the vector: 450 bytes in 3 s.
     assert network.message_s(0, 1, 300) == pytest.approx(0.1 + 300 / 150)
     quick = NetworkModel(4, 1000.0)
-    assert links_for_messages(quick, 300) is quick
-    assert links_for_messages(NetworkModel(2, [1.0, 99.0], [5.0, 7.0], round_s=1.0), 10).up_bytes_per_s == (1.0, 10.0)
+    assert limit_to_round_time(quick, 300) is quick
+    assert limit_to_round_time(NetworkModel(2, [1.0, 99.0], [5.0, 7.0], round_s=1.0), 10).up_bytes_per_s == (1.0, 10.0)
 
 
 # Texts
@@ -112,7 +108,7 @@ def run(
         Algorithm("writes", compute, common.header_rounds, exchange, uses_p2p=True),
         ranks,
         [RunState(n, samples)],
-        CommunicationModel(lambda n_bytes, share: 0.0, vector.nbytes, network or NetworkModel(n, 100.0)),
+        CommunicationModel(lambda n_bytes, fraction: 0.0, vector.nbytes, network or NetworkModel(n, 100.0)),
         lambda *event: trace.append(event),
     )
     cluster.run()
@@ -156,7 +152,7 @@ def test_values_are_those_of_the_moment_of_sending_and_the_receivers_own():
 
     cluster, _ = run(compute, None, samples=2)
     assert own.tolist() == [0.0, 0.0]
-    assert cluster.ranks[0].bytes_sent - cluster.ranks[1].bytes_sent == own.nbytes + HEAD_BYTES
+    assert cluster.ranks[0].bytes_sent - cluster.ranks[1].bytes_sent == own.nbytes + MESSAGE_HEADER_BYTES
 
 
 def test_the_end_sets_free_who_waits_for_a_message_if_it_wants_to_be():
@@ -222,7 +218,7 @@ def test_ranks_that_wait_for_messages_that_nobody_sends_are_named():
         yield Update()
         yield Receive(None if replica.counters.rank else 1)
 
-    with pytest.raises(ProtocolError, match=r"rank 0 waits for a message from rank 1\. rank 1 waits .* from anybody"):
+    with pytest.raises(ProtocolError, match=r"rank 0 waits for a message from rank 1\. rank 1 waits .* from any rank"):
         run(compute, None, samples=2)
 
 
@@ -231,11 +227,11 @@ def test_an_algorithm_that_was_given_no_network_for_messages_cannot_write_any():
         yield Send(0, Channel.COMPUTE)
 
     replica = TimingReplica(VectorSize(1), RankCounters(1))
-    links = CommunicationModel(lambda n_bytes, share: 0.0, 4)
+    links = CommunicationModel(lambda n_bytes, fraction: 0.0, 4)
     cluster = SimulatedCluster(
         Algorithm("writes", compute, None), [SimulatedRank(replica, repeat(1.0))], [RunState(1, 5)], links
     )
-    with pytest.raises(ProtocolError, match="rank 0: nobody can answer Send"):
+    with pytest.raises(ProtocolError, match="rank 0: the simulator cannot answer Send"):
         cluster.run()
 
 
@@ -244,5 +240,5 @@ def test_a_size_is_what_is_left_of_a_vector_and_meets_only_its_like():
     done = size.clone().zero_().mul_(2.0).div_(3.0).add_(size, alpha=0.5).sub_(size).lerp_(size, 0.1).copy_(size)
     assert done == size
     for change in (size.add_, size.sub_, size.copy_, lambda other: size.lerp_(other, 0.5)):
-        with pytest.raises(ValueError, match="10 elements meets one of 3"):
+        with pytest.raises(ValueError, match="10 elements and 3 elements"):
             change(TensorSize(3, 12))

@@ -16,9 +16,7 @@ from lasgd.algorithms import registry
 from lasgd.cli.app import main
 from lasgd.errors import ConfigurationError, DivergenceError
 from lasgd.lab.cluster.spec import parse_condition
-from lasgd.lab.simulator import recipe_run as virtual_run
-from lasgd.lab.simulator import recipe_setup as virtual_setup
-from lasgd.lab.simulator.conditions import from_condition
+from lasgd.lab.simulator import recipe_run, recipe_setup
 from lasgd.lab.simulator.recipe_run import SimulatedRun, run_simulation
 from lasgd.lab.simulator.simulation import simulate
 from lasgd.recipe import local_step
@@ -142,7 +140,7 @@ def test_a_simulated_run_leaves_the_run_folder_of_a_real_one_with_virtual_second
 def test_the_final_model_is_dated_by_the_arrival_of_the_last_exact_average(tmp_path):
     record = run(tmp_path / "run", condition="link=20mbit+step=100ms", fragments=2)
     *_, final = read_metrics(tmp_path / "run" / "metrics.jsonl")
-    link = from_condition(parse_condition("link=20mbit+step=100ms"), 3, seed=0)[1]
+    link = parse_condition("link=20mbit+step=100ms").network_model(3)
     bytes_sent = (tmp_path / "run" / "model.safetensors").stat().st_size
     assert record.virtual_s is not None
     assert final["virtual_s"] - record.virtual_s == pytest.approx(link.all_reduce_s(bytes_sent, range(3)), rel=0.01)
@@ -209,7 +207,7 @@ def test_a_run_that_is_asked_to_stop_ends_at_that_moment_however_far_the_next_ro
 
 
 def test_more_replicas_than_memory_holds_are_refused_before_they_are_made(tmp_path, monkeypatch):
-    monkeypatch.setattr(virtual_setup, "available_bytes", lambda: 10_000_000)
+    monkeypatch.setattr(recipe_setup, "available_bytes", lambda: 10_000_000)
     with (
         ProgressDisplay("a test") as display,
         pytest.raises(ConfigurationError, match=r"5,000 replicas of 7 times 1\.23 MB .* about 43 GB .* 0\.01 GB"),
@@ -218,7 +216,7 @@ def test_more_replicas_than_memory_holds_are_refused_before_they_are_made(tmp_pa
 
 
 def test_memory_that_is_free_is_counted():
-    assert 0 < virtual_setup.available_bytes() < 2**50
+    assert 0 < recipe_setup.available_bytes() < 2**50
 
 
 # Batches
@@ -243,9 +241,9 @@ def test_ranks_that_share_workers_draw_what_they_would_draw_alone_in_any_order(w
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        (["--compute", "50ms", "--condition", "step=100ms"], "both say how long a local step takes. Keep one"),
+        (["--compute", "50ms", "--condition", "step=100ms"], "both set the step time. Keep one"),
         (["--network", "20mbit", "--condition", "link=1mbit"], "both describe the links. Keep one"),
-        (["--network", "20mbit+rank=1:0mbit"], "'0mbit' would isolate rank 1"),
+        (["--network", "20mbit+rank=1:0mbit"], "'rank=1:0mbit': '0mbit' is out of range"),
         (["--all-reduce", "hierarchical"], "needs a network with nodes"),
         (["--model-bytes", "4MB"], "works only with --no-gradients"),
         (["--model-bytes", "4MB", "--no-gradients"], "without data there are no epochs; give --samples or --seconds"),
@@ -321,7 +319,7 @@ def test_advice_names_what_to_try_first(tmp_path, capsys):
 
 def test_what_is_simulated_is_what_the_settings_say():
     chosen = settings(algorithm="local_sgd", steps_per_round=5.0, model_bytes="1.5MB", no_gradients=True)
-    found = virtual_setup.simulation_of(chosen, virtual_setup.opened(chosen), 0.1)
+    found = recipe_setup.build_simulation(chosen, recipe_setup.load_workload(chosen))
     assert (found.ranks, found.samples, found.vector.nbytes, found.initial_fragments) == (3, 240, 1_500_000, 1)
     assert simulate(found).rounds == 2
 
@@ -329,7 +327,7 @@ def test_what_is_simulated_is_what_the_settings_say():
 @pytest.mark.parametrize("network", ["20mbit+rank=last:1mbit", "20mbit,backbone=50mbit"])
 def test_ranks_can_join_where_links_are_unequal_or_share_a_backbone(network):
     chosen = settings(model_bytes="10kB", no_gradients=True, network=network, faults="join=@300ms", samples=8 * 3 * 50)
-    found = simulate(virtual_setup.simulation_of(chosen, virtual_setup.opened(chosen), 0.1))
+    found = simulate(recipe_setup.build_simulation(chosen, recipe_setup.load_workload(chosen)))
     assert found.ranks[3].counters.local_steps > 0
 
 
@@ -338,7 +336,7 @@ def test_ranks_can_join_where_links_are_unequal_or_share_a_backbone(network):
 
 def test_gradients_computed_ahead_on_several_threads_are_the_same_bit_for_bit(tmp_path, monkeypatch):
     for cores in (1, 3):
-        monkeypatch.setattr(virtual_run, "usable_cores", lambda cores=cores: cores)
+        monkeypatch.setattr(recipe_run, "usable_cores", lambda cores=cores: cores)
         run(tmp_path / str(cores), condition="link=20mbit+stall=1s@10%+step=50ms", **CONVOLUTIONS)
     one, three = weights(tmp_path / "1"), weights(tmp_path / "3")
     assert all(torch.equal(one[name], three[name]) for name in one)
@@ -352,9 +350,9 @@ class WithDropout(torch.nn.Sequential):
 
 def test_only_what_does_not_depend_on_when_is_computed_ahead():
     data = open_data("digits")
-    assert virtual_run.may_compute_ahead(make_model(settings(), data), data)
-    assert not virtual_run.may_compute_ahead(make_model(settings(norm="batch", **CONVOLUTIONS), data), data)
-    assert not virtual_run.may_compute_ahead(WithDropout(), data)
+    assert recipe_run.may_compute_ahead(make_model(settings(), data), data)
+    assert not recipe_run.may_compute_ahead(make_model(settings(norm="batch", **CONVOLUTIONS), data), data)
+    assert not recipe_run.may_compute_ahead(WithDropout(), data)
 
 
 @pytest.mark.parametrize("algorithm", registry.names())

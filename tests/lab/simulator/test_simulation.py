@@ -17,7 +17,6 @@ from lasgd.errors import ConfigurationError
 from lasgd.lab.cluster.compute_models import ConstantStepTime, LogNormalStepTime, StepTimesWithStragglers
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.cluster.spec import parse_condition
-from lasgd.lab.simulator.conditions import from_condition
 from lasgd.lab.simulator.simulation import SimulationConfig, SimulationResult, simulate
 from lasgd.lab.simulator.timing_replica import VectorSize
 
@@ -171,7 +170,8 @@ def told(given: SimulationConfig) -> bytes:
 
 def conditioned(algorithm: str, seed: int) -> SimulationConfig:
     """Stragglers, stalls and a slow link."""
-    compute, network = from_condition(parse_condition("link=1mbit+step=100ms+straggler=last:3x+stall=1s@5%"), 8, seed)
+    spec = parse_condition("link=1mbit+step=100ms+straggler=last:3x+stall=1s@5%")
+    compute, network = spec.compute_model(8, seed), spec.network_model(8)
     return plan(algorithm, 8, compute, network, steps=50)
 
 
@@ -219,11 +219,13 @@ def pulls_of_a_servers_workers(**of_the_network) -> list[list[float]]:
 
 def test_uneven_shares_keep_the_workers_of_a_server_from_marching_in_step():
     # In step the server's link down rests while all pull, and up while all push: half of what it could carry.
-    in_step, uneven = (sum(map(len, pulls_of_a_servers_workers(share_spread=spread))) for spread in (0.0, 0.2))
+    in_step, uneven = (sum(map(len, pulls_of_a_servers_workers(flow_weight_sigma=spread))) for spread in (0.0, 0.2))
     assert uneven > 1.2 * in_step
 
 
 def test_with_windows_the_workers_of_a_server_fall_into_taking_turns():
-    settled = [waits[-20:-1] for waits in pulls_of_a_servers_workers(share_spread=0.2, first_window_bytes=90_000)]
+    settled = [
+        waits[-20:-1] for waits in pulls_of_a_servers_workers(flow_weight_sigma=0.2, initial_window_bytes=90_000)
+    ]
     # The link is never idle: three messages between one pull of a worker and its next, a step of 0.1 s among them.
     assert [sum(waits) / len(waits) for waits in settled] == pytest.approx([3 * 0.6264 - 0.1] * 3, rel=0.02)

@@ -1,4 +1,4 @@
-"""What lasgd.lab.simulator.stability_analysis foretells of quadratics is what the text of `lasgd` does there, in virtual time."""
+"""The linear stability analysis agrees with simulated runs of `lasgd` on a quadratic loss."""
 
 from __future__ import annotations
 
@@ -10,9 +10,37 @@ import torch
 from test_cluster import Run, points
 
 from lasgd.core.momentum import MIN_FRAGMENTS
-from lasgd.lab.simulator.stability_analysis import MeanStabilityModel, ReplicaDriftModel, variance_alone
+from lasgd.lab.simulator.stability_analysis import MAX_STABLE_GROWTH, MeanStabilityModel, ReplicaDriftModel
 
 CURVATURE, N = 1.6, 4
+
+
+def drift_variance(model: ReplicaDriftModel, c: float) -> float:
+    """Returns the stationary variance of x, averaged over a cycle, in units of (1 - 1/n) lr^2 times the noise's."""
+    if model.growth(c) > MAX_STABLE_GROWTH:
+        return math.inf
+    step, merge, snapshot, correction = model.event_matrices(c)
+    events = [snapshot, *[step, merge] * model.delay, correction, *([] if model.delay else [merge])]
+    events += [step, merge] * (model.steps - model.delay)
+    kick = torch.tensor([-1.0, 1.0, 0.0, 0.0], dtype=torch.float64)
+
+    def propagate(covariance: torch.Tensor) -> tuple[torch.Tensor, float]:
+        total = 0.0
+        for event in events:
+            total += float(covariance[0, 0]) if event is step else 0.0
+            covariance = event @ covariance @ event.T + (torch.outer(kick, kick) if event is step else 0.0)
+        return covariance, total / model.steps
+
+    cycle, noise = torch.linalg.multi_dot(events[::-1]), propagate(torch.zeros(4, 4, dtype=torch.float64))[0]
+    stationary = torch.linalg.solve(torch.eye(16, dtype=torch.float64) - torch.kron(cycle, cycle), noise.flatten())
+    return propagate(stationary.view(4, 4))[1]
+
+
+def synchronous_variance(c: float, momentum: float) -> float:
+    """Returns the stationary variance of synchronous SGD on n ranks, in units of lr^2 / n times the noise's."""
+    if not 0 < c < 2 * (1 + momentum):
+        return math.inf
+    return (1 + momentum) / (c * (1 - momentum) * (2 * (1 + momentum) - c))
 
 
 class Noisy:
@@ -49,7 +77,7 @@ def seen(
     works = [Noisy(model, rank, lr, momentum, noise) for rank, model in enumerate(models)]
     begins = iter([delay + 0.25])  # so that rounds begin a quarter into a step, and nothing is at the same moment
 
-    def delay_s(n_bytes: float, share: float) -> float:
+    def delay_s(n_bytes: float, fraction: float) -> float:
         return next(begins, float(delay))
 
     Run("lasgd", replicas, 1.0, delay_s, works, samples=N * steps, settings={"outer_momentum": outer})
@@ -64,14 +92,14 @@ def differences(x: np.ndarray) -> np.ndarray:
 def test_replicas_are_as_far_apart_as_foretold(c, momentum, delay):
     x = seen(c, momentum, delay, steps=60 * delay + 200, elements=400)[100:]
     lr = c / CURVATURE
-    expected = (1 - 1 / N) * lr**2 * ReplicaDriftModel(delay, delay, momentum).variance(c)
+    expected = (1 - 1 / N) * lr**2 * drift_variance(ReplicaDriftModel(delay, delay, momentum), c)
     assert np.square(differences(x)).mean() == pytest.approx(expected, rel=0.05)
 
 
 @pytest.mark.parametrize(("c", "momentum", "delay"), [(0.3, 0.0, 10), (0.02, 0.9, 10)])
 def test_the_mean_is_as_noisy_as_synchronous_sgd_whatever_the_delay(c, momentum, delay):
     x = seen(c, momentum, delay, steps=1500, elements=400)[500:].mean(axis=1)
-    expected = (c / CURVATURE) ** 2 / N * variance_alone(c, momentum)
+    expected = (c / CURVATURE) ** 2 / N * synchronous_variance(c, momentum)
     assert np.square(x).mean() == pytest.approx(expected, rel=0.1)
 
 
@@ -122,9 +150,11 @@ def test_fragments_in_turn_give_the_room_back():
 def test_in_flat_directions_late_averages_are_like_rarer_ones(delay, fragments):
     """Local SGD with H steps has from 0 to H - 1 of them apart; here it is from one delay on, for a whole cycle."""
     flat, late = 1e-6, delay // fragments
-    assert ReplicaDriftModel(delay, delay, 0.0).variance(flat) == pytest.approx((3 * delay + 1) / 2, rel=1e-3)
-    assert ReplicaDriftModel(delay, late, 0.0).variance(flat) == pytest.approx((delay + 2 * late + 1) / 2, rel=1e-3)
-    assert ReplicaDriftModel(delay, 0, 0.0).variance(flat) == pytest.approx((delay - 1) / 2, rel=1e-3)
+    assert drift_variance(ReplicaDriftModel(delay, delay, 0.0), flat) == pytest.approx((3 * delay + 1) / 2, rel=1e-3)
+    assert drift_variance(ReplicaDriftModel(delay, late, 0.0), flat) == pytest.approx(
+        (delay + 2 * late + 1) / 2, rel=1e-3
+    )
+    assert drift_variance(ReplicaDriftModel(delay, 0, 0.0), flat) == pytest.approx((delay - 1) / 2, rel=1e-3)
 
 
 @pytest.mark.parametrize("delay", [2, 5, 10])
@@ -141,8 +171,8 @@ def test_differences_that_hardly_shrink_count_as_growing():
     cycle = ReplicaDriftModel(50, 50, 0.0)
     limit = cycle.limit()
     assert (1 - limit) ** 49 < 1e-9 < (1 - limit / 1.1) ** 49
-    assert cycle.variance(limit) == math.inf
-    assert cycle.variance(limit / 1.1) < math.inf
+    assert drift_variance(cycle, limit) == math.inf
+    assert drift_variance(cycle, limit / 1.1) < math.inf
 
 
 def test_a_smaller_gain_is_stable_where_the_whole_correction_is_not():
@@ -151,5 +181,5 @@ def test_a_smaller_gain_is_stable_where_the_whole_correction_is_not():
 
 
 def test_there_is_no_variance_where_there_is_no_end_of_growing():
-    assert ReplicaDriftModel(10, 10, 0.9).variance(1.0) == math.inf
-    assert variance_alone(3.9, 0.9) == math.inf
+    assert drift_variance(ReplicaDriftModel(10, 10, 0.9), 1.0) == math.inf
+    assert synchronous_variance(3.9, 0.9) == math.inf

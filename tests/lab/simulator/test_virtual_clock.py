@@ -20,7 +20,7 @@ class Note:
     def __init__(self, clock: EventClock, written: list, name, then=lambda: None):
         self.clock, self.written, self.name, self.then = clock, written, name, then
 
-    def act(self, actor) -> None:
+    def callback(self, actor) -> None:
         assert actor is self
         self.written.append((self.clock.now_s, self.name))
         self.then()
@@ -107,7 +107,7 @@ def test_thousands_of_moments_come_in_order_whatever_windows_they_fall_into():
         def __init__(self, times: int):
             self.times, self.order = times, -1
 
-        def act(self, _) -> None:
+        def callback(self, _) -> None:
             happened.append((clock.now_s, self.order))
             if self.times:
                 self.times -= 1

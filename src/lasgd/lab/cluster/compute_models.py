@@ -1,10 +1,10 @@
-"""Models of how long the local steps of each rank take.
+"""Models of the duration of each rank's local steps in a simulated run.
 
-A compute model gives each rank an endless iterator over the seconds of its local steps. They depend on the model, its
-seed and the rank alone, so a run can be repeated, and a rank's steps do not depend on the number of ranks.
+A compute model gives each rank an infinite iterator over step times. They depend only on the model, its seed and the
+rank, so runs are reproducible and a rank's step times do not depend on the world size.
 
-The driver takes millions of step times one by one. So random numbers are drawn in chunks, and the iterators are built
-from itertools, `map` and lists: `next()` runs Python code once in a chunk only.
+The simulator consumes millions of step times one by one. Random numbers are therefore drawn in chunks, and the
+iterators are built from itertools, `map` and lists, so that `next()` runs Python code only once per chunk.
 """
 
 from __future__ import annotations
@@ -18,31 +18,30 @@ from itertools import chain, count, repeat
 from operator import add
 from typing import Any, Protocol
 
-import numpy as np
-
 from lasgd.errors import ConfigurationError
+from lasgd.lab.cluster.spec_syntax import check_value
 
 CHUNK = 32
-"""Step times that are drawn at once, so that the cost of a call to numpy is shared by many steps."""
+"""The number of random step times that are drawn at once, to amortize the cost of a call to numpy."""
 
-_GOLDEN = (math.sqrt(5) - 1) / 2
-"""The golden ratio. The fractional parts of its multiples are spread evenly over 0 to 1, however many there are."""
+_GOLDEN_RATIO = (math.sqrt(5) - 1) / 2
+"""The fractional parts of multiples of the golden ratio are spread evenly over [0, 1)."""
 
-_LOG_NORMAL = 1
-"""Part of the seed of log-normal step times, so that no other random numbers share their stream."""
+_LOG_NORMAL_STREAM = 1
+"""Mixed into the seed of log-normal step times, so that they get their own random stream."""
 
 
 class ComputeModel(Protocol):
-    """What the virtual cluster needs of a model: the step times of each rank."""
+    """The interface through which the simulator gets the duration of each local step of each rank."""
 
     def durations(self, rank: int) -> Iterator[float]:
-        """An endless iterator over the seconds of the rank's local steps; each call begins with the first step."""
+        """Returns a new infinite iterator over the durations of the rank's local steps, in seconds."""
         ...
 
 
 @dataclass(frozen=True)
 class ConstantStepTime:
-    """A model in which every step of every rank takes `step_s`."""
+    """A compute model in which every local step of every rank takes `step_s`."""
 
     step_s: float
 
@@ -50,7 +49,7 @@ class ConstantStepTime:
         _check_positive("step_s", self.step_s)
 
     def durations(self, rank: int) -> Iterator[float]:
-        """`step_s`, without end."""
+        """Returns an infinite iterator that repeats the constant step time."""
         return repeat(self.step_s)
 
 
@@ -68,15 +67,17 @@ class LogNormalStepTime:
     def __post_init__(self) -> None:
         _check_positive("median_s", self.median_s)
         # With a larger sigma a step could last longer than a float can hold.
-        _check("sigma", self.sigma, 0 <= self.sigma <= 10, "0 to 10, as in lognormal=100ms,sigma=0.2")
-        _check("seed", self.seed, self.seed >= 0, "0 or more")
+        check_value("sigma", self.sigma, 0 <= self.sigma <= 10, "0 to 10, as in lognormal=100ms,sigma=0.2")
+        check_value("seed", self.seed, self.seed >= 0, "0 or more")
 
     def durations(self, rank: int) -> Iterator[float]:
-        """Random times from a PCG64 generator that is seeded with (seed, purpose, rank)."""
+        """Returns an infinite iterator over random step times, seeded separately for each rank."""
         return chain.from_iterable(self._chunks(rank))
 
     def _chunks(self, rank: int) -> Iterator[list[float]]:
-        generator = np.random.Generator(np.random.PCG64([self.seed, _LOG_NORMAL, rank]))
+        import numpy as np  # not at the top, because parsing a command line imports this module
+
+        generator = np.random.Generator(np.random.PCG64([self.seed, _LOG_NORMAL_STREAM, rank]))
         log_median = math.log(self.median_s)
         while True:
             yield generator.lognormal(log_median, self.sigma, CHUNK).tolist()
@@ -84,7 +85,7 @@ class LogNormalStepTime:
 
 @dataclass(frozen=True)
 class StepTimesWithStragglers:
-    """Another `model` with slower ranks: the steps of each rank in `factors` take that many times as long."""
+    """Wraps a compute model and multiplies the step times of the ranks in `factors` by their slowdown factors."""
 
     model: ComputeModel
     factors: Mapping[int, float]
@@ -94,7 +95,7 @@ class StepTimesWithStragglers:
             _check_positive(f"factor of straggler {rank}", factor)
 
     def durations(self, rank: int) -> Iterator[float]:
-        """The step times of `model`, multiplied by the rank's factor."""
+        """Returns the wrapped model's step times, multiplied by the rank's slowdown factor."""
         durations = self.model.durations(rank)
         factor = float(self.factors.get(rank, 1.0))
         return durations if factor == 1.0 else map(factor.__mul__, durations)
@@ -102,7 +103,7 @@ class StepTimesWithStragglers:
 
 @dataclass(frozen=True)
 class StepTimesWithStalls:
-    """Another `model` with stalls of `stall_s`, which hit the same steps as in a real run with this seed."""
+    """Wraps a compute model and adds random stalls, at the same steps as in an emulated run with the same seed."""
 
     model: ComputeModel
     stall_s: float
@@ -112,11 +113,11 @@ class StepTimesWithStalls:
 
     def __post_init__(self) -> None:
         _check_positive("stall_s", self.stall_s)
-        _check("stall probability", self.probability, 0 <= self.probability <= 1, "0 to 1")
-        _check("seed", self.seed, self.seed >= 0, "0 or more")
+        check_value("stall probability", self.probability, 0 <= self.probability <= 1, "0 to 1")
+        check_value("seed", self.seed, self.seed >= 0, "0 or more")
 
     def durations(self, rank: int) -> Iterator[float]:
-        """The step times of `model`, with `stall_s` added to each step that stalls."""
+        """Returns the wrapped model's step times, with `stall_s` added to each step that stalls."""
         durations = self.model.durations(rank)
         if self.probability == 0:
             return durations
@@ -125,14 +126,11 @@ class StepTimesWithStalls:
     def _chunks(self, rank: int) -> Iterator[list[float]]:
         for first in count(0, CHUNK):
             steps = range(first, first + CHUNK)
-            yield [
-                self.stall_s if is_stalled(self.probability, self.seed, rank, local_step=step) else 0.0
-                for step in steps
-            ]
+            yield [self.stall_s if is_stalled(self.probability, self.seed, rank, step) else 0.0 for step in steps]
 
 
 def stall_s(model: Any, rank: int, local_step: int) -> float:
-    """For how many of its seconds a local step stands still before it computes, in `model` and those within it."""
+    """Returns for how long a local step stalls before it computes, summed over `model` and the models it wraps."""
     seconds = 0.0
     while model is not None:
         if isinstance(model, StepTimesWithStalls) and is_stalled(model.probability, model.seed, rank, local_step):
@@ -143,10 +141,10 @@ def stall_s(model: Any, rank: int, local_step: int) -> float:
 
 @dataclass(frozen=True)
 class RecordedStepTimes:
-    """Measured step times, a list for each rank, which starts again when it is used up.
+    """A compute model that replays measured step times in a loop, from one list per rank.
 
-    Where there are more ranks than lists, several ranks use the same list. Each of them begins at another place in it,
-    because ranks that always took equal steps would never wait for each other.
+    If there are more ranks than lists, several ranks use the same list. Each starts at a different offset, because
+    ranks with identical step times would never wait for each other.
     """
 
     step_times_s: Sequence[Sequence[float]]
@@ -161,26 +159,21 @@ class RecordedStepTimes:
                 _check_positive(f"the trace's rank {rank}, step {step},", step_s)
 
     def durations(self, rank: int) -> Iterator[float]:
-        """The rank's list, repeated without end."""
-        copy, measured = divmod(rank, len(self.step_times_s))
-        times = self.step_times_s[measured]
-        begin = int(len(times) * (copy * _GOLDEN % 1))
+        """Returns an infinite iterator that cycles through the rank's recorded step times."""
+        copy, source_rank = divmod(rank, len(self.step_times_s))
+        times = self.step_times_s[source_rank]
+        begin = int(len(times) * (copy * _GOLDEN_RATIO % 1))
         return chain(times[begin:], chain.from_iterable(repeat(times)))
 
 
-def _check(name: str, value: float, is_right: bool, expected: str) -> None:
-    if not is_right:
-        raise ConfigurationError(f"compute: {name} is {value!r}; expected {expected}.")
-
-
 def _check_positive(name: str, value: float) -> None:
-    _check(name, value, 0 < value < math.inf, "a finite number above 0")
+    check_value(name, value, 0 < value < math.inf, "a finite number above 0")
 
 
 def is_stalled(probability: float, seed: int, rank: int, local_step: int) -> bool:
-    """Whether `rank` stalls in its step number `local_step`: true with the given probability, and always the same."""
+    """Returns whether a rank's local step stalls. A hash decides, so emulated and simulated runs stall alike."""
     if probability == 0.0:
         return False
     digest = blake2b(struct.pack("<3q", seed, rank, local_step), digest_size=8, person=b"lasgd stall").digest()
-    drawn = int.from_bytes(digest, "little") / 2**64  # uniform in [0, 1]: 100 % must always stall, hence <= below
-    return drawn <= probability
+    uniform = int.from_bytes(digest, "little") / 2**64  # uniform in [0, 1]: 100 % must always stall, hence <= below
+    return uniform <= probability

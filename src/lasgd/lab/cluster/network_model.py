@@ -1,330 +1,237 @@
-"""A model of the network: how long messages and all-reduces take between ranks whose links differ.
+"""A model of a cluster's network, which predicts the duration of messages and all-reduces on unequal links.
 
                       node 0                          backbone                      node 1
-    rank 0 ── up, down ──┐                                                     ┌── up, down ── rank 4
+    rank 0 ── up, down ──┐                                                           ┌── up, down ── rank 4
     rank 1 ── up, down ──┼── node up, node down ───────────┬─── node up, node down ──┼── up, down ── rank 5
-    ...                  ┘                                                     └  ...
+    ...                  ┘                                                           └  ...
 
-Every rank has a link of its own, with a bandwidth in each direction. The ranks of a node also share the node's link to
-other nodes, and all messages (between nodes, if there are nodes) share the backbone. A message takes latency_s +
-n_bytes/bandwidth, with the bandwidth of the slowest link on its path (Hockney's model). Messages that are on their way
-at the same time share the links; flows.py says how.
+Every rank has its own link, with a bandwidth in each direction. The ranks of a node share the node's link to other
+nodes, and all messages (between nodes, if there are nodes) share the backbone. A message takes latency_s +
+n_bytes/bandwidth, with the bandwidth of the slowest link on its path.
+Source: R. W. Hockney (1994), The communication challenge for MPP, Parallel Computing 20(3).
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from itertools import groupby
 
 from lasgd.errors import ConfigurationError, unknown
-from lasgd.lab.cluster import all_reduce_schedules as schedules
-from lasgd.lab.cluster.all_reduce_schedules import Step
+from lasgd.lab.cluster import all_reduce_schedules
+from lasgd.lab.cluster.spec_syntax import check_value
 from lasgd.transport.cost import halving_doubling_all_reduce_s, ring_all_reduce_s, tree_all_reduce_s
 
-Resource = tuple[str, int]
-"""A link that messages share: ("up", rank), ("down", rank), ("node up", node), ("node down", node), ("backbone", 0)."""
+LinkId = tuple[str, int]
+"""Identifies a link: ("up", rank), ("down", rank), ("node up", node), ("node down", node) or ("backbone", 0)."""
 
-Each = float | Sequence[float]
-"""One value for all ranks (or nodes), or a value for each."""
+PerLink = float | Sequence[float]
+"""One value for all ranks (or nodes), or a sequence with a value for each."""
 
-_BACKBONE: Resource = ("backbone", 0)
-
-_METHODS = {
-    "ring": (ring_all_reduce_s, schedules.ring),
-    "halving_doubling": (halving_doubling_all_reduce_s, schedules.halving_doubling),
-    "tree": (tree_all_reduce_s, schedules.tree),
+_FLAT_METHODS = {  # the closed form on equal links, and the schedule
+    "ring": (ring_all_reduce_s, all_reduce_schedules.ring),
+    "halving_doubling": (halving_doubling_all_reduce_s, all_reduce_schedules.halving_doubling),
+    "tree": (tree_all_reduce_s, all_reduce_schedules.tree),
 }
-"""The closed form of each method on equal links, and its steps."""
+METHODS = (*_FLAT_METHODS, "hierarchical")
+"""The all-reduce algorithms that can be simulated. `hierarchical` requires a network with nodes."""
 
-METHODS = (*_METHODS, "hierarchical")
-"""The methods of all-reduce that are known; `hierarchical` needs nodes."""
-
-_COSTS_KEPT = 1024
-
-
-class AlphaBeta(NamedTuple):
-    """The cost of a message or an all-reduce: latency_s + s_per_byte * n_bytes.
-
-    Source: R. W. Hockney (1994), The communication challenge for MPP, Parallel Computing 20(3).
-    """
-
-    latency_s: float
-    s_per_byte: float
-
-    def seconds(self, n_bytes: float) -> float:
-        """The time that `n_bytes` take."""
-        return self.latency_s + self.s_per_byte * n_bytes
+MESSAGE_HEADER_BYTES = 64
+"""The size of a point-to-point message without its tensor."""
+STANDARD_MTU_BYTES, JUMBO_MTU_BYTES = 1500, 9000
+_TCP_IP_HEADER_BYTES, _ETHERNET_HEADER_BYTES = 52, 14
+_MAX_FRAME_S = 3.6e-3
+_MAX_CACHED_COSTS = 1024
+_BACKBONE: LinkId = ("backbone", 0)
 
 
 @dataclass(frozen=True)
 class NodeTopology:
-    """Groups of ranks: 0 to ranks_per_node - 1 are in node 0, and so on; the last node may have fewer."""
+    """The grouping of consecutive ranks into nodes, and the nodes' links. The last node may have fewer ranks."""
 
     ranks_per_node: int
-    up_bytes_per_s: Each
-    """The bandwidth of each node's link, which is shared by all messages that leave the node."""
-    down_bytes_per_s: Each | None = None
-    """The same for messages that enter the node. None: as up."""
+    up_bytes_per_s: PerLink
+    """The bandwidth that all messages leaving a node share."""
+    down_bytes_per_s: PerLink | None = None
+    """The bandwidth that all messages entering a node share. Defaults to `up_bytes_per_s`."""
     inside_latency_s: float = 0.0
-    """The latency of a message between two ranks of a node."""
+    """The latency between two ranks of the same node."""
 
-    def of(self, rank: int) -> int:
-        """The node that `rank` is in."""
+    def node_of(self, rank: int) -> int:
+        """Returns the index of the node that contains `rank`."""
         return rank // self.ranks_per_node
 
 
 @dataclass(frozen=True)
 class NetworkModel:
-    """The links between `world_size` ranks. A bandwidth of math.inf means that the link never limits anything."""
+    """The bandwidths and latencies between `world_size` simulated ranks. A bandwidth of math.inf is unlimited."""
 
     world_size: int
-    up_bytes_per_s: Each
-    """The bandwidth of each rank's own link for everything that it sends."""
-    down_bytes_per_s: Each | None = None
-    """The same for everything that it receives. None: as up."""
-    latency_s: Each = 0.0
-    """The latency of a message between two ranks (in different nodes, if there are nodes): the larger of the two."""
+    up_bytes_per_s: PerLink
+    """The upload bandwidth of each rank."""
+    down_bytes_per_s: PerLink | None = None
+    """The download bandwidth of each rank. Defaults to `up_bytes_per_s`."""
+    latency_s: PerLink = 0.0
+    """The latency of each rank (to other nodes, if there are nodes). A message has the larger one of its two ends."""
     nodes: NodeTopology | None = None
     backbone_bytes_per_s: float = math.inf
-    """The bandwidth that all messages together (between nodes, if there are nodes) have at most."""
+    """The total bandwidth of all messages (between nodes, if there are nodes)."""
     round_s: float = 0.0
-    """The least time that an all-reduce of the whole vector takes; a part of the vector takes its share of it."""
-    share_spread: float = 0.0
-    """How unevenly messages share a link: the standard deviation of the logarithm of their weights."""
-    first_window_bytes: float = math.inf
-    """The bytes of a message that may be under way when it begins; the window then grows, as flows.py describes."""
+    """The minimum duration of an all-reduce of all parameters. A fragment takes proportionally less."""
+    flow_weight_sigma: float = 0.0
+    """How unevenly concurrent messages share a link: the sigma of their log-normal random weights."""
+    initial_window_bytes: float = math.inf
+    """The TCP congestion window at the start of a message. math.inf disables the model of slow start."""
     full_window_s: float = 0.1
-    """The window grows to the bytes that the message's slowest link carries in this time."""
-    _costs: dict[tuple[tuple[int, ...], str], AlphaBeta] = field(
-        default_factory=dict, init=False, compare=False, repr=False
-    )
+    """The congestion window stops growing at the bytes that the message's slowest link carries in this time."""
+    _costs: dict[tuple, tuple[float, float]] = field(default_factory=dict, init=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
-        spread, full_s = self.share_spread, self.full_window_s
-        _check("world_size", self.world_size, self.world_size >= 1, "at least 1")
-        _check("round_s", self.round_s, 0 <= self.round_s < math.inf, "a finite number from 0 on")
-        _check("first_window_bytes", self.first_window_bytes, self.first_window_bytes > 0, "more than 0")
-        _check("full_window_s", full_s, 0 < full_s < math.inf, "a finite number above 0")
-        _check("share_spread", spread, 0 <= spread <= 2, "a number from 0 to 2")
+        check_value("world_size", self.world_size, self.world_size >= 1, "at least 1")
+        check_value("flow_weight_sigma", self.flow_weight_sigma, 0 <= self.flow_weight_sigma <= 2, "0 to 2")
+        check_value("full_window_s", self.full_window_s, 0 < self.full_window_s < math.inf, "a finite number above 0")
+        for name in ("up_bytes_per_s", "latency_s", "backbone_bytes_per_s", "round_s", "initial_window_bytes"):
+            object.__setattr__(self, name, _validate(name, getattr(self, name), self.world_size))
         down = self.up_bytes_per_s if self.down_bytes_per_s is None else self.down_bytes_per_s
-        ranks = [(f"rank {rank}", "its") for rank in range(self.world_size)]
-        set_field = object.__setattr__
-        set_field(self, "up_bytes_per_s", _checked_links("up", self.up_bytes_per_s, ranks))
-        set_field(self, "down_bytes_per_s", _checked_links("down", down, ranks))
-        set_field(self, "latency_s", _checked_latencies(self.latency_s, self.world_size))
-        if not self.backbone_bytes_per_s > 0:
-            raise ConfigurationError(
-                f"network: rank 0 is isolated: the backbone carries {self.backbone_bytes_per_s!r} bytes/s. "
-                "Expected more than 0."
-            )
-        if self.nodes is not None:
-            set_field(self, "nodes", _checked_nodes(self.nodes, self.world_size))
+        object.__setattr__(self, "down_bytes_per_s", _validate("down_bytes_per_s", down, self.world_size))
+        if (nodes := self.nodes) is not None:
+            check_value("ranks_per_node", nodes.ranks_per_node, nodes.ranks_per_node >= 1, "at least 1")
+            count = nodes.node_of(self.world_size - 1) + 1
+            _validate("inside_latency_s", nodes.inside_latency_s, count)
+            up = down = _validate("up_bytes_per_s", nodes.up_bytes_per_s, count, "node")
+            if nodes.down_bytes_per_s is not None:
+                down = _validate("down_bytes_per_s", nodes.down_bytes_per_s, count, "node")
+            object.__setattr__(self, "nodes", NodeTopology(nodes.ranks_per_node, up, down, nodes.inside_latency_s))
 
-    # Messages
-
-    def path(self, source: int, target: int) -> tuple[Resource, ...]:
-        """The links that a message crosses on its way; none if a rank sends to itself."""
+    def path(self, source: int, target: int) -> tuple[LinkId, ...]:
+        """Returns the links that a message between two ranks crosses. A message to the sender itself crosses none."""
         if source == target:
             return ()
-        between: tuple[Resource, ...] = ()
+        between: tuple[LinkId, ...] = ()
         if self.nodes is None:
             if self.backbone_bytes_per_s != math.inf:
                 between = (_BACKBONE,)
-        elif (here := self.nodes.of(source)) != (there := self.nodes.of(target)):
-            between = ("node up", here), _BACKBONE, ("node down", there)
+        elif (source_node := self.nodes.node_of(source)) != (target_node := self.nodes.node_of(target)):
+            between = ("node up", source_node), _BACKBONE, ("node down", target_node)
         return ("up", source), *between, ("down", target)
 
-    def capacity(self, resource: Resource) -> float:
-        """The bandwidth of a link in bytes/s; math.inf where it limits nothing."""
-        kind, index = resource
-        match kind:
-            case "up":
-                return _one(self.up_bytes_per_s, index)
-            case "down":
-                return _one(self.down_bytes_per_s, index)
-            case "backbone":
-                return self.backbone_bytes_per_s
-            case "node up" if self.nodes is not None:
-                return _one(self.nodes.up_bytes_per_s, index)
-            case "node down" if self.nodes is not None:
-                return _one(self.nodes.down_bytes_per_s, index)
-        raise ValueError(f"{resource} is not a link of this network")
+    def capacity(self, link: LinkId) -> float:
+        """Returns the bandwidth of a link in bytes/s, or math.inf if it is unlimited."""
+        kind, index = link
+        if kind == "backbone":
+            return self.backbone_bytes_per_s
+        owner = self if kind in ("up", "down") else self.nodes
+        assert owner is not None, "the network has no nodes"
+        return _value_at(owner.up_bytes_per_s if kind in ("up", "node up") else owner.down_bytes_per_s, index)
 
     def message_latency_s(self, source: int, target: int) -> float:
-        """Seconds between the moments at which a message's last byte leaves and arrives."""
+        """Returns the one-way latency between two ranks."""
         if source == target:
             return 0.0
-        if self.nodes is not None and self.nodes.of(source) == self.nodes.of(target):
+        if self.nodes is not None and self.nodes.node_of(source) == self.nodes.node_of(target):
             return self.nodes.inside_latency_s
         if isinstance(self.latency_s, float):
             return self.latency_s
-        return max(_one(self.latency_s, source), _one(self.latency_s, target))
+        return max(_value_at(self.latency_s, source), _value_at(self.latency_s, target))
 
     def message_s(self, source: int, target: int, n_bytes: float) -> float:
-        """Seconds that a message takes when nothing else is on its links."""
-        slowest = min(map(self.capacity, self.path(source, target)), default=math.inf)
-        return self.message_latency_s(source, target) + n_bytes / slowest
-
-    # Collectives
+        """Returns the duration of a message between two ranks on an otherwise idle network."""
+        bandwidth = min(map(self.capacity, self.path(source, target)), default=math.inf)
+        return self.message_latency_s(source, target) + n_bytes / bandwidth
 
     def all_reduce_s(
-        self, n_bytes: float, members: Sequence[int], method: str = "ring", *, share: float = 1.0
+        self, n_bytes: float, members: Sequence[int], method: str = "ring", *, fraction: float = 1.0
     ) -> float:
-        """Seconds that an all-reduce of `n_bytes` takes from when the last member joins.
+        """Returns the duration of an all-reduce on an otherwise idle network, counted from when the last member joins.
 
-        `share` is the share of the whole vector that these bytes hold: `round_s` is the least time of the whole vector.
-        Raises the same errors as `all_reduce_cost`.
+        `fraction` is the fraction of all parameters that `n_bytes` holds, and scales `round_s`. On unequal links the
+        result may be a few latencies too long, because a real rank need not wait until a step has ended everywhere.
+
+        Raises ConfigurationError for an unknown method and for `hierarchical` without nodes, and ValueError if the
+        members are not distinct ranks.
         """
-        return max(self.round_s * share, self.all_reduce_cost(members, method).seconds(n_bytes))
-
-    def all_reduce_cost(self, members: Sequence[int], method: str = "ring") -> AlphaBeta:
-        """The cost of an all-reduce among `members` when nothing else is on the links.
-
-        It is the sum over the method's steps (schedules.py), each of which takes the largest latency and as long as its
-        slowest message. On equal links that is the closed form. On unequal links it may be a few latencies too much,
-        because a real rank need not wait until a step has ended everywhere.
-
-        Raises ConfigurationError for an unknown method and for `hierarchical` without nodes, and ValueError for members
-        that are not distinct ranks.
-        """
-        if method not in METHODS:
-            raise unknown("all-reduce method", method, METHODS)
-        if self._is_equal and method in _METHODS:
-            return self._cost_on_equal_links(len(members), _METHODS[method][0])
-        key = (tuple(members), method)
-        if key not in self._costs:
-            if len(self._costs) >= _COSTS_KEPT:
-                self._costs.clear()
-            self._costs[key] = self._cost_of(self._steps(sorted(members), method))
-        return self._costs[key]
+        if method in _FLAT_METHODS and self._has_equal_links:
+            closed_form, n = _FLAT_METHODS[method][0], len(members)
+            bandwidth = min(self.capacity(("up", 0)), self.capacity(("down", 0)))
+            latency_s = closed_form(0, n, _value_at(self.latency_s, 0), bandwidth)
+            s_per_byte = closed_form(1, n, 0.0, bandwidth)
+        else:
+            key = (tuple(members), method)
+            if key not in self._costs:
+                if len(self._costs) >= _MAX_CACHED_COSTS:
+                    self._costs.clear()
+                self._costs[key] = self._schedule_cost(sorted(members), method)
+            latency_s, s_per_byte = self._costs[key]
+        return max(self.round_s * fraction, latency_s + s_per_byte * n_bytes)
 
     @property
-    def _is_equal(self) -> bool:
-        each = (self.up_bytes_per_s, self.down_bytes_per_s, self.latency_s)
-        return self.nodes is None and self.backbone_bytes_per_s == math.inf and all(isinstance(e, float) for e in each)
+    def _has_equal_links(self) -> bool:
+        is_scalar = (isinstance(value, float) for value in (self.up_bytes_per_s, self.down_bytes_per_s, self.latency_s))
+        return self.nodes is None and self.backbone_bytes_per_s == math.inf and all(is_scalar)
 
-    def _cost_on_equal_links(self, n: int, cost: Callable[[float, int, float, float], float]) -> AlphaBeta:
-        # Ranks send and receive at the same time, so the slower direction decides.
-        bandwidth = min(_one(self.up_bytes_per_s, 0), _one(self.down_bytes_per_s, 0))
-        return AlphaBeta(cost(0, n, _one(self.latency_s, 0), bandwidth), cost(1, n, 0.0, bandwidth))
-
-    def _steps(self, members: Sequence[int], method: str) -> list[Step]:
+    def _schedule_cost(self, members: Sequence[int], method: str) -> tuple[float, float]:
+        """Returns the latency and the seconds per byte of an all-reduce, summed over the steps of its schedule."""
+        if method not in METHODS:
+            raise unknown("all-reduce method", method, METHODS)
         if not members or len(set(members)) < len(members) or not 0 <= members[0] <= members[-1] < self.world_size:
             raise ValueError(f"members are {members}; expected distinct ranks among {self.world_size}")
-        if method in _METHODS:
-            return _METHODS[method][1](members)
-        if self.nodes is None:
+        if method in _FLAT_METHODS:
+            steps = _FLAT_METHODS[method][1](members)
+        elif self.nodes is not None:
+            steps = all_reduce_schedules.hierarchical([list(node) for _, node in groupby(members, self.nodes.node_of)])
+        else:
             raise ConfigurationError(
                 "all-reduce method 'hierarchical' needs a network with nodes, as in "
                 "nodes=8x4,inside=10gbit,between=1gbit. Expected nodes, or one of ring, halving_doubling, tree."
             )
-        by_node: dict[int, list[int]] = {}
-        for rank in members:
-            by_node.setdefault(self.nodes.of(rank), []).append(rank)
-        return schedules.hierarchical(list(by_node.values()))
-
-    def _cost_of(self, steps: Sequence[Step]) -> AlphaBeta:
         latency_s = s_per_byte = 0.0
         for step in steps:
-            crossing = Counter(resource for pair in step.pairs for resource in self.path(*pair))
-            # With max-min fair shares, the slowest messages are those on the link that has the least capacity for each
-            # of its messages. All messages of that link are equally slow and long, so they keep that rate to the end
-            # of the step.
-            slowest = min(self.capacity(resource) / messages for resource, messages in crossing.items())
-            latency_s += step.times * max(self.message_latency_s(*pair) for pair in step.pairs)
-            s_per_byte += step.times * step.share / slowest
-        return AlphaBeta(latency_s, s_per_byte)
+            messages_by_link = Counter(link for pair in step.pairs for link in self.path(*pair))
+            # Under max-min fairness, the slowest messages are those on the link with the least capacity per message.
+            # They all have the same size and rate, so they keep that rate until the step ends.
+            min_rate = min(self.capacity(link) / messages for link, messages in messages_by_link.items())
+            latency_s += step.repeats * max(self.message_latency_s(*pair) for pair in step.pairs)
+            s_per_byte += step.repeats * step.fraction / min_rate
+        return latency_s, s_per_byte
 
 
-def _one(values: Each | None, index: int) -> float:
-    if isinstance(values, int | float):
-        return values
-    assert values is not None  # __post_init__ has filled it in
-    return values[index]
+def _value_at(values: PerLink | None, index: int) -> float:
+    assert values is not None  # __post_init__ has filled in the defaults
+    return values if isinstance(values, int | float) else values[index]
 
 
-def _check(name: str, value: object, is_right: bool, expected: str) -> None:
-    if not is_right:
-        raise ConfigurationError(f"network: {name} is {value!r}; expected {expected}.")
+def _validate(name: str, values: PerLink, count: int, owner: str = "rank") -> PerLink:
+    """Converts one value, or one per rank or node, to floats. Bytes must be positive, times finite and non-negative."""
+    if isinstance(values, Sequence):
+        check_value(f"the length of {name}", len(values), len(values) == count, f"{count}, one for each {owner}")
+        return tuple(_validate_number(f"{name} of {owner} {index}", value) for index, value in enumerate(values))
+    return _validate_number(name, values)
 
 
-def _checked_links(way: str, given: Each, ends: Sequence[tuple[str, str]]) -> float | tuple[float, ...]:
-    """`given` as floats. For errors, `ends` say who needs each link and whose it is, as in ("rank 3", "its")."""
-    is_one = isinstance(given, int | float)
-    values = [given] if is_one else list(given)
-    if len(values) > len(ends):
-        raise ConfigurationError(
-            f"network: {len(values)} {way} links are given for {len(ends)}; expected one for each."
-        )
-    for k, (who, whose) in enumerate(ends[:1] if is_one else ends):
-        is_missing = k >= len(values) or values[k] is None
-        if is_missing or not values[k] > 0:
-            found = f"is missing ({len(values)} for {len(ends)})" if is_missing else f"has {values[k]!r} bytes/s"
-            raise ConfigurationError(
-                f"network: {who} is isolated: {whose} {way} link {found}. Every rank needs more than 0 bytes/s in each "
-                "direction."
-            )
-    return float(given) if is_one else tuple(map(float, values))
-
-
-def _checked_latencies(given: Each, world_size: int) -> float | tuple[float, ...]:
-    is_one = isinstance(given, int | float)
-    values = [given] if is_one else list(given)
-    if not is_one and len(values) != world_size:
-        raise ConfigurationError(
-            f"network: {len(values)} latencies are given for {world_size} ranks; expected as many."
-        )
-    for rank, value in enumerate(values):
-        _check(f"latency_s of rank {rank}", value, 0 <= value < math.inf, "a finite number from 0 on")
-    return float(given) if is_one else tuple(map(float, values))
-
-
-def _checked_nodes(nodes: NodeTopology, world_size: int) -> NodeTopology:
-    size, latency_s = nodes.ranks_per_node, nodes.inside_latency_s
-    _check("ranks_per_node", size, size >= 1, "at least 1")
-    _check("inside_latency_s", latency_s, 0 <= latency_s < math.inf, "a finite number from 0 on")
-    ends = [(f"rank {first}", f"node {first // size}'s") for first in range(0, world_size, size)]
-    down = nodes.up_bytes_per_s if nodes.down_bytes_per_s is None else nodes.down_bytes_per_s
-    up = _checked_links("up", nodes.up_bytes_per_s, ends)
-    return NodeTopology(size, up, _checked_links("down", down, ends), inside_latency_s=float(latency_s))
-
-
-ORDINARY_BYTES = 1500
-MAX_BYTES = 9000
-MAX_S = 3.6e-3
-"""The longest time that a frame may take; on slow links long frames would take much longer."""
-
-_TCP_BYTES, _ETHERNET_BYTES = 52, 14  # headers: 20 bytes of IP and 32 of TCP with time stamps; 14 around the packet
+def _validate_number(name: str, value: float) -> float:
+    if "bytes" in name:
+        check_value(name, value, value is not None and value > 0, "more than 0")
+    else:
+        check_value(name, value, 0 <= value < math.inf, "a finite number of at least 0")
+    return float(value)
 
 
 def mtu_bytes(bandwidth_bytes_per_s: float) -> int:
-    """The longest IP packet: 1500 bytes on slow links, up to 9000 bytes from 20 mbit/s on."""
-    return round(min(MAX_BYTES, max(ORDINARY_BYTES, MAX_S * bandwidth_bytes_per_s)))
+    """Returns the MTU of an emulated link: 1500 bytes on slow links, rising to 9000 bytes at 20 Mbit/s.
+
+    The kernel uses a timer for each frame at both ends of a link. With standard frames, 4 ranks at 20 Mbit/s need
+    13,000 timers per second on the cores that the ranks compute on, so fast links use jumbo frames.
+    """
+    return round(min(JUMBO_MTU_BYTES, max(STANDARD_MTU_BYTES, _MAX_FRAME_S * bandwidth_bytes_per_s)))
 
 
 def frame_bytes(bandwidth_bytes_per_s: float) -> int:
-    """The longest frame, as the kernel's filter counts it."""
-    return mtu_bytes(bandwidth_bytes_per_s) + _ETHERNET_BYTES
+    """Returns the size of a full Ethernet frame on an emulated link with this bandwidth."""
+    return mtu_bytes(bandwidth_bytes_per_s) + _ETHERNET_HEADER_BYTES
 
 
 def payload_fraction(bandwidth_bytes_per_s: float) -> float:
-    """The share of a link's bandwidth that is left for the ranks' data when frames are full."""
-    mtu = mtu_bytes(bandwidth_bytes_per_s)
-    return (mtu - _TCP_BYTES) / (mtu + _ETHERNET_BYTES)
-
-
-def bucket_bytes(bandwidth_bytes_per_s: float) -> tuple[int, int]:
-    """Burst and queue limit of the token bucket; at 20 mbit/s, 25 kB and 200 ms of waiting.
-
-    After a pause, a burst passes at once. So it must be small beside a fragment of 150 kB, and beside the pauses
-    between rounds, in which the bucket fills again: at most 128 KiB and 10 ms. But it must hold two full frames, or
-    nothing passes, and 1 ms, or the kernel wakes up too rarely to reach the rate. The queue holds 200 ms and at least
-    64 KiB, because TCP sends that much at once.
-    """
-    two_frames = 2 * frame_bytes(bandwidth_bytes_per_s)
-    ten_ms, one_ms = 1e-2 * bandwidth_bytes_per_s, 1e-3 * bandwidth_bytes_per_s
-    burst = round(max(two_frames, min(128 * 1024, ten_ms), one_ms))
-    return burst, burst + round(max(64 * 1024, 0.2 * bandwidth_bytes_per_s))
+    """Returns the fraction of an emulated link's bandwidth that remains after Ethernet, IP and TCP headers."""
+    return (mtu_bytes(bandwidth_bytes_per_s) - _TCP_IP_HEADER_BYTES) / frame_bytes(bandwidth_bytes_per_s)

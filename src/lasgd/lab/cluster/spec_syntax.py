@@ -1,79 +1,133 @@
-"""Numbers with units, as options of the command line have them: 20mbit, 100ms, 1%, 4x.
+"""The syntax that --condition, --network, --compute and --faults share.
 
-`--condition`, `--faults`, `--network` and `--compute` each have a `Reader`, so that their errors have the same form:
-the part that is wrong, why, and what was expected in its place.
+A spec is a list of terms joined by `+`. A term has the form `name=value,option=value`, and its values are ranks or
+numbers with units, such as 20mbit, 100ms, 1% or 4x. Specs are case-insensitive.
 """
 
 from __future__ import annotations
 
+import math
 import re
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import NoReturn
 
-from lasgd.errors import ConfigurationError
-
-BITS = {"gbit": Decimal(10**9), "mbit": Decimal(10**6), "kbit": Decimal(10**3)}
-SECONDS = {"s": Decimal(1), "ms": Decimal("1e-3"), "us": Decimal("1e-6")}
-BYTES = {"gb": Decimal(10**9), "mb": Decimal(10**6), "kb": Decimal(10**3), "b": Decimal(1)}
-PERCENT = {"%": Decimal(1)}
-TIMES = {"x": Decimal(1)}
-
-BANDWIDTH_LIMITS = (125.0, 1.25e11)  # 1 kbit/s to 1000 gbit/s, in bytes
-TIME_LIMITS = (1e-6, 3600.0)
-
-_NUMBER = re.compile(r"(\d+\.?\d*|\.\d+)([a-z%]+)", re.ASCII)
+from lasgd.errors import ConfigurationError, unknown
 
 
 @dataclass(frozen=True)
-class Reader:
-    """Reads the numbers of one option. Errors show the `part` that is wrong and an `example` of what is right."""
+class Quantity:
+    """A kind of number in a command-line spec, such as a duration, with its units and its valid range."""
 
-    language: str
-    """The option's name: `condition`, `faults`, `network` or `compute`."""
+    description: str
+    units: Mapping[str, str]
+    """The size of each unit as a decimal string, largest first."""
+    minimum: float
+    maximum: float
 
-    def refuse(self, part: str, why: str, expected: str) -> NoReturn:
-        """Raises the ConfigurationError that says why `part` is wrong and what was expected."""
-        raise ConfigurationError(f"{self.language} part {part!r}: {why}. Expected {expected}.")
+    def format(self, value: float) -> str:
+        """Formats a value with its unit, such as 0.1 as `100ms`. Parsing the result restores the float exactly."""
+        exact = Decimal(repr(float(value)))
+        unit = next((unit for unit, size in self.units.items() if exact >= Decimal(size)), list(self.units)[-1])
+        return f"{(exact / Decimal(self.units[unit])).normalize():f}{unit}"
 
-    def quantity(self, part: str, text: str, what: str, units: dict[str, Decimal], example: str) -> Decimal:
-        """The number in `text`, converted to the unit that has size 1 in `units`."""
-        match = _NUMBER.fullmatch(text)
-        if match is None or match[2] not in units:
-            known = " or ".join(units)
-            self.refuse(part, f"{text!r} is not {what} (a positive decimal number and {known})", example)
-        return Decimal(match[1]) * units[match[2]]
-
-    def duration_s(self, part: str, text: str, example: str) -> float:
-        """`100ms` -> 0.1."""
-        return self.within(part, self.quantity(part, text, "a duration", SECONDS, example), TIME_LIMITS, "1us to 3600s")
-
-    def bandwidth_bytes_per_s(self, part: str, text: str, example: str) -> float:
-        """`20mbit` -> 2.5e6."""
-        bits_per_s = self.quantity(part, text, "a bandwidth", BITS, example)
-        return self.within(part, bits_per_s / 8, BANDWIDTH_LIMITS, "1kbit to 1000gbit")
-
-    def within(self, part: str, value: Decimal, limits: tuple[float, float], expected: str) -> float:
-        """Returns `value` as a float. Raises ConfigurationError if it is outside the limits."""
-        if not limits[0] <= float(value) <= limits[1]:
-            self.refuse(part, "the value is out of range", expected)
-        return float(value)
+    def check(self, name: str, value: float | None) -> None:
+        """Raises ConfigurationError, which mentions `name`, if `value` is given and outside the valid range."""
+        if value is not None:
+            check_value(name, value, self.minimum <= value <= self.maximum, f"{self.minimum:g} to {self.maximum:g}")
 
 
-def exact(value: float) -> Decimal:
-    """The shortest decimal that reads back as the same float.
+BANDWIDTH = Quantity("a bandwidth", {"gbit": "125e6", "mbit": "125e3", "kbit": "125"}, 125.0, 1.25e11)  # in bytes/s
+DURATION = Quantity("a duration", {"s": "1", "ms": "1e-3", "us": "1e-6"}, 1e-6, 3600.0)
+SIZE = Quantity("a size", {"gb": "1e9", "mb": "1e6", "kb": "1e3", "b": "1"}, 0.0, math.inf)
+PROBABILITY = Quantity("a percentage", {"%": "0.01"}, 0.0, 1.0)
+SLOWDOWN = Quantity("a factor", {"x": "1"}, 1.0, 1000.0)
 
-    Scaling it by powers of ten and by 8 is exact, so reading the text of a quantity restores the float bit for bit.
-    """
-    return Decimal(repr(float(value)))
-
-
-def decimal_text(value: Decimal) -> str:
-    """Without an exponent and without zeros at the end."""
-    return format(value.normalize(), "f")
+DECIMAL_PATTERN = r"\d+\.?\d*|\.\d+"
 
 
-def duration_text(seconds: float) -> str:
-    """0.1 -> `100ms`."""
-    unit = "s" if seconds >= 1 else "ms" if seconds >= 1e-3 else "us"
-    return decimal_text(exact(seconds) / SECONDS[unit]) + unit
+class TermParser:
+    """Parses one `name=value` term of a command-line spec. Errors quote the term and give a valid example."""
+
+    def __init__(self, option: str, text: str, examples: Mapping[str, str]):
+        """`examples` maps the names of terms to valid examples for errors; the key "" holds the fallback."""
+        self.option, self.text = option, text.strip()
+        name, self.has_value, self.value = partition(text, "=")
+        self.name = name.casefold()
+        self.example = examples.get(self.name, examples[""])
+
+    def fail(self, reason: str, expected: str | None = None) -> NoReturn:
+        """Raises a ConfigurationError that quotes the term, the reason why it is invalid and what was expected."""
+        raise ConfigurationError(f"{self.option} term {self.text!r}: {reason}. Expected {expected or self.example}.")
+
+    def check_name(self, known: Collection[str]) -> None:
+        """Raises ConfigurationError if the term is empty, has an unknown name or lacks a value."""
+        if not self.text:
+            self.fail("the term is empty")
+        if self.name not in known:
+            raise unknown(f"{self.option} term", self.name, known)
+        if not self.has_value:
+            self.fail(f"`{self.name}` needs a value")
+
+    def split(self, text: str, separator: str, description: str) -> tuple[str, str]:
+        """Splits `text` at the first `separator`. Raises ConfigurationError if there is none."""
+        left, has_separator, right = partition(text, separator)
+        if not has_separator:
+            self.fail(f"{text!r} is not {description}")
+        return left, right
+
+    def parse_integer(self, text: str, description: str = "a rank", minimum: int = 0) -> int:
+        """Parses a decimal integer of at least `minimum`. `description` says in errors what it stands for."""
+        if not re.fullmatch(r"\d{1,9}", text.strip(), re.ASCII) or int(text) < minimum:
+            self.fail(f"{text!r} is not {description}")
+        return int(text)
+
+    def parse_quantity(self, text: str, quantity: Quantity) -> float:
+        """Parses a number with a unit into base units, such as `100ms` into 0.1, and checks its range."""
+        match = re.fullmatch(f"({DECIMAL_PATTERN})([a-z%]+)", text.casefold(), re.ASCII)
+        if match is None or match[2] not in quantity.units:
+            units = " or ".join(quantity.units)
+            self.fail(f"{text!r} is not {quantity.description} (a positive decimal number and {units})")
+        value = float(Decimal(match[1]) * Decimal(quantity.units[match[2]]))
+        if not quantity.minimum <= value <= quantity.maximum:
+            valid_range = f"{quantity.format(quantity.minimum)} to {quantity.format(quantity.maximum)}"
+            self.fail(f"{text!r} is out of range", valid_range)
+        return value
+
+    def parse_options(self, text: str, known: Collection[str]) -> dict[str, str]:
+        """Parses `1gbit,latency=2ms` into {"": "1gbit", "latency": "2ms"}. Only the first value may be unnamed."""
+        options: dict[str, str] = {}
+        for item in text.casefold().split(","):
+            name, has_value, value = partition(item, "=")
+            if not has_value:
+                if options or not name:
+                    self.fail(f"{name!r} is not an option")
+                name, value = "", name
+            elif name not in known:
+                raise unknown(f"{self.option} term {self.text!r}: option", name, known)
+            if name in options:
+                self.fail(f"`{name}=` is given twice")
+            options[name] = value
+        return options
+
+
+def split_terms(option: str, text: str, examples: Mapping[str, str], empty: str | None = None) -> list[TermParser]:
+    """Splits a spec at `+` and returns a parser for each term. The keyword `empty` stands for a spec without terms."""
+    terms = [TermParser(option, term, examples) for term in text.casefold().split("+")]
+    for term in terms:
+        if term.text == empty and len(terms) > 1:
+            term.fail(f"`{empty}` cannot be joined with other terms")
+    return [term for term in terms if term.text != empty]
+
+
+def partition(text: str, separator: str) -> tuple[str, bool, str]:
+    """Returns the stripped text before `separator`, whether the separator occurs, and the stripped text after it."""
+    left, match, right = text.partition(separator)
+    return left.strip(), bool(match), right.strip()
+
+
+def check_value(name: str, value: object, is_valid: bool, expected: str) -> None:
+    """Raises a ConfigurationError that names the value and what was expected, unless `is_valid`."""
+    if not is_valid:
+        raise ConfigurationError(f"{name} is {value!r}; expected {expected}.")

@@ -148,9 +148,9 @@ def _hang_intervals(faults: Sequence[Mapping[str, Any]], folder: Path) -> list[t
     for record in faults:
         fault: Fault = parse_faults(record["fault"]).planned[0]
         if fault.kind == "hang" and record["happened_s"] is not None:
-            assert fault.rank is not None and fault.lasts_s is not None
+            assert fault.rank is not None and fault.duration_s is not None
             start_s = run_start_s + record["happened_s"]
-            hangs.append((fault.rank, start_s, start_s + fault.lasts_s))
+            hangs.append((fault.rank, start_s, start_s + fault.duration_s))
     return hangs
 
 

@@ -173,7 +173,9 @@ class ThroughputEstimator:
         network, vector, ranks = self.cluster.network, self.cluster.vector, self.cluster.ranks
         n_bytes = fragment_bytes(vector, fragments, wire, ranks)
         fraction = n_bytes / vector.nbytes
-        duration_s = network.all_reduce_s(n_bytes + self._header_bytes, range(ranks), self.all_reduce, share=fraction)
+        duration_s = network.all_reduce_s(
+            n_bytes + self._header_bytes, range(ranks), self.all_reduce, fraction=fraction
+        )
         return duration_s / self.step_s
 
     def estimate(self, algorithm: Algorithm, steps_per_round: int) -> ThroughputEstimate:

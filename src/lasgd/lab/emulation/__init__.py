@@ -1,1 +1,1 @@
-"""Emulation: links, steps and rounds are made slow on purpose, so that one machine can stand for many."""
+"""Slows down the links and steps of real ranks and injects faults, so that one machine can emulate a cluster."""

@@ -1,4 +1,4 @@
-"""Links of a given speed between ranks on one machine, each of which runs in a network namespace. Linux only, as root.
+"""Emulates bandwidth-limited links between ranks on one machine with Linux network namespaces. Requires root.
 
     parent's namespace       hub                                     rank 0
     lasgd<pid>n0 ───────── host ─┬─ bridge0                          link0
@@ -7,8 +7,8 @@
 
 The kernel's token bucket filter (tbf) limits each link in both directions. The bridge has its own namespace, so the
 machine's firewall and forwarding rules do not affect the ranks and need no change. Namespaces are named
-`lasgd-<pid>-<start time>-<number>-<role>`, after the process that made them. If that process was killed, they are
-removed when the next network is made.
+`lasgd-<pid>-<start time>-<number>-<role>`, after the process that created them. If that process was killed, they are
+removed when the next network is created.
 """
 
 from __future__ import annotations
@@ -26,14 +26,12 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import IPv4Interface, IPv4Network, ip_network
 from pathlib import Path
-from types import TracebackType
-from typing import NoReturn
 
 from lasgd.errors import ConfigurationError
-from lasgd.lab.cluster.network_model import bucket_bytes, mtu_bytes
+from lasgd.lab.cluster.network_model import frame_bytes, mtu_bytes
 
 MAX_RANKS = 64
-"""The largest number of ranks in one network."""
+"""The maximum number of ranks in one emulated network."""
 
 _DEVICE = "link0"  # the rank's end of its link, with the same name in every namespace
 _COMMAND_TIMEOUT_S = 10.0
@@ -45,22 +43,22 @@ _probes = itertools.count()
 
 
 def namespaces_unavailable_reason(latency_s: float = 0.0, world_size: int = 1) -> str | None:
-    """Tells the user why this machine cannot emulate links by network namespaces; None if it can.
+    """Returns why this machine cannot emulate links with network namespaces, or None if it can.
 
-    Tries it out in a namespace that it removes again, which takes some 50 ms.
+    The check creates and removes a trial namespace, which takes about 50 ms.
     """
     if sys.platform != "linux":
         return f"network namespaces exist on Linux only, and this is {sys.platform}"
     if os.geteuid() != 0:
         return "network namespaces need root"
     if world_size > MAX_RANKS:
-        return f"network namespaces are made for {MAX_RANKS} ranks at most"
+        return f"network namespaces support {MAX_RANKS} ranks at most"
     try:
         for tool in ("ip", "tc"):
             _path_of(tool)
-        probe = _Names(number=0).namespace(f"probe{next(_probes)}")
-        with _locked():
-            remove_leftovers()
+        probe = _NamespaceNames(number=0).namespace(f"probe{next(_probes)}")
+        with _machine_lock():
+            remove_stale_networks()
         try:
             _ip(f"netns add {probe}")
             _ip(f"-n {probe} link add name bridge0 type bridge")
@@ -79,7 +77,7 @@ def namespaces_unavailable_reason(latency_s: float = 0.0, world_size: int = 1) -
 
 
 class ShapedNetwork:
-    """One link for each rank, with `bandwidth_bytes_per_s` each way. The network exists within a `with` block.
+    """A context manager that gives each local rank a network namespace with a bandwidth-limited link.
 
         with ShapedNetwork(4, 2.5e6) as network:
             Popen([*network.command_prefix(rank), ...], env={**os.environ, **network.environment(rank)})
@@ -105,19 +103,19 @@ class ShapedNetwork:
                 f"bandwidth and a latency of at least 0."
             )
         self.world_size, self.bandwidth_bytes_per_s, self.latency_s = world_size, bandwidth_bytes_per_s, latency_s
-        self._names: _Names | None = None
+        self._names: _NamespaceNames | None = None
         self._subnet = _BLOCKS[0]
 
     def __enter__(self) -> ShapedNetwork:
-        """Makes the network. If the machine does not allow it, removes all parts and raises ConfigurationError."""
+        """Creates the namespaces and links. On failure, removes what was created and raises ConfigurationError."""
         if self._names is not None:
-            raise ConfigurationError("this emulated network is in use already; make one ShapedNetwork for each run.")
+            raise ConfigurationError("this emulated network is in use already; create one ShapedNetwork for each run.")
         try:
-            with _locked():
-                remove_leftovers()
-                self._names = _Names(_free_number())
+            with _machine_lock():
+                remove_stale_networks()
+                self._names = _NamespaceNames(_free_number())
                 self._subnet = _free_subnet()
-                self._make(self._names)
+                self._create(self._names)
             self._check_reachable()
         except BaseException:
             with contextlib.suppress(ConfigurationError):  # the first error explains more
@@ -125,71 +123,69 @@ class ShapedNetwork:
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        """Removes the network. Processes that still run in it lose their links."""
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        """Removes the emulated network. Processes that still run in it lose their links."""
         try:
             self.close()
-        except ConfigurationError as not_removed:
+        except ConfigurationError as cleanup_error:
             if error is None:
                 raise
-            error.add_note(f"Besides, {not_removed}")
+            error.add_note(f"Cleanup also failed: {cleanup_error}")
 
     def close(self) -> None:
-        """Removes the network; a second call does nothing. Raises ConfigurationError if a part of it remains."""
+        """Removes the emulated network if it exists. Raises ConfigurationError if a namespace or device remains."""
         names, self._names = self._names, None
         if names is not None:
             names.remove()
 
     def command_prefix(self, rank: int) -> list[str]:
-        """The words to put before a rank's command, so that it runs in the rank's namespace. Its pid stays the same."""
-        return [_path_of("ip"), "netns", "exec", self._existing.namespace(f"r{self._checked(rank)}")]
+        """Returns the command-line prefix that runs a program in the rank's network namespace, with the same pid."""
+        return [_path_of("ip"), "netns", "exec", self._active_names.namespace(f"r{self._check_rank(rank)}")]
 
     def environment(self, rank: int) -> dict[str, str]:
-        """Environment variables that make the rank's collectives use its link."""
-        self._checked(rank)
+        """Returns the environment variables that make Gloo and NCCL use the rank's emulated link."""
+        self._check_rank(rank)
         # Ranks cannot reach a name server, and torch would warn of that whenever a rank opens its store.
-        quiet = os.environ.get("TORCH_CPP_LOG_LEVEL", "ERROR")
-        return {"GLOO_SOCKET_IFNAME": _DEVICE, "NCCL_SOCKET_IFNAME": _DEVICE, "TORCH_CPP_LOG_LEVEL": quiet}
+        log_level = os.environ.get("TORCH_CPP_LOG_LEVEL", "ERROR")
+        return {"GLOO_SOCKET_IFNAME": _DEVICE, "NCCL_SOCKET_IFNAME": _DEVICE, "TORCH_CPP_LOG_LEVEL": log_level}
 
     def rank_address(self, rank: int) -> str:
-        """The rank's IPv4 address on this network."""
-        return str(self._subnet[2 + self._checked(rank)])
+        """Returns the rank's IPv4 address on the emulated network."""
+        return str(self._subnet[2 + self._check_rank(rank)])
 
     def cut(self, sides: Sequence[Sequence[int]]) -> None:
-        """Separates the sides: ranks reach only their own. The parent and ranks in no side stay with the first one.
+        """Partitions the network, so that ranks reach only the ranks of their own group in `sides`.
 
-        What is on its way arrives when the links are whole again, as TCP repeats it.
+        The parent and unlisted ranks belong to the first group. TCP retransmits lost data when the partition ends.
         """
         for side in sides[1:]:
-            self._hub(f"link add name cut{side[0]} type bridge")
-            self._hub(f"link set cut{side[0]} up")
+            self._run_in_hub(f"link add name cut{side[0]} type bridge")
+            self._run_in_hub(f"link set cut{side[0]} up")
             for rank in side:
-                self._hub(f"link set r{self._checked(rank)} master cut{side[0]}")
+                self._run_in_hub(f"link set r{self._check_rank(rank)} master cut{side[0]}")
 
     def heal(self, sides: Sequence[Sequence[int]]) -> None:
-        """Ends a `cut` into these sides."""
+        """Ends the network partition that `cut` created with the same `sides`."""
         for side in sides[1:]:
             for rank in side:
-                self._hub(f"link set r{rank} master bridge0")
-            self._hub(f"link del cut{side[0]}")
+                self._run_in_hub(f"link set r{rank} master bridge0")
+            self._run_in_hub(f"link del cut{side[0]}")
 
-    def _hub(self, command: str) -> None:
-        _ip(f"-n {self._existing.namespace('hub')} {command}")
+    def _run_in_hub(self, command: str) -> None:
+        _ip(f"-n {self._active_names.namespace('hub')} {command}")
 
     @property
-    def _existing(self) -> _Names:
+    def _active_names(self) -> _NamespaceNames:
         if self._names is None:
             raise ConfigurationError("this emulated network does not exist; use ShapedNetwork in a `with` statement.")
         return self._names
 
-    def _checked(self, rank: int) -> int:
+    def _check_rank(self, rank: int) -> int:
         if not 0 <= rank < self.world_size:
             raise ConfigurationError(f"there is no rank {rank} among {self.world_size} ranks.")
         return rank
 
-    def _make(self, names: _Names) -> None:
+    def _create(self, names: _NamespaceNames) -> None:
         hub, bits = names.namespace("hub"), self._subnet.prefixlen
         mtu = mtu_bytes(self.bandwidth_bytes_per_s)
         self.host_address = str(self._subnet[1])
@@ -205,7 +201,7 @@ class ShapedNetwork:
             namespace, port = names.namespace(f"r{rank}"), f"r{rank}"
             _ip(f"netns add {namespace}")
             _ip(f"-n {namespace} link set lo up")
-            _fill_links(namespace)
+            _use_reno(namespace)
             _ip(f"-n {hub} link add name {port} type veth peer name {_DEVICE} netns {namespace}")
             _ip(f"-n {hub} link set {port} mtu {mtu} master bridge0 up")
             _ip(f"-n {namespace} addr add {self.rank_address(rank)}/{bits} dev {_DEVICE}")
@@ -223,21 +219,21 @@ class ShapedNetwork:
             except ConfigurationError as error:
                 raise ConfigurationError(
                     f"ranks in network namespaces cannot connect to {self.host_address} on this machine. If a firewall "
-                    f"drops what comes in on the devices lasgd*, let it pass; or run without root, and links are "
+                    f"drops incoming traffic on the devices lasgd*, allow it; or run without root, and links are "
                     f"emulated in user space."
                 ) from error
 
 
-def remove_leftovers() -> None:
-    """Removes the networks of processes that have died. Raises ConfigurationError if one cannot be removed."""
-    made = {tuple(map(int, found.groups())) for found in map(_NAME.fullmatch, _namespaces()) if found}
-    for pid, start, number in sorted(made):
+def remove_stale_networks() -> None:
+    """Removes the network namespaces that dead processes have left behind. Raises ConfigurationError on failure."""
+    networks = {tuple(map(int, match.groups())) for match in map(_NAME.fullmatch, _namespaces()) if match}
+    for pid, start, number in sorted(networks):
         if _start_time(pid) != start:
-            _Names(number, pid, start).remove()
+            _NamespaceNames(number, pid, start).remove()
 
 
-class _Names:
-    """The names in one network. They contain the process's start time, because its pid may be used again later."""
+class _NamespaceNames:
+    """The namespace and device names of an emulated network. The process's start time guards against pid reuse."""
 
     def __init__(self, number: int, pid: int | None = None, start: int | None = None) -> None:
         pid = os.getpid() if pid is None else pid
@@ -253,7 +249,7 @@ class _Names:
 
 
 def _start_time(pid: int) -> int | None:
-    """The time at which the process started, in clock ticks since boot; None if it is dead or a zombie."""
+    """Returns the start time of a process in clock ticks since boot, or None if it is dead or a zombie."""
     try:
         # The file reads `pid (name) state ...`. The start time is field 22; the name may contain brackets and spaces.
         fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
@@ -271,46 +267,46 @@ def _devices() -> set[str]:
 
 
 def _remove(namespaces: Iterable[str], device: str = "") -> None:
-    """Removes the namespaces, with the devices in them, and the parent's `device`, if they exist.
+    """Removes network namespaces, the devices in them and the parent's `device`, if they exist.
 
-    After an error it goes on with the others. Raises the first error if anything remains.
+    Continues after an error, and raises the first error if anything remains.
     """
     namespaces = set(namespaces)
 
-    def left() -> list[str]:
+    def cleanup_commands() -> list[str]:
         # The device would disappear with its namespace, but only some time later; deleting it takes effect at once.
         devices = _devices() & {device} if device else ()
         return [f"link del {device}" for _ in devices] + [f"netns del {n}" for n in sorted(namespaces & _namespaces())]
 
-    failed: list[ConfigurationError] = []
-    for command in left():
+    errors: list[ConfigurationError] = []
+    for command in cleanup_commands():
         try:
             _ip(command)
         except ConfigurationError as error:
-            failed.append(error)
-    if failed and left():
-        raise failed[0]
+            errors.append(error)
+    if errors and cleanup_commands():
+        raise errors[0]
 
 
 def _free_number() -> int:
-    """The first number that none of this process's networks has."""
+    """Returns the lowest index that none of this process's emulated networks uses."""
     devices, namespaces = _devices(), _namespaces()
     for number in range(100):
-        names = _Names(number)
+        names = _NamespaceNames(number)
         if names.device not in devices and not any(name.startswith(names.prefix) for name in namespaces):
             return number
     raise ConfigurationError("this process has 100 emulated networks already; close some of them.")
 
 
 def _free_subnet() -> IPv4Network:
-    """A subnet that no device and no route of this machine uses."""
+    """Returns a /24 subnet that no device or route of this machine uses."""
     used = [
         IPv4Interface(f"{address['local']}/{address['prefixlen']}").network
         for device in json.loads(_ip("-j -4 addr show") or "[]")
         for address in device.get("addr_info", [])
     ]
     for route in json.loads(_ip("-j -4 route show table all") or "[]"):
-        with contextlib.suppress(ValueError):  # `default` is no network
+        with contextlib.suppress(ValueError):  # `default` is not a network
             network = ip_network(route.get("dst", ""), strict=False)
             if isinstance(network, IPv4Network) and network.prefixlen >= 8:  # a tunnel may take half of all addresses
                 used.append(network)
@@ -323,35 +319,47 @@ def _free_subnet() -> IPv4Network:
     raise ConfigurationError(f"no free subnet for emulated links in {' and '.join(map(str, _BLOCKS))}.")
 
 
+def token_bucket_bytes(bandwidth_bytes_per_s: float) -> tuple[int, int]:
+    """Returns the burst size and the queue limit of the token bucket filter for a link with this bandwidth.
+
+    A burst passes at once after a pause, so it must be small compared to a fragment of 150 kB and to the pauses between
+    rounds: at most 128 KiB and 10 ms. It must hold two full frames, or nothing passes, and 1 ms, or the kernel wakes up
+    too rarely to reach the rate. The queue holds 200 ms and at least 64 KiB, because TCP sends that much at once.
+    """
+    ten_ms, one_ms = 1e-2 * bandwidth_bytes_per_s, 1e-3 * bandwidth_bytes_per_s
+    burst = round(max(2 * frame_bytes(bandwidth_bytes_per_s), min(128 * 1024, ten_ms), one_ms))
+    return burst, burst + round(max(64 * 1024, 0.2 * bandwidth_bytes_per_s))
+
+
 def _shape(namespace: str, device: str, bandwidth_bytes_per_s: float, latency_s: float = 0.0) -> None:
-    burst, limit = bucket_bytes(bandwidth_bytes_per_s)
+    burst, limit = token_bucket_bytes(bandwidth_bytes_per_s)
     rate_bits_per_s = round(bandwidth_bytes_per_s * 8)
     add = f"-n {namespace} qdisc add dev {device}"
     _run("tc", *f"{add} root handle 1: tbf rate {rate_bits_per_s}bit burst {burst}b limit {limit}b".split())
     if latency_s:
-        packets = 1000 + round((limit + bandwidth_bytes_per_s * latency_s) / 1000)  # room for all that is delayed
+        packets = 1000 + round((limit + bandwidth_bytes_per_s * latency_s) / 1000)  # holds all delayed packets
         delay_us = max(1, round(latency_s * 1e6))
         _run("tc", *f"{add} parent 1:1 handle 10: netem delay {delay_us}us limit {packets}".split())
 
 
-def _fill_links(namespace: str) -> None:
-    """Makes TCP find its rate by filling the link's queue (Reno), if the system allows this choice.
+def _use_reno(namespace: str) -> None:
+    """Selects TCP Reno congestion control in a network namespace, if the system allows it.
 
-    BBR, the default of some systems, sends as fast as it has measured the link to be. In a ring, where every link waits
-    for another, it measures too little: all-reduces took longer with BBR, and their times varied.
+    BBR, the default on some systems, sends at the bandwidth that it has measured. It underestimates that in a ring,
+    where every link waits for another: all-reduces took longer with BBR, and their durations varied.
     """
     with contextlib.suppress(ConfigurationError):
-        choose = "echo reno > /proc/sys/net/ipv4/tcp_congestion_control"
-        _run("ip", "netns", "exec", namespace, "sh", "-c", choose)
+        script = "echo reno > /proc/sys/net/ipv4/tcp_congestion_control"
+        _run("ip", "netns", "exec", namespace, "sh", "-c", script)
 
 
 @contextlib.contextmanager
-def _locked() -> Iterator[None]:
-    """Lets only one process at a time look for free names and subnets, and take them."""
+def _machine_lock() -> Iterator[None]:
+    """Holds a machine-wide file lock, so that only one process at a time allocates namespace names and subnets."""
     import fcntl
 
     with _LOCK.open("w") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)  # the time-outs of its commands limit how long a process holds the lock
+        fcntl.flock(file, fcntl.LOCK_EX)  # the timeouts of its commands limit how long a process holds the lock
         yield
 
 
@@ -369,8 +377,9 @@ def _ip(arguments: str) -> str:
 def _run(*command: str) -> str:
     """Runs `ip` or `tc` and returns its output. Raises a ConfigurationError that shows the command and its message."""
     path = command[0] if "/" in command[0] else _path_of(command[0])
+    context = f"emulated network: `{shlex.join(command)}`"
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             [path, *command[1:]],
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -379,14 +388,10 @@ def _run(*command: str) -> str:
             env={**os.environ, "LC_ALL": "C"},
         )
     except subprocess.TimeoutExpired as error:
-        _refuse(command, f"did not end within {_COMMAND_TIMEOUT_S:g} s", error)
+        raise ConfigurationError(f"{context} did not end within {_COMMAND_TIMEOUT_S:g} s") from error
     except OSError as error:
-        _refuse(command, f"could not be started: {error}", error)
-    if done.returncode != 0:
-        said = " ".join((done.stderr or done.stdout).split())
-        _refuse(command, f"failed (exit {done.returncode}): {said or 'no message'}", None)
-    return done.stdout
-
-
-def _refuse(command: tuple[str, ...], why: str, cause: BaseException | None) -> NoReturn:
-    raise ConfigurationError(f"emulated network: `{shlex.join(command)}` {why}") from cause
+        raise ConfigurationError(f"{context} could not be started: {error}") from error
+    if result.returncode != 0:
+        message = " ".join((result.stderr or result.stdout).split())
+        raise ConfigurationError(f"{context} failed (exit {result.returncode}): {message or 'no message'}")
+    return result.stdout

@@ -1,1 +1,1 @@
-"""Runs in virtual time: the same algorithms, with models that say how long local steps, messages and rounds take."""
+"""A discrete-event simulator that runs the real algorithms in virtual time, with modeled steps and links."""

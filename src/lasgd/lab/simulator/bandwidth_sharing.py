@@ -1,12 +1,11 @@
-"""How messages that are on their way at the same time share the links.
+"""A flow-level model of how concurrent messages share the bandwidth of network links.
 
-The shares are max-min fair: a message could only get more if another one, which has no more than it, got less. TCP
-connections come near to that on shared links, and SimGrid's network models compute it.
+Rates are max-min fair: no message could be faster without slowing down one that is at most as fast. TCP approximates
+this on shared links, and SimGrid's network models compute it.
 
-A message that has just begun gets a smaller share than one that is well under way. TCP sends a first window and doubles
-it with each acknowledged window until the link's queue is full (slow start), and a full queue is shared in proportion
-to the windows. With `NetworkModel.first_window_bytes` a message's weight grows in the same way. Source: RFC 5681, Allman,
-Paxson, Blanton (2009), TCP Congestion Control, section 3.1.
+A new message gets less bandwidth than an older one. TCP doubles its congestion window with each acknowledged window
+until the link's queue is full (slow start), and a full queue is shared in proportion to the windows. A message's
+weight grows in the same way. Source: RFC 5681, Allman, Paxson, Blanton (2009), TCP Congestion Control, section 3.1.
 """
 
 from __future__ import annotations
@@ -18,20 +17,20 @@ from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
 
 from lasgd.errors import ProtocolError
-from lasgd.lab.cluster.network_model import NetworkModel, Resource
+from lasgd.lab.cluster.network_model import LinkId, NetworkModel
 
-AnyResource = TypeVar("AnyResource", bound=Hashable)
+Link = TypeVar("AnyResource", bound=Hashable)
 
 
 def max_min_rates(
-    flows: Sequence[Sequence[AnyResource]],
-    capacities: Mapping[AnyResource, float],
+    flows: Sequence[Sequence[Link]],
+    capacities: Mapping[Link, float],
     weights: Sequence[float] | None = None,
 ) -> list[float]:
-    """The max-min fair rate of each flow; a flow is given as the resources that it crosses, each once.
+    """Returns the max-min fair rate of each flow. A flow is given as the distinct links that it crosses.
 
-    Progressive filling: all rates rise from 0, in proportion to `weights` (None: equally). When a resource is full, the
-    flows that cross it keep their rates, and the others rise further. A flow that crosses no resource of finite
+    Progressive filling: all rates rise from 0, in proportion to `weights` (None: equally). When a link is full, the
+    flows that cross it keep their rates, and the others rise further. A flow that crosses no link of finite
     capacity has the rate math.inf.
     Source: Bertsekas & Gallager (1992), Data Networks, 2nd edition, section 6.5.2.
 
@@ -39,44 +38,44 @@ def max_min_rates(
     """
     rates = [math.inf] * len(flows)
     weights = [1.0] * len(flows) if weights is None else weights
-    crossing: dict[AnyResource, list[int]] = {}
+    crossing: dict[Link, list[int]] = {}
     for flow, path in enumerate(flows):
-        for resource in path:
-            if capacities[resource] != math.inf:
-                crossing.setdefault(resource, []).append(flow)
-    left = {resource: capacities[resource] for resource in crossing}
-    rising = {resource: len(crossed_by) for resource, crossed_by in crossing.items()}
-    slope = {resource: math.fsum(weights[flow] for flow in crossed_by) for resource, crossed_by in crossing.items()}
-    for resource, capacity in left.items():
+        for link in path:
+            if capacities[link] != math.inf:
+                crossing.setdefault(link, []).append(flow)
+    remaining = {link: capacities[link] for link in crossing}
+    rising = {link: len(crossed_by) for link, crossed_by in crossing.items()}
+    slope = {link: math.fsum(weights[flow] for flow in crossed_by) for link, crossed_by in crossing.items()}
+    for link, capacity in remaining.items():
         if not capacity > 0:
-            raise ValueError(f"capacity of {resource} is {capacity}; expected more than 0")
-    # (level at which the resource is full, its place, itself). A level is too low once flows have stopped rising
-    # because of other resources; it is corrected when it comes to the top.
-    heap = [(left[resource] / slope[resource], place, resource) for place, resource in enumerate(crossing)]
+            raise ValueError(f"capacity of {link} is {capacity}; expected more than 0")
+    # (level at which the link is full, tie breaker, link). A level is too low once flows have stopped rising
+    # because of other links; it is corrected when it comes to the top.
+    heap = [(remaining[link] / slope[link], order, link) for order, link in enumerate(crossing)]
     heapq.heapify(heap)
     level = 0.0
     while heap:
-        full_at, place, resource = heapq.heappop(heap)
-        if not rising[resource]:
+        full_at, order, link = heapq.heappop(heap)
+        if not rising[link]:
             continue
-        now_full_at = max(left[resource] / slope[resource], level)  # never falls but by rounding
+        now_full_at = max(remaining[link] / slope[link], level)  # only rounding could lower it
         if now_full_at > full_at:
-            heapq.heappush(heap, (now_full_at, place, resource))
+            heapq.heappush(heap, (now_full_at, order, link))
             continue
         level = full_at
-        for flow in crossing[resource]:
+        for flow in crossing[link]:
             if rates[flow] == math.inf:
                 rate = rates[flow] = level * weights[flow]
                 for crossed in flows[flow]:
-                    if crossed in left:
-                        left[crossed] -= rate
+                    if crossed in remaining:
+                        remaining[crossed] -= rate
                         rising[crossed] -= 1
                         slope[crossed] -= weights[flow]
     return rates
 
 
-class FlowEnd(NamedTuple):
-    """A message whose last byte has left its links, and the time at which it arrives, one latency later."""
+class FlowArrival(NamedTuple):
+    """The id of a fully transmitted message, and the time at which it reaches the receiver, one latency later."""
 
     at_s: float
     flow: int
@@ -85,52 +84,50 @@ class FlowEnd(NamedTuple):
 @dataclass(slots=True, eq=False)
 class _Flow:
     id: int
-    path: tuple[Resource, ...]
+    path: tuple[LinkId, ...]
     latency_s: float
     weight: float
     since_s: float
-    left_bytes: float  # still to be sent at `since_s`
+    remaining_bytes: float  # still to be sent at `since_s`
     rate: float = 0.0  # bytes/s since then
-    turn_s: float = math.inf  # when the window grows next or the last byte leaves
-    turn_bytes: float = 0.0  # what is left to be sent at that moment
+    event_s: float = math.inf  # when the window grows next or the last byte leaves
+    event_bytes: float = 0.0  # still to be sent at `event_s`
     window_bytes: float = 1.0
     full_bytes: float = 1.0
 
-    def open_window(self, window_bytes: float, full_bytes: float) -> None:
-        """Sets the window, at most `full_bytes`, and the bytes that are left when it grows next."""
+    def set_window(self, window_bytes: float, full_bytes: float) -> None:
+        """Sets the congestion window, capped at `full_bytes`, and the remaining bytes at which it doubles next."""
         self.window_bytes, self.full_bytes = min(window_bytes, full_bytes), full_bytes
         is_full = self.window_bytes == full_bytes
-        self.turn_bytes = 0.0 if is_full else max(self.left_bytes - self.window_bytes, 0.0)
+        self.event_bytes = 0.0 if is_full else max(self.remaining_bytes - self.window_bytes, 0.0)
 
 
 class FlowSimulator:
-    """The messages between ranks in virtual time, for a driver that asks when the next one ends.
+    """Computes the arrival times of concurrent messages that share network links.
 
         flow = flows.start(now_s, source, target, n_bytes)
-        turn_s, flow = flows.next_turn()           # valid until another message is started
-        for at_s, flow in flows.advance(turn_s):   # arrivals, each returned once
+        event_s, flow = flows.next_event()          # valid until another message is started
+        for at_s, flow in flows.advance(event_s):   # arrivals, each returned once
 
-    A message holds its links from its start until its last byte has left them, and arrives one latency later. At equal
-    times the message that was started first comes first, so every run is the same.
-
-    When a message starts or ends or its window grows, the rates of all messages are computed anew that are connected to
-    it through shared links. Several starts at one time, or several ends, need that once.
+    A message occupies its links until its last byte is sent, and arrives one latency later. Ties are broken by start
+    order. When messages start, end or grow their windows, the rates of all messages that are connected to them through
+    shared links are recomputed, once per instant.
     """
 
     def __init__(self, network: NetworkModel) -> None:
         self._network = network
         self._now_s = -math.inf
         self._flows: dict[int, _Flow] = {}
-        self._on: dict[Resource, dict[int, _Flow]] = {}
-        self._touched: dict[Resource, None] = {}  # links whose rates are out of date; a dictionary keeps the order
-        self._turns: list[tuple[float, int]] = []  # a heap; an entry is valid while it equals its flow's `turn_s`
-        self._arrivals: list[FlowEnd] = []
+        self._flows_by_link: dict[LinkId, dict[int, _Flow]] = {}
+        self._dirty_links: dict[LinkId, None] = {}  # links whose rates are out of date; a dictionary keeps the order
+        self._events: list[tuple[float, int]] = []  # a heap; an entry is valid while it equals its flow's `event_s`
+        self._arrivals: list[FlowArrival] = []
         self._started = 0
 
     def start(self, now_s: float, source: int, target: int, n_bytes: float, weight: float = 1.0) -> int:
-        """Starts a message, whose share of a link is proportional to `weight`; returns its number, counted from 0.
+        """Starts a message, whose rate on a shared link is proportional to `weight`, and returns its flow id.
 
-        Raises ValueError if n_bytes is negative.
+        Raises ValueError if `n_bytes` is negative.
         """
         if not 0 <= n_bytes < math.inf:
             raise ValueError(f"n_bytes is {n_bytes}; expected a finite number from 0 on")
@@ -139,32 +136,32 @@ class FlowSimulator:
         network = self._network
         path = tuple(r for r in network.path(source, target) if network.capacity(r) != math.inf) if n_bytes else ()
         latency_s = network.message_latency_s(source, target)
-        flow = _Flow(self._started, path, latency_s, weight, since_s=now_s, left_bytes=float(n_bytes))
+        flow = _Flow(self._started, path, latency_s, weight, since_s=now_s, remaining_bytes=float(n_bytes))
         self._started += 1
         self._flows[flow.id] = flow
         if path:
-            if network.first_window_bytes != math.inf:
+            if network.initial_window_bytes != math.inf:
                 slowest = min(map(network.capacity, path))
-                flow.open_window(network.first_window_bytes, network.full_window_s * slowest)
-            for resource in path:
-                self._on.setdefault(resource, {})[flow.id] = flow
-                self._touched[resource] = None
+                flow.set_window(network.initial_window_bytes, network.full_window_s * slowest)
+            for link in path:
+                self._flows_by_link.setdefault(link, {})[flow.id] = flow
+                self._dirty_links[link] = None
         else:
             self._set_rate(flow, math.inf)
         return flow.id
 
-    def next_turn(self) -> tuple[float, int] | None:
-        """The next time at which a message leaves its links or its window grows, and that message; None without any."""
-        self._share_out()
-        while self._turns:
-            turn_s, id = self._turns[0]
-            if (flow := self._flows.get(id)) is not None and flow.turn_s == turn_s:
-                return turn_s, id
-            heapq.heappop(self._turns)
+    def next_event(self) -> tuple[float, int] | None:
+        """Returns the time and flow id of the next end of a transfer or growth of a TCP window, or None if idle."""
+        self._update_rates()
+        while self._events:
+            event_s, id = self._events[0]
+            if (flow := self._flows.get(id)) is not None and flow.event_s == event_s:
+                return event_s, id
+            heapq.heappop(self._events)
         return None
 
-    def advance(self, now_s: float) -> list[FlowEnd]:
-        """Moves the time on to `now_s`; returns what has left its links since the last call, in the order of time."""
+    def advance(self, now_s: float) -> list[FlowArrival]:
+        """Advances time to `now_s` and returns the messages whose transmission has ended since the last call."""
         self._move_to(now_s)
         arrivals, self._arrivals = self._arrivals, []
         return arrivals
@@ -172,43 +169,43 @@ class FlowSimulator:
     def _move_to(self, now_s: float) -> None:
         if not now_s >= self._now_s:
             raise ProtocolError(f"flows: time runs from {self._now_s} back to {now_s} s")
-        while (turn := self.next_turn()) is not None and turn[0] <= now_s:
-            self._now_s = turn[0]
-            while self._turns and self._turns[0][0] == self._now_s:
-                _, id = heapq.heappop(self._turns)
-                if (flow := self._flows.get(id)) is not None and flow.turn_s == self._now_s:
-                    self._turn(flow)
+        while (event := self.next_event()) is not None and event[0] <= now_s:
+            self._now_s = event[0]
+            while self._events and self._events[0][0] == self._now_s:
+                _, id = heapq.heappop(self._events)
+                if (flow := self._flows.get(id)) is not None and flow.event_s == self._now_s:
+                    self._process_event(flow)
         self._now_s = now_s
 
-    def _turn(self, flow: _Flow) -> None:
-        for resource in flow.path:
-            self._touched[resource] = None
-        if flow.turn_bytes:
-            flow.left_bytes, flow.since_s = flow.turn_bytes, self._now_s
-            flow.rate, flow.turn_s = 0.0, math.inf  # until `_share_out` computes them
-            flow.open_window(2 * flow.window_bytes, flow.full_bytes)
+    def _process_event(self, flow: _Flow) -> None:
+        for link in flow.path:
+            self._dirty_links[link] = None
+        if flow.event_bytes:
+            flow.remaining_bytes, flow.since_s = flow.event_bytes, self._now_s
+            flow.rate, flow.event_s = 0.0, math.inf  # until `_update_rates` computes them
+            flow.set_window(2 * flow.window_bytes, flow.full_bytes)
             return
         del self._flows[flow.id]
-        self._arrivals.append(FlowEnd(self._now_s + flow.latency_s, flow.id))
-        for resource in flow.path:
-            del self._on[resource][flow.id]
+        self._arrivals.append(FlowArrival(self._now_s + flow.latency_s, flow.id))
+        for link in flow.path:
+            del self._flows_by_link[link][flow.id]
 
-    def _share_out(self) -> None:
-        """Computes the rates of all messages anew that are connected to a touched link."""
-        if not self._touched:
+    def _update_rates(self) -> None:
+        """Recomputes the rates of all messages that are connected to a link whose traffic has changed."""
+        if not self._dirty_links:
             return
-        found: dict[int, _Flow] = {}
-        links = list(self._touched)
-        for link in links:  # the list grows meanwhile
-            for flow in self._on.get(link, {}).values():
-                if flow.id not in found:
-                    found[flow.id] = flow
-                    for resource in flow.path:
-                        if resource not in self._touched:
-                            self._touched[resource] = None
-                            links.append(resource)
-        self._touched.clear()
-        flows = [found[id] for id in sorted(found)]
+        affected: dict[int, _Flow] = {}
+        links = list(self._dirty_links)
+        for dirty_link in links:  # the list grows during the loop
+            for flow in self._flows_by_link.get(dirty_link, {}).values():
+                if flow.id not in affected:
+                    affected[flow.id] = flow
+                    for link in flow.path:
+                        if link not in self._dirty_links:
+                            self._dirty_links[link] = None
+                            links.append(link)
+        self._dirty_links.clear()
+        flows = [affected[id] for id in sorted(affected)]
         capacities = {link: self._network.capacity(link) for link in links}
         weights = [flow.weight * flow.window_bytes for flow in flows]
         for flow, rate in zip(flows, max_min_rates([flow.path for flow in flows], capacities, weights), strict=True):
@@ -217,7 +214,7 @@ class FlowSimulator:
 
     def _set_rate(self, flow: _Flow, rate: float) -> None:
         now_s = self._now_s
-        flow.left_bytes = max(flow.left_bytes - flow.rate * (now_s - flow.since_s), flow.turn_bytes)
+        flow.remaining_bytes = max(flow.remaining_bytes - flow.rate * (now_s - flow.since_s), flow.event_bytes)
         flow.rate, flow.since_s = rate, now_s
-        flow.turn_s = now_s + (flow.left_bytes - flow.turn_bytes) / rate
-        heapq.heappush(self._turns, (flow.turn_s, flow.id))
+        flow.event_s = now_s + (flow.remaining_bytes - flow.event_bytes) / rate
+        heapq.heappush(self._events, (flow.event_s, flow.id))

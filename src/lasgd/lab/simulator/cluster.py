@@ -1,490 +1,394 @@
-"""The virtual-time driver: runs an algorithm's own text on every rank of a cluster, on a clock of its own.
+"""The discrete-event simulator, which runs an algorithm's coroutines on every rank of a cluster in virtual time.
 
-    cluster = Cluster(registry.find("lasgd"), ranks, [pace], Links(all_reduce_s, vector_bytes))
-    cluster.run()
+Each rank runs the same `compute`, `communicate` and `exchange` coroutines as a real rank. The simulator answers their
+requests after the modeled delay. Simultaneous events run in scheduling order, so simulations are deterministic.
 
-Each rank is two or three processes, the algorithm's `compute`, `communicate` and `exchange` generators; what they ask
-for takes virtual time, and the clock jumps from one moment to the next. `clock.py` keeps what is to come: things at the
-same moment happen in the order in which they were foreseen, so the same input gives the same run.
+    request           answered
+    Gradient          after the rank's next step time
+    Update            immediately; the optimizer's time is included in the step time
+    NextRound         `not_before_s` after the latest all-reduce finished, but not before the rank's first gradient
+    AllReduceMean     `all_reduce_s` after the last rank has joined; for gradients, less the overlap with backward
+    StartAllReduce    immediately; the all-reduce proceeds in the background
+    WaitAllReduce     when the background all-reduce has finished
+    WaitExchangeEnd   when the rank's `exchange` coroutine has returned
 
-    request          answered
-    Gradient         after the rank's next duration
-    Update           at once; the optimizer's own time is part of the duration
-    NextRound        not_before_s after the latest mean arrived here, but not before the rank's first gradient
-    AllReduceMean    all_reduce_s after the last rank has joined, on all ranks at the same time; gradients sooner, by
-                     what their buckets overlap with the backward pass
-    Begin            at once; what it has begun goes on as AllReduceMean does
-    Join             when that is over, at once if it is
-    WaitExchangeEnd    when the rank's `exchange` is over
-    messages         see mailboxes.py
-
-All ranks share one agreement (`RunState`): its conclusions are equal on all ranks by construction, and it takes in each
-round once. Ranks that agree on nothing have one each. Where ranks write to each other the local steps that would begin
-after the agreed end are not taken, and what `compute` does instead of them takes no time.
+Real ranks compute identical run states, so simulated ranks share one `RunState`, which processes each round once.
+With point-to-point algorithms, steps that would start after the end of the run are skipped and take no time.
 """
 
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from struct import Struct
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from lasgd.algorithms.registry import Algorithm, CoroutineFactory
+from lasgd.core import requests
 from lasgd.core.codec import Codec
+from lasgd.core.counters import StepTimer
 from lasgd.core.header import Column, header_row
-from lasgd.core.requests import (
-    AllReduceMean,
-    Answer,
-    Gradient,
-    Mean,
-    NextRound,
-    StartAllReduce,
-    Update,
-    WaitAllReduce,
-    WaitExchangeEnd,
-)
+from lasgd.core.mean_collector import MeanCollector
+from lasgd.core.requests import AllReduceMean, Answer, Gradient, Mean, NextRound, Update
 from lasgd.core.run_state import RunState
-from lasgd.errors import ConfigurationError, ProtocolError
+from lasgd.errors import ConfigurationError, ProtocolError, format_ranks
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, GradientBuckets
-from lasgd.lab.simulator.point_to_point import WAITING, Mailboxes, Waiting
-from lasgd.lab.simulator.rank_state import Arrival, OwnPace, Process, ScheduledCall, SimulatedRank, Trace
-from lasgd.lab.simulator.replica_means import Averages, mean_replica
-from lasgd.lab.simulator.virtual_clock import EventClock
+from lasgd.lab.simulator.point_to_point import P2PRequestHandler, limit_to_round_time
+from lasgd.lab.simulator.rank_state import PENDING, RankCoroutine, RunStateView, SimulatedRank, TimelineCallback
+from lasgd.lab.simulator.replica_means import InMemoryAllReduce, mean_replica
+from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
+from lasgd.run_folder.records import FaultRecord
 from lasgd.transport.cost import ring_bytes_sent
 
-AllReduceSeconds = Callable[[int, float], float]
-"""(bytes, share of the whole vector) -> seconds, from when the last rank has joined."""
-
-
-class Means(Protocol):
-    """Who keeps means of the replicas, for evaluation: lasgd.core.mean_collector.MeanCollector."""
-
-    def is_wanted(self, run_state: RunState) -> bool:
-        """Somebody would use a mean of this moment."""
-        ...
-
-    def take(self, begin: int, values: Tensor, run_state: RunState) -> None:
-        """One round's mean of the elements from `begin` on. Copies what it needs."""
-        ...
+_HEADER_ROW = Struct(f"{len(Column)}d")
+_MAX_RANKS_IN_ERROR = 8
 
 
 @dataclass(frozen=True)
 class CommunicationModel:
-    """How long it takes the ranks to tell each other something."""
+    """Everything that determines how long the all-reduces and messages of a simulation take."""
 
-    all_reduce_s: AllReduceSeconds
+    all_reduce_s: Callable[[int, float], float]
+    """Maps (bytes, fraction of all parameters) to the duration of an all-reduce after the last rank has joined."""
     vector_bytes: int
-    """Bytes of the whole vector."""
+    """The size of all averaged parameters."""
     network: NetworkModel | None = None
-    """What carries the messages that ranks write to each other, for algorithms that have some."""
+    """The network for point-to-point messages. Required if the algorithm sends any."""
     buckets: GradientBuckets = NO_OVERLAP
-    """How gradients are cut for their all-reduce, which then overlaps with the backward pass."""
+    """The DDP buckets in which gradients are all-reduced during the backward pass."""
     wire: Codec | None = None
-    """The format in which means travel while the ranks' pace says so, unless they are asked for exactly."""
-
-
-_ROW = Struct(f"{len(Column)}d")
+    """The codec that is used while the run state selects a quantized wire format."""
 
 
 class SimulatedCluster:
-    """Runs one algorithm on all ranks, once."""
+    """Runs one training algorithm on a set of simulated ranks in virtual time. An instance can run only once."""
 
     def __init__(
         self,
         algorithm: Algorithm,
         ranks: Sequence[SimulatedRank],
         run_states: Sequence[RunState],
-        links: CommunicationModel,
-        record: Trace | None = None,
+        communication: CommunicationModel,
+        record: TimelineCallback | None = None,
         recorded_ranks: int | None = None,
-        means: Means | None = None,
+        means: MeanCollector | None = None,
     ):
-        """`run_states` has one agreement, for all ranks, or one for each. Raises ConfigurationError without any rank.
+        """`run_states` holds one run state for all ranks, or one per rank if the ranks never communicate.
 
-        `record` is told of the first `recorded_ranks` ranks only (None: of all).
+        `record` receives the timeline of the first `recorded_ranks` ranks (by default, all). `means` receives the mean
+        of the replicas for evaluation. Raises ConfigurationError if there are no ranks.
         """
         if not ranks:
             raise ConfigurationError("a cluster needs at least one rank")
-        self.clock = EventClock()
+        self.clock, self.ranks, self.rounds = EventClock(), ranks, 0
         self.ended_s: float | None = None
-        """When the end was agreed, or `stop` asked for it; on ranks that agree on nothing, when the first one ended."""
+        """The virtual time at which training ended or was stopped. For independent ranks, when the first one ended."""
         self.average_s = 0.0
-        """Seconds from then until the last exact average had arrived."""
+        """The virtual time from the end of training until the final average was complete."""
         self.was_stopped = False
-        """`stop` came before the end."""
-        self.rounds = 0
-        self.ranks = ranks
-        self._algorithm, self._run_states, self._links = algorithm, run_states, links
+        self.fault_records: list[FaultRecord] = []
+        self._algorithm, self._run_states, self._communication = algorithm, run_states, communication
         self._record, self._means = record, means
         self._recorded_ranks = len(ranks) if recorded_ranks is None else recorded_ranks
-        self._processes: list[Process] = []  # of compute, by rank
-        self._communicating: list[Process] = []  # of communicate, by rank; empty where there is none
-        self._exchanging: list[Process] = []  # of exchange, by rank; empty where there is none
-        self._mailboxes: Mailboxes | None = None
-        if algorithm.uses_p2p:
-            assert links.network is not None, "messages need a network"
-            self._mailboxes = Mailboxes(self.clock, links.network, links.vector_bytes, driver=self)
-        self._averages = Averages(links.wire, ranks, run_states[0])
-        self._joining: list[Process | None] = [None] * len(ranks)  # by rank
-        self._n_joined = 0
-        self._under_way: Arrival | None = None  # the latest all-reduce
-        self._bytes_sent = 0  # by each rank, in all-reduces
-        self._ready_s = 0.0  # when the last rank had the first bucket of its gradients
-        self._seat(len(ranks))
+        # Coroutines by rank. A list is empty if the algorithm has no such coroutine.
+        self._compute: list[RankCoroutine] = []
+        self._communicate: list[RankCoroutine] = []
+        self._exchange: list[RankCoroutine] = []
+        self._p2p: P2PRequestHandler | None = None
+        self._all_reduce = InMemoryAllReduce(communication.wire, ranks, run_states[0])
+        self._joined: dict[int, RankCoroutine] = {}  # by rank: the coroutines that have joined the next all-reduce
+        self._in_flight: ScheduledCall | None = None  # the completion of the running all-reduce
+        self._all_reduce_bytes_sent = 0  # per rank
+        self._first_bucket_s = 0.0  # when the slowest rank had filled its first gradient bucket
+        self._set_members(run_states[0].members)
 
     @property
     def now_s(self) -> float:
-        """Virtual seconds since the start."""
+        """The virtual time in seconds since the start of the simulation."""
         return self.clock.now_s
 
     @property
     def present(self) -> Sequence[SimulatedRank]:
-        """The ranks that take part at present."""
-        return self.ranks
-
-    def _seat(self, members: int) -> None:
-        """Makes room in the header for so many ranks."""
-        self._table = torch.zeros(members, len(Column), dtype=torch.float64)
-        self._rows: Any = self._table.numpy().data.cast("B")
+        """The simulated ranks that are currently members of the run."""
+        return [self.ranks[rank] for rank in self._members]
 
     def run(self) -> None:
-        """Until every rank has ended, or `stop`. Raises ProtocolError where ranks wait for each other for ever."""
-        with _collecting_nothing(all(rank.work is None for rank in self.ranks)):
-            self._begin()
+        """Simulates until all ranks have finished or `stop` is called. Raises ProtocolError on a deadlock."""
+        was_collecting = gc.isenabled()
+        if all(rank.work is None for rank in self.ranks):
+            gc.disable()  # the collector would traverse every coroutine repeatedly, and there is no garbage to find
+        try:
+            self._start()
             self.clock.run()
+        finally:
+            if was_collecting:
+                gc.enable()
         if self.clock.is_stopped:
-            self._leave_all()
-            return
-        waiting = [process.index for process in self._processes if process.first_gradient is not None]
-        receiving = [] if self._mailboxes is None else self._mailboxes.waiting()
-        if self._n_joined or waiting or receiving:
-            raise ProtocolError(self._deadlock(waiting, receiving))
-        self._forget_processes()
+            self.was_stopped, self.ended_s = True, self.clock.now_s
+            for coroutine in self._compute:
+                self._stop_training(coroutine)
+        else:
+            self._check_deadlock()
+            for rank in self.ranks:
+                rank.replica.apply_final_average()
         for rank in self.ranks:
-            rank.replica.apply_final_average()  # where the text has left one to be shown
+            rank.bytes_sent += self._all_reduce_bytes_sent
+        # These refer to the cluster, and the cycle would keep all replicas alive until the next garbage collection.
+        self._compute, self._communicate, self._exchange, self._p2p = [], [], [], None
 
     def stop(self) -> None:
-        """Ends `run` at the present moment, without a last exact average. A signal handler may call it.
+        """Ends the simulation immediately, without a final average. Safe to call from a signal handler.
 
-        Not by the ranks' agreement, as in real runs: the next round may be hours of computing away.
+        Unlike a real run, it does not wait for the next round, which may be hours of computation away.
         """
         self.clock.stop()
 
-    def _leave_all(self) -> None:
-        self.was_stopped = True
-        self.ended_s = self.clock.now_s
-        for process in self._processes:
-            if process.rank.left_s is None:
-                self._close(process)
-        self._forget_processes()
+    def _set_members(self, members: Sequence[int]) -> None:
+        self._members = members
+        if members:
+            self._all_reduce.set_members(members)
+            self._header = torch.zeros(len(members), len(Column), dtype=torch.float64)
+            self._header_bytes: Any = self._header.numpy().data.cast("B")
 
-    def _forget_processes(self) -> None:
-        """They know this cluster, and a cycle would keep all ranks until somebody looks for it."""
-        if self._mailboxes is not None:
-            self._mailboxes.close()
-        self._processes, self._communicating, self._exchanging, self._mailboxes = [], [], [], None
-        self._under_way = None
-        for rank in self.ranks:
-            rank.bytes_sent += self._bytes_sent
-
-    def _begin(self) -> None:
+    def _start(self) -> None:
         for rank in self.ranks:
             rank.counters.start_clock(0.0)
-        computing = self._processes = self._processes_of(self._algorithm.compute, self._gradient_is_there)
-        communicating = self._communicating = self._processes_of(self._algorithm.communicate, self.advance)
-        exchanging = self._exchanging = self._processes_of(self._algorithm.exchange, self.advance)
-        if self._mailboxes is not None:
-            self._mailboxes.open(computing, exchanging)
-        for process in (*computing, *communicating, *exchanging):
-            self._start(process)
+        self._compute = self._create_coroutines(self._algorithm.compute, self._finish_gradient)
+        self._communicate = self._create_coroutines(self._algorithm.communicate, self._resume)
+        self._exchange = self._create_coroutines(self._algorithm.exchange, self._resume)
+        if self._algorithm.uses_p2p:
+            assert self._communication.network is not None, "messages need a network"
+            network = limit_to_round_time(self._communication.network, self._communication.vector_bytes)
+            self._p2p = P2PRequestHandler(self.clock, network, (self._compute, self._exchange), self._resume)
+        for coroutines in (self._compute, self._communicate, self._exchange):
+            for coroutine in coroutines[: len(self._members)]:  # the remaining ranks join later
+                self._resume(coroutine)
 
-    def _start(self, process: Process) -> None:
-        self.advance(process)
+    def _create_coroutines(self, factory: CoroutineFactory | None, callback: Callable) -> list[RankCoroutine]:
+        if factory is None:
+            return []
+        coroutines = []
+        for index, rank in enumerate(self.ranks):
+            run_state = self._run_states[index % len(self._run_states)]
+            if self._algorithm.communicate is None:
+                run_state = RunStateView(run_state)
+            record = partial(self._record, index) if self._record is not None and index < self._recorded_ranks else None
+            coroutine = RankCoroutine(
+                callback=callback,
+                send=factory(rank.replica, run_state).send,
+                index=index,
+                row=index,
+                rank=rank,
+                run_state=run_state,
+                is_compute=factory is self._algorithm.compute,
+                timer=StepTimer(rank.counters, record),
+                record=record,
+            )
+            coroutines.append(coroutine)
+        return coroutines
 
-    def _processes_of(self, text: CoroutineFactory | None, act: Callable[[Process], None]) -> list[Process]:
-        return [] if text is None else [self._process(index, text, act) for index in range(len(self.ranks))]
+    # Coroutines
 
-    def _process(self, index: int, text: CoroutineFactory, act: Callable[[Process], None]) -> Process:
-        rank, run_state = self.ranks[index], self._run_states[index % len(self._run_states)]
-        if self._algorithm.communicate is None:
-            run_state = OwnPace(run_state)
-        record = self._record if index < self._recorded_ranks else None
-        return Process(
-            index,
-            rank,
-            run_state,
-            is_compute=text is self._algorithm.compute,
-            text=text(rank.replica, run_state),
-            act=act,
-            record=record,
-        )
-
-    # Processes
-
-    def _gradient_is_there(self, process: Process) -> None:
-        """The end of a gradient's duration."""
-        if process.work is not None:
-            process.work.gradient()
-        process.stopwatch.has_gradient = True
-        if process.first_gradient is not None:
-            waiting, process.first_gradient = process.first_gradient, None
-            for actor, after_s in waiting:
-                self.clock.at(self.clock.now_s + after_s, actor)
-        self.advance(process)
-
-    def advance(self, process: Process, answer: Answer = None) -> None:
-        """Resumes a process, and answers at once what takes no time."""
-        send = process.send
+    def _resume(self, coroutine: RankCoroutine, answer: Answer = None) -> None:
+        """Runs an algorithm coroutine and answers its requests, until it returns or has to wait in virtual time."""
+        send, rank, clock = coroutine.send, coroutine.rank, self.clock
         try:
-            request = send(answer)
-            while True:
-                if type(request) is Gradient:
-                    if process.run_state.end is None:
-                        break
-                    if not self._algorithm.uses_p2p:
-                        self._close(process)
-                        return
-                    self._leave(process)
-                    answer = None
-                elif type(request) is Update:
-                    self._update(process)
-                    answer = None
+            while answer is not PENDING:
+                request, answer = send(answer), None
+                if type(request) is Update:
+                    if rank.left_s is None:  # otherwise the step was skipped
+                        if rank.work is not None:
+                            rank.work.update(coroutine.run_state.progress)
+                        coroutine.timer.step_done(clock.now_s)
+                elif type(request) is not Gradient:
+                    answer = self._handle(coroutine, request)
+                elif coroutine.run_state.end is None:
+                    if rank.work is not None:
+                        rank.work.begin()
+                    coroutine.duration_s = duration_s = next(rank.durations)
+                    return clock.at(clock.now_s + duration_s, coroutine)
+                elif self._algorithm.uses_p2p:
+                    self._stop_training(coroutine)
                 else:
-                    answer = self._ask(process, request)
-                    if answer is WAITING:
-                        return
-                request = send(answer)
+                    return self._close(coroutine)
         except StopIteration:
-            self._close(process)
-            return
-        if process.work is not None:
-            process.work.begin()
-        process.duration_s = duration_s = process.next_duration()
-        self.clock.at(self.clock.now_s + duration_s, process)
+            self._close(coroutine)
 
-    def _ask(self, process: Process, request: Any) -> Answer | Waiting:
-        if isinstance(request, NextRound):
-            return self._wait_due(process, request)
-        if isinstance(request, AllReduceMean):
-            return self._join(process, request)
-        if isinstance(request, StartAllReduce):
-            process.is_travelling = True
-            self._join(process, request.request)
-            return None
-        if isinstance(request, WaitAllReduce):
-            return self._wait_arrival(process)
-        if isinstance(request, WaitExchangeEnd):
-            return self._wait_exchange_ended(process)
-        if self._mailboxes is not None:
-            with suppress(LookupError):
-                return self._mailboxes.ask(process, request)
-        raise ProtocolError(f"rank {process.index}: nobody can answer {type(request).__name__} in virtual time")
+    def _finish_gradient(self, coroutine: RankCoroutine) -> None:
+        if (work := coroutine.rank.work) is not None:
+            work.gradient()
+        coroutine.timer.has_gradient = True
+        if coroutine.gradient_waiters:
+            for event, delay_s in coroutine.gradient_waiters:
+                self.clock.at(self.clock.now_s + delay_s, event)
+            coroutine.gradient_waiters = ()
+        self._resume(coroutine)
 
-    def _update(self, process: Process) -> None:
-        if process.rank.left_s is not None:
-            return  # of a step that was not taken
-        if process.work is not None:
-            process.work.update(process.run_state.progress)
-        process.stopwatch.step_done(self.clock.now_s)
+    def _handle(self, coroutine: RankCoroutine, request: object) -> Answer:
+        """Executes a coroutine's communication request. Returns the answer, or PENDING if the coroutine has to wait."""
+        match request:
+            case NextRound():
+                self._schedule_round(coroutine, request)
+                return PENDING
+            case AllReduceMean():
+                return self._join(coroutine, request)
+            case requests.StartAllReduce():
+                coroutine.is_async = True
+                self._join(coroutine, request.request)
+                return None
+            case requests.WaitAllReduce():
+                if (result := coroutine.async_result) is not None:
+                    coroutine.async_result = None
+                    return result
+            case requests.WaitExchangeEnd():
+                self._stop_training(coroutine)
+                if not self._exchange or self._exchange[coroutine.index].has_ended:
+                    return None
+            case requests.Send() if self._p2p is not None:
+                return self._p2p.send(coroutine, request)
+            case requests.Receive() if self._p2p is not None:
+                return self._p2p.receive(coroutine, request)
+            case requests.NextExchange() if self._p2p is not None:
+                return self._p2p.schedule_exchange(coroutine, request)
+            case _:
+                raise ProtocolError(f"rank {coroutine.index}: the simulator cannot answer {type(request).__name__}")
+        coroutine.wait_start_s = self.clock.now_s
+        return PENDING
 
-    def _wait_exchange_ended(self, process: Process) -> Waiting | None:
-        """`compute` asks for it when it takes no more local steps."""
-        self._leave(process)
-        if not self._exchanging or self._exchanging[process.index].has_ended:
-            return None
-        process.waits_since_s = self.clock.now_s
-        return WAITING
-
-    def _leave(self, process: Process) -> None:
-        """Takes no more local steps."""
-        rank, counters = process.rank, process.counters
+    def _stop_training(self, coroutine: RankCoroutine) -> None:
+        rank, counters = coroutine.rank, coroutine.rank.counters
         if rank.left_s is None:
             rank.left_s, rank.compute_s = self.clock.now_s, counters.boundary_s - counters.waited_s
             counters.has_left = True
 
-    def _close(self, process: Process) -> None:
-        process.has_ended = True
-        if process.is_compute:
-            self._leave(process)
-        elif self._exchanging and process is self._exchanging[process.index]:
-            self._exchange_has_ended(process)
-        self._note_end(process.run_state)
+    def _close(self, coroutine: RankCoroutine) -> None:
+        coroutine.has_ended = True
+        if coroutine.is_compute:
+            self._stop_training(coroutine)
+        elif self._exchange and coroutine is self._exchange[coroutine.index]:
+            compute = self._compute[coroutine.index]
+            if compute.rank.left_s is not None and compute.wait_start_s is not None:  # in WaitExchangeEnd
+                compute.wait_start_s = None
+                self._resume(compute)
+        self._check_end(coroutine.run_state)
 
-    def _exchange_has_ended(self, process: Process) -> None:
-        computing = self._processes[process.index]
-        if computing.rank.left_s is not None and computing.waits_since_s is not None:
-            computing.waits_since_s = None
-            self.advance(computing)
-
-    def _note_end(self, run_state: RunState) -> None:
+    def _check_end(self, run_state: RunState) -> None:
         if self.ended_s is None and run_state.end is not None:
             self.ended_s = self.clock.now_s
-            if self._mailboxes is not None:
-                self.clock.at(self.clock.now_s, ScheduledCall(self._end_waiting))
-
-    def _end_waiting(self, moment: ScheduledCall) -> None:
-        if self._mailboxes is not None:
-            self._mailboxes.end()
+            if self._p2p is not None:
+                self.clock.at(self.clock.now_s, ScheduledCall(self._p2p.cancel_waits))
 
     # Rounds
 
-    def _wait_due(self, process: Process, request: NextRound) -> Waiting:
-        now_s = self.clock.now_s
-        if process.arrived_s is not None:
-            self.clock.at(max(process.arrived_s + request.not_before_s, now_s), process)
-        elif process.counters.local_steps or process.rank.left_s is not None:
-            self.clock.at(now_s + request.not_before_s, process)
+    def _schedule_round(self, coroutine: RankCoroutine, request: NextRound) -> None:
+        if coroutine.arrived_s is not None:
+            self.clock.at(max(coroutine.arrived_s + request.not_before_s, self.clock.now_s), coroutine)
+        elif coroutine.rank.counters.local_steps or coroutine.rank.left_s is not None:
+            self.clock.at(self.clock.now_s + request.not_before_s, coroutine)
         else:
-            computing = self._processes[process.index]
-            computing.first_gradient = [*(computing.first_gradient or ()), (process, request.not_before_s)]
-        return WAITING
+            self._compute[coroutine.index].gradient_waiters += ((coroutine, request.not_before_s),)
 
-    def _join(self, process: Process, request: AllReduceMean) -> Waiting:
-        index, now_s, replica, sent = process.index, self.clock.now_s, process.rank.replica, request.sent
-        row = header_row(
-            process.counters, sent.weight, replica.health, round_s=process.round_s, parts=process.round_parts
-        )
-        _ROW.pack_into(self._rows, process.seat * _ROW.size, *row)
-        process.round_parts = len(replica.fragments)
-        process.request, process.joined_s = request, now_s
-        if request.exact and process.is_compute:
-            self._leave(process)
+    def _join(self, coroutine: RankCoroutine, request: AllReduceMean) -> Answer:
+        """Adds a rank to the next all-reduce, and starts the all-reduce if all members have joined."""
+        now_s, replica, sent = self.clock.now_s, coroutine.rank.replica, request.sent
+        row = header_row(replica.counters, sent.weight, replica.health, coroutine.round_s, coroutine.round_fragments)
+        _HEADER_ROW.pack_into(self._header_bytes, coroutine.row * _HEADER_ROW.size, *row)
+        coroutine.request, coroutine.joined_s, coroutine.round_fragments = request, now_s, len(replica.fragments)
+        if request.exact and coroutine.is_compute:
+            self._stop_training(coroutine)
         if sent.is_gradient:
-            computed_s = process.duration_s - process.rank.stall_s(process.counters.local_steps)
-            before_s = self._links.buckets.ready_before_end_s(sent.values.nbytes, computed_s)
-            self._ready_s = max(self._ready_s, now_s - before_s)
-        self._joining[index] = process
-        self._n_joined += 1
-        if self._n_joined == len(self._table):
-            self._all_have_joined()
-        return WAITING
+            compute_s = coroutine.duration_s - coroutine.rank.stall_s(replica.counters.local_steps)
+            overlap_s = self._communication.buckets.overlap_s(sent.values.nbytes, compute_s)
+            self._first_bucket_s = max(self._first_bucket_s, now_s - overlap_s)
+        self._joined[coroutine.index] = coroutine
+        if len(self._joined) == len(self._members):
+            self._start_all_reduce()
+        return PENDING
 
-    def _clear_round(self) -> None:
-        self._joining = [None] * len(self.ranks)
-        self._n_joined = 0
-
-    def _all_have_joined(self) -> None:
-        joined: list[Any] = [process for process in self._joining if process is not None]
-        self._clear_round()
-        sizes = {process.request.sent.values.nbytes for process in joined}
+    def _start_all_reduce(self) -> None:
+        joined: list[Any] = [self._joined[rank] for rank in self._members]
+        self._joined = {}
+        sizes = {coroutine.request.sent.values.nbytes for coroutine in joined}
         if len(sizes) > 1:
             raise ProtocolError(f"round {self.rounds + 1}: ranks contribute vectors of {sorted(sizes)} bytes")
-        n_bytes = self._averages.travelling_bytes(joined[0].request)
-        now_s = self.clock.now_s
-        if joined[0].request.exact:
-            self._note_end(joined[0].run_state)
-        end_s = now_s + self._seconds(n_bytes)
-        if joined[0].request.sent.is_gradient:
-            last_bytes = self._links.buckets.last_bytes(n_bytes)
-            end_s = min(end_s, max(now_s + self._seconds(last_bytes), self._ready_s + end_s - now_s))
-            self._ready_s = 0.0
-        self._under_way = Arrival(self._deliver, joined)
-        self.clock.at(end_s, self._under_way)
+        request, now_s = joined[0].request, self.clock.now_s
+        n_bytes = self._all_reduce.wire_bytes(request)
+        if request.exact:
+            self._check_end(joined[0].run_state)
+        end_s = now_s + self._all_reduce_s(n_bytes)
+        if request.sent.is_gradient:
+            last_bucket_s = self._all_reduce_s(self._communication.buckets.last_bytes(n_bytes))
+            end_s = min(end_s, max(now_s + last_bucket_s, self._first_bucket_s + end_s - now_s))
+            self._first_bucket_s = 0.0
+        self._in_flight = ScheduledCall(self._finish_all_reduce, joined)
+        self.clock.at(end_s, self._in_flight)
 
-    def _seconds(self, n_bytes: int) -> float:
-        return self._links.all_reduce_s(n_bytes + self._table.nbytes, n_bytes / self._links.vector_bytes)
+    def _all_reduce_s(self, n_bytes: int) -> float:
+        fraction = n_bytes / self._communication.vector_bytes
+        return self._communication.all_reduce_s(n_bytes + self._header.nbytes, fraction)
 
-    def _deliver(self, arrival: Arrival) -> None:
-        joined = arrival.joined
-        now_s = self.clock.now_s
+    def _finish_all_reduce(self, joined: Sequence[RankCoroutine]) -> None:
+        self._in_flight = None
         self.rounds += 1
-        requests: list[Any] = [process.request for process in joined]
-        first, is_travelling = requests[0], joined[0].is_travelling
-        mean = self._averages.mean(requests, self._table)
-        waits = joined[0].is_compute and not first.exact and not is_travelling
-        if first.exact and self.ended_s is not None:
+        all_requests: list[Any] = [coroutine.request for coroutine in joined]
+        request, is_async, now_s, run_state = all_requests[0], joined[0].is_async, self.clock.now_s, self._run_states[0]
+        mean = self._all_reduce.mean(all_requests, self._header)
+        blocks_training = joined[0].is_compute and not request.exact and not is_async
+        if request.exact and self.ended_s is not None:
             self.average_s = now_s - self.ended_s
-        if not waits and not first.exact:
-            self._keep_mean(first, mean)
-        self._bytes_sent += ring_bytes_sent(self._averages.travelling_bytes(first) + self._table.nbytes, len(joined))
-        for process in joined:
-            process.arrived_s, process.round_s = now_s, now_s - process.joined_s
-            if process.record is not None:
-                process.record("round", process.joined_s, now_s)
-            if is_travelling:
-                self._has_travelled(process, mean)
+        collector = None if request.exact else self._means
+        if collector is not None and not blocks_training and isinstance(mean.values, Tensor) and mean.values.numel():
+            collector.take(request.sent.begin, mean.values, run_state)  # no replica ever equals a background mean
+        n_bytes = self._all_reduce.wire_bytes(request) + self._header.nbytes
+        self._all_reduce_bytes_sent += ring_bytes_sent(n_bytes, len(joined))
+        for coroutine in joined:
+            coroutine.arrived_s, coroutine.round_s = now_s, now_s - coroutine.joined_s
+            if coroutine.record is not None:
+                coroutine.record("round", coroutine.joined_s, now_s)
+            if is_async:
+                self._deliver_async(coroutine, mean)
                 continue
-            if waits:
-                process.stopwatch.record_wait(process.joined_s, now_s)
-            self.advance(process, mean)
-        if is_travelling:
-            return  # who reads it later knows the end later
-        self._note_end(joined[0].run_state)
-        if not first.exact and (waits or self._algorithm.uses_p2p):
-            self._keep_replica()
+            if blocks_training:
+                coroutine.timer.record_wait(coroutine.joined_s, now_s)
+            self._resume(coroutine, mean)
+        if is_async:
+            return  # each rank detects the end of the run when it reads the result
+        self._check_end(joined[0].run_state)
+        if collector is not None and (blocks_training or self._algorithm.uses_p2p) and collector.is_wanted(run_state):
+            replicas = [rank.replica for rank in self.ranks]  # all equal after a blocking all-reduce
+            vector = mean_replica(replicas) if self._algorithm.uses_p2p else replicas[0].parameters()
+            collector.take(0, vector, run_state)
 
-    def _wait_arrival(self, process: Process) -> Mean | Waiting:
-        """The end of the round that this process has begun."""
-        outcome, process.outcome = process.outcome, None
-        if outcome is None:
-            process.waits_since_s = self.clock.now_s
-            return WAITING
-        return outcome
-
-    def _has_travelled(self, process: Process, mean: Mean) -> None:
-        process.is_travelling = False
-        since_s, process.waits_since_s = process.waits_since_s, None
-        if since_s is None:
-            process.outcome = mean
+    def _deliver_async(self, coroutine: RankCoroutine, mean: Mean) -> None:
+        start_s, coroutine.wait_start_s, coroutine.is_async = coroutine.wait_start_s, None, False
+        if start_s is None:
+            coroutine.async_result = mean
         else:
-            process.stopwatch.record_wait(since_s, self.clock.now_s)
-            self.advance(process, mean)
+            coroutine.timer.record_wait(start_s, self.clock.now_s)
+            self._resume(coroutine, mean)
 
-    def end_to_wait(self, process: Process, is_stopped: bool = False) -> None:
-        """The message is there; or it never will be, and what is done of the local step is dropped."""
-        since_s, process.waits_since_s = process.waits_since_s, None
-        if since_s is not None and process.rank.left_s is None:
-            process.stopwatch.record_wait(since_s, self.clock.now_s, drops_step=is_stopped)
-
-    # Means, for evaluation
-
-    def _keep_mean(self, request: AllReduceMean, mean: Mean) -> None:
-        """Keeps the mean of a round that no rank waited for: replicas were equal to it at no moment."""
-        if self._means is not None and isinstance(mean.values, Tensor) and mean.values.numel():
-            self._means.take(request.sent.begin, mean.values, self._run_states[0])
-
-    def _keep_replica(self) -> None:
-        """After a round: the replica, where all are equal now; else their mean."""
-        if self._means is None or not self._means.is_wanted(self._run_states[0]):
-            return
-        replicas = [rank.replica for rank in self.ranks]
-        vector = mean_replica(replicas) if self._algorithm.uses_p2p else replicas[0].parameters()
-        self._means.take(0, vector, self._run_states[0])
-
-    def _deadlock(self, waiting_for_gradient: Sequence[int], receiving: Sequence[tuple[int, int | None]] = ()) -> str:
-        joined = [process.index for process in self._joining if process is not None]
-        missing = [index for index, process in enumerate(self._joining) if process is None]
-        lines = [f"virtual time {self.now_s:g} s: nothing can happen any more."]
-        if joined:
-            lines.append(f"{_ranks(joined)} in round {self.rounds + 1} wait for {_ranks(missing)}.")
-        if waiting_for_gradient:
-            lines.append(f"{_ranks(waiting_for_gradient)} wait for their own first gradient.")
-        for rank, peer in receiving[:8]:
-            lines.append(f"rank {rank} waits for a message from {'anybody' if peer is None else f'rank {peer}'}.")
-        return " ".join(lines)
+    def _check_deadlock(self) -> None:
+        """Raises a ProtocolError that lists what the ranks still wait for after the last event, if anything."""
+        waits = []
+        if self._joined:
+            missing = _abbreviate([rank for rank in self._members if rank not in self._joined])
+            waits.append(f"{_abbreviate(sorted(self._joined))} in round {self.rounds + 1} wait for {missing}.")
+        for coroutine in (*self._compute, *self._exchange):
+            if coroutine.gradient_waiters:
+                waits.append(f"rank {coroutine.index} waits for its first gradient.")
+            if (receive := coroutine.pending_receive) is not None:
+                source = "any rank" if receive.peer is None else f"rank {receive.peer}"
+                waits.append(f"rank {coroutine.index} waits for a message from {source}.")
+        if waits:
+            raise ProtocolError(f"deadlock at virtual time {self.now_s:g} s: {' '.join(waits[:_MAX_RANKS_IN_ERROR])}")
 
 
-@contextmanager
-def _collecting_nothing(is_wanted: bool) -> Iterator[None]:
-    """Python's search for cycles visits every process again and again, and here are none to find."""
-    was_enabled = gc.isenabled()
-    if is_wanted:
-        gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
-
-
-def _ranks(ranks: Sequence[int], most: int = 8) -> str:
-    shown = ", ".join(map(str, ranks[:most]))
-    more = f" and {len(ranks) - most} more" if len(ranks) > most else ""
-    return ("rank " if len(ranks) == 1 else "ranks ") + shown + more
+def _abbreviate(ranks: Sequence[int]) -> str:
+    omitted = len(ranks) - _MAX_RANKS_IN_ERROR
+    return format_ranks(ranks[:_MAX_RANKS_IN_ERROR]) + (f" and {omitted} more" if omitted > 0 else "")

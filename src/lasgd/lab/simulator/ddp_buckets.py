@@ -21,23 +21,23 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class GradientBuckets:
-    """The sizes of the buckets in bytes, and the backward pass as a share of a local step."""
+    """The sizes of DDP's gradient buckets, and the fraction of a local step that the backward pass takes."""
 
     first_bytes: float = 2**20
     other_bytes: float = 25 * 2**20
-    backward_share: float = 2 / 3
+    backward_fraction: float = 2 / 3
 
-    def ready_before_end_s(self, n_bytes: int, step_s: float) -> float:
-        """Seconds from the first full bucket to the end of a step that takes `step_s`, for gradients of `n_bytes`."""
-        return self.backward_share * step_s * (1 - min(1.0, self.first_bytes / n_bytes))
+    def overlap_s(self, n_bytes: int, step_s: float) -> float:
+        """Returns the time from the first full gradient bucket to the end of a step, for gradients of `n_bytes`."""
+        return self.backward_fraction * step_s * (1 - min(1.0, self.first_bytes / n_bytes))
 
     def last_bytes(self, n_bytes: int) -> int:
-        """Bytes of the last bucket."""
+        """Returns the size of the last DDP bucket for gradients of `n_bytes` in total."""
         after_first = n_bytes - self.first_bytes
         if after_first <= 0:
             return n_bytes
-        full = math.ceil(after_first / self.other_bytes) - 1
-        return round(after_first - full * self.other_bytes)
+        full_buckets = math.ceil(after_first / self.other_bytes) - 1
+        return round(after_first - full_buckets * self.other_bytes)
 
 
 NO_OVERLAP = GradientBuckets(first_bytes=math.inf, other_bytes=math.inf)

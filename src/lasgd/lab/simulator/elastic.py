@@ -1,14 +1,12 @@
-"""A virtual cluster whose ranks die, stand still, are cut off and join, as faults say (see lab/cluster/faults.py).
+"""Simulates elastic training, in which ranks are killed, hang, are partitioned and join as a fault plan specifies.
 
-It does what real ranks do with a lighthouse (rendezvous/membership_service.py, runtime/membership/manager.py), by the same rules of core:
+    a rank is lost        the current round never finishes; after HEARTBEAT_TIMEOUT_S the others continue without it
+    a rank returns        it enters the next generation and recovers for one cycle, keeping its local progress
+    a rank joins          it enters the next generation, adopts the mean of the others, and then starts training
+    the run ends          ranks that are disconnected at that time are excluded from the final average
 
-    a rank falls silent    the round under way never ends. After HEARTBEAT_TIMEOUT_S the others go on without it
-    it is back             it enters with the next epoch, sits out a cycle, and keeps what it has learnt alone
-    a rank joins           it enters in the same way, takes the others' mean, and then begins to train
-    the end is agreed      whoever is away then comes too late
-
-Two things are simpler than in reality: to form a new group takes no time, and a rank that is away for less than
-HEARTBEAT_TIMEOUT_S only makes the round later.
+The simulation makes two simplifications: forming a new group takes no time, and an absence shorter than
+HEARTBEAT_TIMEOUT_S only delays the round.
 """
 
 from __future__ import annotations
@@ -17,289 +15,205 @@ import copy
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import torch
-
 from lasgd.core.health import Health
 from lasgd.core.membership import MAX_STEPS_ALONE
-from lasgd.core.requests import AllReduceMean, Failure, NextRound
+from lasgd.core.requests import AllReduceMean, Answer, Failure, NextRound
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError, LasgdError, PeerError
 from lasgd.lab.cluster.faults import Fault, FaultPlan
 from lasgd.lab.simulator.cluster import SimulatedCluster
-from lasgd.lab.simulator.point_to_point import WAITING, Waiting
-from lasgd.lab.simulator.rank_state import Arrival, Process, ScheduledCall, SimulatedRank
+from lasgd.lab.simulator.rank_state import PENDING, RankCoroutine
+from lasgd.lab.simulator.virtual_clock import ScheduledCall
 from lasgd.rendezvous.membership_service import HEARTBEAT_TIMEOUT_S
 from lasgd.run_folder.records import FaultRecord
 
 
 class ElasticCluster(SimulatedCluster):
-    """Runs one algorithm on ranks upon which faults come. `ranks` has the founders first, and then those who will join.
-
-    The agreement, `run_states[0]`, begins with the founders.
-    """
+    """A simulated cluster with fault injection. `ranks` lists the initial members first, then the ranks that join."""
 
     def __init__(self, *arguments: Any, faults: FaultPlan, **options: Any):
-        """Raises ConfigurationError for an algorithm whose members cannot change."""
+        """Raises ConfigurationError if the algorithm does not support membership changes."""
         super().__init__(*arguments, **options)
         if not self._algorithm.supports_elastic:
-            raise ConfigurationError(
-                f"--faults: the ranks of {self._algorithm.name} cannot come and go in virtual time. Only lasgd's can."
-            )
-        self._run_state = self._run_states[0]
-        self._members: list[int] = list(self._run_state.members)
+            raise ConfigurationError(f"--faults: {self._algorithm.name} does not support elastic training. Use lasgd.")
+        self._faults, self._run_state = faults, self._run_states[0]
         self._dead: set[int] = set()
-        self._away: dict[int, int] = {}  # the local steps that each had taken when it was lost
-        self._entering: dict[int, Health] = {}  # with the next epoch
-        self._sits_out: set[int] = set()  # joiners that have not begun to train
-        self._held: set[int] = set()  # those that will ask for their next round when they have entered an epoch
+        self._disconnected: dict[int, int] = {}  # each rank's number of local steps when it was lost
+        self._entering: dict[int, Health] = {}  # the ranks that wait for the next generation
+        self._not_training: set[int] = set()  # joining ranks that do not have the model yet
+        self._suspended: set[int] = set()  # ranks whose next round is scheduled when they enter a generation
         self._next_rank = len(self._members)
-        self._is_broken = False  # the epoch has lost a member, and nobody has noticed yet
-        self._by_round = [fault for fault in faults.planned if fault.at.round is not None]
-        self._faults = faults
-        self._late: list[Fault] = []  # those that the plan's `keep` puts off, and those after them
-        self.happened: list[FaultRecord] = []
-        """The faults that have happened, or could not."""
-        self._seat(len(self._members))
-        self._averages.set_members(self._members)
+        self._has_lost_member = False  # true from the loss of a member until the heartbeat timeout
+        self._round_faults = [fault for fault in faults.planned if fault.at.round is not None]
+        self._due_faults: list[Fault] = []  # postponed by the plan's `keep`
         for fault in faults.planned:
             if fault.at.seconds is not None:
-                self._after(fault.at.seconds, lambda fault=fault: self._befall(fault))
-
-    @property
-    def present(self) -> Sequence[SimulatedRank]:
-        """The ranks that take part at present."""
-        return [self.ranks[rank] for rank in self._members]
+                self._call_later(fault.at.seconds, self._inject_due, [fault])
 
     def run(self) -> None:
-        """Until every rank has ended, or `stop`. Raises LasgdError if none was left to agree on the end."""
+        """Simulates until all ranks have finished or `stop` is called. Raises LasgdError if all ranks were killed."""
         super().run()
         if not self._members and self._run_state.end is None and not self.was_stopped:
             raise LasgdError(
-                f"virtual time {self.now_s:.6g} s, round {self._run_state.round}: no rank is left, because --faults has "
-                "killed all of them. Let one live, or let another join before the last one dies."
+                f"virtual time {self.now_s:.6g} s, round {self._run_state.round}: no rank is left, because --faults "
+                "has killed all of them. Keep one alive, or let another join before the last one is killed."
             )
 
-    def _after(self, seconds: float, act: Callable[[], None]) -> None:
-        self.clock.at(self.clock.now_s + seconds, ScheduledCall(lambda moment: act()))
+    def _call_later(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
+        self.clock.at(self.clock.now_s + delay_s, ScheduledCall(function, *arguments))
 
     # Faults
 
-    def _befall(self, fault: Fault) -> None:
-        self._late.append(fault)
-        self._befall_in_turn()
+    def _inject_due(self, faults: Sequence[Fault]) -> None:
+        """Queues faults that have become due, and injects queued faults in order until one has to be postponed."""
+        self._due_faults += faults
+        while self._due_faults and self._run_state.end is None:
+            fault = self._due_faults[0]
+            if self._faults.must_postpone(fault, self._surviving_members()) and self._dead.isdisjoint(fault.lost):
+                return
+            why_not = self._inject(self._due_faults.pop(0))
+            happened_s = None if why_not else self.clock.now_s
+            record = FaultRecord(fault=str(fault), happened_s=happened_s, round=self._run_state.round, why_not=why_not)
+            self.fault_records.append(record)
 
-    def _befall_in_turn(self) -> None:
-        while self._late and self._run_state.end is None and not self._has_to_wait(self._late[0]):
-            self._note(self._late.pop(0))
-
-    def _has_to_wait(self, fault: Fault) -> bool:
-        return self._faults.has_to_wait(fault, self._going_on()) and not self._dead.intersection(fault.lost)
-
-    def _note(self, fault: Fault) -> None:
-        why_not = self._happen(fault)
-        happened_s = None if why_not else self.clock.now_s
-        self.happened.append(
-            FaultRecord(fault=str(fault), happened_s=happened_s, round=self._run_state.round, why_not=why_not)
-        )
-
-    def _happen(self, fault: Fault) -> str | None:
-        """Why it cannot happen; None if it has."""
+    def _inject(self, fault: Fault) -> str | None:
+        """Injects one fault into the simulation. Returns None on success, or the reason why it was impossible."""
+        targets = fault.lost or fault.ranks
+        for rank in targets:
+            if rank in self._dead or rank in self._disconnected or rank >= self._next_rank:
+                return f"rank {rank} was not a member"
         if fault.kind == "join":
-            self._sits_out.add(self._next_rank)
-            self._held.add(self._next_rank)
-            self._enter(self._next_rank, Health.JOINING)
+            self._not_training.add(self._next_rank)
+            self._suspended.add(self._next_rank)
+            self._admit(self._next_rank, Health.JOINING)
             self._next_rank += 1
-            return None
-        lost = [rank for side in fault.sides[1:] for rank in side] if fault.rank is None else [fault.rank]
-        gone = [rank for rank in lost if rank in self._dead or rank in self._away or rank >= self._next_rank]
-        if gone:
-            return f"rank {gone[0]} was not there"
-        if fault.kind == "nan":
-            self._poison(lost[0])
+        elif fault.kind == "nan":
+            layout = getattr(self.ranks[targets[0]].replica, "layout", None)  # a TimingReplica has no values
+            for slot in () if layout is None else layout.slots:
+                slot.tensor().detach().fill_(float("nan"))
         elif fault.kind == "kill":
-            self._kill(lost[0])
+            self._kill(targets[0])
         else:
-            assert fault.lasts_s is not None
-            if fault.kind == "hang" and lost[0] not in self._sits_out:
-                self._delay(self._processes[lost[0]], fault.lasts_s)
-            self._lose_for(lost, fault.lasts_s)
+            assert fault.duration_s is not None
+            if fault.kind == "hang" and targets[0] not in self._not_training:
+                self.clock.postpone(self._compute[targets[0]], fault.duration_s)
+            self._disconnect(targets, fault.duration_s)
         return None
 
-    @torch.no_grad()
-    def _poison(self, rank: int) -> None:
-        layout = getattr(self.ranks[rank].replica, "layout", None)
-        for place in () if layout is None else layout.slots:
-            place.tensor().fill_(float("nan"))
-
     def _kill(self, rank: int) -> None:
-        for process in (self._processes[rank], self._communicating[rank]):
-            process.act, process.first_gradient = _nothing, None
-        self._leave(self._processes[rank])
+        for coroutine in (self._compute[rank], self._communicate[rank]):
+            coroutine.callback, coroutine.gradient_waiters = lambda _: None, ()
+        self._stop_training(self._compute[rank])
         self._dead.add(rank)
-        self._entering.pop(rank, None)
-        self._sits_out.discard(rank)
-        self._lose(rank)
+        self._not_training.discard(rank)
+        self._evict(rank)
 
-    def _lose_for(self, ranks: Sequence[int], seconds: float) -> None:
-        if seconds < HEARTBEAT_TIMEOUT_S:
-            if self._under_way is not None:
-                self._delay(self._under_way, seconds)
-            else:
-                for rank in ranks:
-                    if self._joining[rank] is None:
-                        self._delay(self._communicating[rank], seconds)
+    def _disconnect(self, ranks: Sequence[int], duration_s: float) -> None:
+        if duration_s < HEARTBEAT_TIMEOUT_S:
+            not_joined = [self._communicate[rank] for rank in ranks if rank not in self._joined]
+            for event in not_joined if self._in_flight is None else [self._in_flight]:
+                self.clock.postpone(event, duration_s)
             return
         for rank in ranks:
-            computing = self._processes[rank]
-            computing.run_state = copy.copy(self._run_state)  # it hears no more of what the others agree on
-            self._away[rank] = computing.counters.local_steps
-            self._lose(rank)
-        self._after(seconds, lambda: self._return(ranks))
+            self._compute[rank].run_state = copy.copy(self._run_state)  # the rank misses all further updates
+            self._disconnected[rank] = self.ranks[rank].counters.local_steps
+            self._evict(rank)
+        self._call_later(duration_s, self._reconnect, ranks)
 
-    def _delay(self, actor: Any, seconds: float) -> None:
-        """What the actor is scheduled for happens so much later."""
-        act = actor.act
-
-        def later(actor: Any) -> None:
-            actor.act = act
-            self.clock.at(self.clock.now_s + seconds, actor)
-
-        actor.act = later
-
-    def _return(self, ranks: Sequence[int]) -> None:
+    def _reconnect(self, ranks: Sequence[int]) -> None:
         for rank in ranks:
-            if rank in self._dead:
-                continue
-            steps, process = self._away.pop(rank), self._processes[rank]
-            process.run_state = self._run_state
-            alone = process.counters.local_steps - steps
-            self._enter(rank, Health.RETURNING if alone <= MAX_STEPS_ALONE else Health.JOINING)
+            self._compute[rank].run_state = self._run_state
+            steps_alone = self.ranks[rank].counters.local_steps - self._disconnected.pop(rank)
+            self._admit(rank, Health.RETURNING if steps_alone <= MAX_STEPS_ALONE else Health.JOINING)
 
-    # Epochs
+    # Generations
 
-    def _lose(self, rank: int) -> None:
+    def _evict(self, rank: int) -> None:
         self._entering.pop(rank, None)
-        if rank in self._members and not self._is_broken:
-            self._is_broken = True
-            self._after(HEARTBEAT_TIMEOUT_S, self._begin_epoch)
+        if rank in self._members and not self._has_lost_member:
+            self._has_lost_member = True
+            self._call_later(HEARTBEAT_TIMEOUT_S, self._start_generation)
 
-    def _enter(self, rank: int, health: Health) -> None:
+    def _admit(self, rank: int, health: Health) -> None:
         self._entering[rank] = health
-        if not self._is_broken and not self._going_on():
-            self._begin_epoch()
+        if not self._has_lost_member and not self._surviving_members():
+            self._start_generation()
 
-    def _going_on(self) -> list[int]:
-        lost = self._dead | self._away.keys() | self._entering.keys()
+    def _surviving_members(self) -> list[int]:
+        lost = self._dead | self._disconnected.keys() | self._entering.keys()
         return [rank for rank in self._members if rank not in lost]
 
-    def _begin_epoch(self) -> None:
-        """The members of the next epoch are those who are there. What the present one had under way has failed."""
-        going_on, entering = self._going_on(), {} if self._run_state.end is not None else self._entering
-        failed = [process for process in self._joining if process is not None]
-        if self._under_way is not None:
-            failed = list(self._under_way.joined)
-        self._is_broken, self._entering, self._under_way = False, {}, None
-        self._clear_round()
-        self._members = sorted([*going_on, *entering])
-        if self._members:
-            self._seat(len(self._members))
-            self._averages.set_members(self._members)
-        for seat, rank in enumerate(self._members):
-            self._communicating[rank].seat = seat
-        again = []
-        for process in failed:
-            if process.index in self._dead:
-                continue
-            if process.request is not None and process.request.exact:
-                again.append(process)
-            else:
-                self.advance(process, Failure(PeerError("the group's members are changing")))
+    def _start_generation(self) -> None:
+        """Forms a new group of the reachable ranks. An unfinished round fails, but the final average is retried."""
+        survivors, entering = self._surviving_members(), {} if self._run_state.end is not None else self._entering
+        interrupted: list[Any] = [self._joined[rank] for rank in sorted(self._joined)]
+        if self._in_flight is not None:
+            (interrupted,) = self._in_flight.arguments
+            self._in_flight.cancel()
+        self._has_lost_member, self._entering, self._in_flight, self._joined = False, {}, None, {}
+        self._set_members(sorted([*survivors, *entering]))
+        for row, rank in enumerate(self._members):
+            self._communicate[rank].row = row
+        retries = [coroutine for coroutine in interrupted if coroutine.request.exact]
+        for coroutine in interrupted:
+            if coroutine.index not in self._dead and not coroutine.request.exact:
+                self._resume(coroutine, Failure(PeerError("the group's members are changing")))
         if not self._members:
-            return  # until one of them is back
-        self._align(going_on, entering)
-        for process in again:
-            if process.index in self._members:
-                assert process.request is not None
-                self._join(process, process.request)
+            return  # until a disconnected rank returns
+        self._apply_transition(survivors, entering)
+        for rank in self._suspended.intersection(self._members):
+            self._suspended.remove(rank)
+            self._communicate[rank].arrived_s = self.clock.now_s
+            self.clock.at(self.clock.now_s, self._communicate[rank])
+        for coroutine in retries:
+            self._join(coroutine, coroutine.request)
 
-    def _align(self, going_on: Sequence[int], entering: dict[int, Health]) -> None:
-        """All go on from the same fragment and with the same agreement."""
+    def _apply_transition(self, survivors: Sequence[int], entering: dict[int, Health]) -> None:
         if self._run_state.end is None:
-            turn = self.ranks[(going_on or self._members)[0]].replica.cycle_position
+            position = self.ranks[(survivors or self._members)[0]].replica.cycle_position
             for rank in self._members:
-                replica = self.ranks[rank].replica
-                if going_on and rank in entering:
-                    replica.rejoin(turn, entering[rank])
+                if survivors and rank in entering:
+                    self.ranks[rank].replica.rejoin(position, entering[rank])
                 else:
-                    replica.resume_from(turn)
-        self._run_state.set_members(tuple(self._members), has_joining_ranks=bool(entering))
-        for rank in self._held.intersection(self._members):
-            self._held.remove(rank)
-            self._communicating[rank].arrived_s = self.clock.now_s
-            self.clock.at(self.clock.now_s, self._communicating[rank])
+                    self.ranks[rank].replica.resume_from(position)
+        self._run_state.set_members(tuple(self._members), bool(entering))
 
-    # What the others of a round ask for
+    # Rounds
 
-    def _start(self, process: Process) -> None:
-        if process.index < self._next_rank:
-            super()._start(process)
+    def _schedule_round(self, coroutine: RankCoroutine, request: NextRound) -> None:
+        if coroutine.index not in self._members or coroutine.index in self._disconnected:
+            self._suspended.add(coroutine.index)
+        else:
+            super()._schedule_round(coroutine, request)
 
-    def _wait_due(self, process: Process, request: NextRound) -> Waiting:
-        if process.index not in self._members or process.index in self._away:
-            self._held.add(process.index)
-            return WAITING
-        return super()._wait_due(process, request)
+    def _join(self, coroutine: RankCoroutine, request: AllReduceMean) -> Answer:
+        if coroutine.index in self._members:
+            return super()._join(coroutine, request)
+        return PENDING if request.exact else Failure(PeerError("this rank is currently not a member"))
 
-    def _join(self, process: Process, request: AllReduceMean) -> Any:
-        if process.index in self._members:
-            return super()._join(process, request)
-        return WAITING if request.exact else Failure(PeerError("this rank is not a member at present"))
+    def _start_all_reduce(self) -> None:
+        if not self._has_lost_member:
+            super()._start_all_reduce()
 
-    def _all_have_joined(self) -> None:
-        if not self._is_broken:
-            super()._all_have_joined()
-
-    def _deliver(self, arrival: Arrival) -> None:
-        if arrival is not self._under_way or self._is_broken:
-            return  # it has failed
-        self._under_way = None
-        super()._deliver(arrival)
-        self._begin_training()
-        for fault in [fault for fault in self._by_round if fault.at.has_come(self._run_state.round, 0.0)]:
-            self._by_round.remove(fault)
-            self._befall(fault)
-        self._befall_in_turn()
-        if self._entering and not self._is_broken and self._run_state.end is None:
-            self._begin_epoch()
-
-    def _begin_training(self) -> None:
-        """Joiners that have the others' model take their first local step."""
-        for rank in [rank for rank in self._sits_out if rank in self._members]:
+    def _finish_all_reduce(self, joined: Sequence[RankCoroutine]) -> None:
+        if self._has_lost_member:
+            return  # the round fails at the heartbeat timeout
+        super()._finish_all_reduce(joined)
+        for rank in [rank for rank in self._not_training if rank in self._members]:
             replica = self.ranks[rank].replica
-            if not replica.is_recovering:
-                self._sits_out.remove(rank)
+            if not replica.is_recovering:  # the joining rank has received the whole model
+                self._not_training.remove(rank)
                 replica.merge()
-                self.ranks[rank].counters.start_clock(self.clock.now_s)
-                self.advance(self._processes[rank])
+                replica.counters.start_clock(self.clock.now_s)
+                self._resume(self._compute[rank])
+        due = [fault for fault in self._round_faults if fault.at.is_due(self._run_state.round, 0.0)]
+        self._round_faults = [fault for fault in self._round_faults if fault not in due]
+        self._inject_due(due)
+        if self._entering and not self._has_lost_member and self._run_state.end is None:
+            self._start_generation()
 
-    def _note_end(self, run_state: RunState) -> None:
-        super()._note_end(run_state)
+    def _check_end(self, run_state: RunState) -> None:
+        super()._check_end(run_state)
         if self.ended_s is not None:
-            for rank in self._away:
-                self._processes[rank].run_state = self._run_state  # so that it ends, too
-
-
-def happened(faults: FaultPlan, cluster: SimulatedCluster) -> list[FaultRecord]:
-    """A record for every fault of a run that is over, in the order of the plan."""
-    noted = list(cluster.happened) if isinstance(cluster, ElasticCluster) else []
-    records = []
-    for fault in faults.planned:
-        found = next((record for record in noted if record.fault == str(fault)), None)
-        if found is not None:
-            noted.remove(found)
-        records.append(found or FaultRecord(fault=str(fault), why_not="the run ended before its moment"))
-    return records
-
-
-def _nothing(process: Process) -> None:
-    """Does nothing, as a rank that is dead."""
+            for rank in self._disconnected:
+                self._compute[rank].run_state = self._run_state  # so that the rank stops training too

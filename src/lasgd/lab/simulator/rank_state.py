@@ -1,151 +1,107 @@
-"""A rank of the virtual cluster: what the caller brings, and its activities, one generator each."""
+"""The state that the simulator keeps for each rank and for each of the rank's algorithm coroutines."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Protocol
 
-from lasgd.core.counters import RankCounters, StepTimer
+from lasgd.core.counters import IntervalCallback, RankCounters, StepTimer
 from lasgd.core.requests import AllReduceMean, Answer, Failure, Mean, Message, Receive, Request
 from lasgd.core.run_state import RunState
-from lasgd.lab.simulator.virtual_clock import Actor
+from lasgd.lab.simulator.virtual_clock import ScheduledCall, ScheduledEvent
 
-Trace = Callable[[int, str, float, float], None]
-"""(rank, kind, begin_s, end_s): `compute`, `round`, `wait`, `update`, `exchange`, as real runs record them."""
+TimelineCallback = Callable[[int, str, float, float], None]
+"""Records an interval (rank, kind, begin_s, end_s). The kinds are `compute`, `round`, `wait`, `update`, `exchange`."""
+
+PENDING: Any = object()
+"""Returned by a request handler instead of an answer: the coroutine stays suspended until a later event resumes it."""
 
 
-class Work(Protocol):
-    """What a rank really computes, where it does: gradients of its own model on its own data."""
+class RankTrainer(Protocol):
+    """Computes a simulated rank's real gradients and optimizer steps, in simulations that train a model."""
 
     def begin(self) -> None:
-        """The next gradient is asked for. Until `gradient` is called nobody changes the replica, so it may be computed
-        meanwhile."""
+        """May start the next gradient in the background. The parameters do not change until `gradient` is called."""
         ...
 
     def gradient(self) -> None:
-        """Forward and backward on the next batch, at the replica's present values: done when this returns."""
+        """Completes the forward and backward passes on the next batch."""
         ...
 
     def update(self, progress: float) -> None:
-        """The optimizer's step. `progress`, 0 to 1, is the agreed one, for the learning rate."""
+        """Takes an optimizer step. `progress`, from 0 to 1, is the position in the learning-rate schedule."""
         ...
 
 
 @dataclass(slots=True)
 class SimulatedRank:
-    """One rank of the cluster: what the caller brings, and what came of it."""
+    """One rank of a simulated cluster: its replica and step times, and the totals that the simulation fills in."""
 
     replica: Any
-    """A Replica or a TimingReplica."""
+    """A `Replica`, or a `TimingReplica` in a simulation without gradients."""
     durations: Iterator[float]
-    """Seconds of its local steps, one after the other."""
-    work: Work | None = None
+    """The durations of the rank's local steps in seconds."""
+    work: RankTrainer | None = None
     stall_s: Callable[[int], float] = lambda local_step: 0.0
-    """For how many of its seconds a local step stands still before it computes."""
+    """Returns how much of a local step's duration is a stall that precedes the computation."""
     bytes_sent: int = 0
     compute_s: float = 0.0
     left_s: float | None = None
-    """When it took its last local step."""
+    """The virtual time at which the rank stopped taking local steps."""
 
     @property
     def counters(self) -> RankCounters:
-        """The rank's own counts."""
+        """The rank's counts of steps, samples and waiting time."""
         return self.replica.counters
 
 
-class Process:
-    """One generator of one rank, and what the driver remembers of it."""
+@dataclass(slots=True, eq=False, kw_only=True)
+class RankCoroutine:
+    """One algorithm coroutine (`compute`, `communicate` or `exchange`) of a simulated rank, and what it waits for.
 
-    __slots__ = (
-        "act",
-        "arrived_s",
-        "counters",
-        "due",
-        "due_s",
-        "duration_s",
-        "first_gradient",
-        "has_ended",
-        "inbox",
-        "index",
-        "is_compute",
-        "is_travelling",
-        "joined_s",
-        "next_duration",
-        "outcome",
-        "rank",
-        "receiving",
-        "record",
-        "request",
-        "round_parts",
-        "round_s",
-        "run_state",
-        "seat",
-        "send",
-        "stopwatch",
-        "waits_since_s",
-        "work",
-    )
+    The object is scheduled on the clock directly, so that a local step does not allocate an event.
+    """
 
-    def __init__(
-        self,
-        index: int,
-        rank: SimulatedRank,
-        run_state: RunState,
-        is_compute: bool,
-        text: Generator[Request, Answer, None],
-        act: Callable[[Process], None],
-        record: Trace | None,
-    ):
-        self.act = act  # when its moment has come
-        self.record = None if record is None else partial(record, index)
-        self.stopwatch = StepTimer(rank.counters, self.record)
-        self.index, self.rank, self.run_state, self.is_compute = index, rank, run_state, is_compute
-        self.seat = index  # its row in the header
-        self.send, self.next_duration, self.counters = text.send, rank.durations.__next__, rank.counters
-        self.work = rank.work
-        self.has_ended = False
-        self.duration_s = 0.0  # of the step under way or just done
-        self.first_gradient: list[tuple[Actor, float]] | None = None  # who waits for it, and how long after it
-        # Rounds
-        self.request: AllReduceMean | None = None  # what it has joined with, and since when it is on its way
-        self.joined_s = 0.0
-        self.is_travelling = False  # it has begun that round, and not waited for its end
-        self.outcome: Mean | None = None  # of a round that it has not asked for yet
-        self.arrived_s: float | None = None  # when its latest mean came
-        self.round_s, self.round_parts = 0.0, 0
-        # What it waits for, and since when: the end of a round that it has begun, a message, its next exchange
-        self.waits_since_s: float | None = None
-        self.inbox: deque[Message] | None = None  # in the order of arrival
-        self.receiving: Receive | None = None
-        self.due: Actor | None = None
-        self.due_s: float | None = None  # when its latest exchange was due
+    callback: Callable[[Any], None]
+    send: Callable[[Answer], Request]
+    index: int  # the rank's number
+    row: int  # the rank's row in the header
+    rank: SimulatedRank
+    run_state: RunState
+    is_compute: bool
+    timer: StepTimer
+    record: IntervalCallback | None
+    has_ended: bool = False
+    duration_s: float = 0.0  # of the current or latest local step
+    gradient_waiters: tuple[tuple[ScheduledEvent, float], ...] = ()  # (event, delay) after the rank's first gradient
+    wait_start_s: float | None = None
+    # All-reduces
+    request: AllReduceMean | None = None
+    joined_s: float = 0.0
+    is_async: bool = False  # the coroutine has started the all-reduce without waiting for it
+    async_result: Mean | None = None
+    arrived_s: float | None = None  # when the latest all-reduce finished
+    round_s: float = 0.0
+    round_fragments: int = 0
+    # Point-to-point messages
+    inbox: deque[Message] | None = None
+    pending_receive: Receive | None = None
+    next_exchange: ScheduledCall | None = None
+    exchange_start_s: float | None = None  # of the latest exchange
+
+    def end_wait(self, now_s: float, drops_step: bool = False) -> None:
+        """Records that training was blocked on a message until `now_s`. `drops_step` discards the unfinished step."""
+        start_s, self.wait_start_s = self.wait_start_s, None
+        if start_s is not None and self.rank.left_s is None:
+            self.timer.record_wait(start_s, now_s, drops_step=drops_step)
 
 
-class Arrival:
-    """The end of an all-reduce."""
+class RunStateView(RunState):
+    """One rank's copy of the run state that all simulated ranks share, for ranks that see a round at different times.
 
-    __slots__ = ("act", "joined")
-
-    def __init__(self, act: Callable[[Arrival], None], joined: Sequence[Process]):
-        self.act, self.joined = act, joined  # by rank
-
-
-class ScheduledCall:
-    """Something that is to happen once."""
-
-    __slots__ = ("act",)
-
-    def __init__(self, act: Callable[[Any], None]):
-        self.act = act
-
-
-class OwnPace(RunState):
-    """One rank's reading of an agreement, which draws each round's conclusions once for all ranks.
-
-    A rank may be a round behind the others, no more: the next one cannot end without it.
+    The copy lags by at most one round, because the next round cannot finish without this rank.
     """
 
     def __init__(self, shared: RunState):
@@ -153,11 +109,11 @@ class OwnPace(RunState):
         vars(self).update(vars(shared))
 
     def agree(self, outcome: Mean | Failure) -> None:
-        """See Pace."""
+        """Applies a round's result to the shared run state, which processes it only once, and refreshes this copy."""
         self._shared.agree(outcome)
         vars(self).update(vars(self._shared))
 
     def diverge(self) -> None:
-        """See Pace."""
+        """Marks the run as diverged, both in the shared run state and in this rank's copy."""
         self._shared.diverge()
         self.end = self._shared.end

@@ -22,13 +22,10 @@ from lasgd.core.mean_collector import MeanCollector, MeanSnapshot
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import EndReason
 from lasgd.errors import DivergenceError, LasgdError
-from lasgd.lab.emulation.fault_injection import missed_faults_error
-from lasgd.lab.simulator.elastic import happened
+from lasgd.lab.emulation.fault_injection import match_fault_records, missed_faults_error
 from lasgd.lab.simulator.recipe_setup import (
-    StepTime,
     build_simulation,
     check_memory,
-    default_step_time,
     lacks_step_time,
     load_workload,
 )
@@ -140,8 +137,7 @@ class SimulatedRun:
         if settings.model_bytes is None:
             display.status("opening data and model")
         self.subject = load_workload(settings)
-        self.step_time: StepTime = default_step_time(settings, self.subject)
-        self.simulation = build_simulation(settings, self.subject, self.step_time.seconds)
+        self.simulation = build_simulation(settings, self.subject)
         self.ranks = self.simulation.slots
         if settings.no_gradients:
             check_memory(self.ranks)
@@ -237,7 +233,10 @@ class SimulatedRun:
 
         Raises LasgdError if a fault has not happened.
         """
-        was_interrupted, faults = self.cluster.was_stopped, happened(self.simulation.faults, self.cluster)
+        was_interrupted, faults = (
+            self.cluster.was_stopped,
+            match_fault_records(self.simulation.faults, self.cluster.fault_records),
+        )
         if not was_interrupted and (error := missed_faults_error(faults)) is not None:
             raise error
         identical = consensus = None
@@ -246,7 +245,7 @@ class SimulatedRun:
             digests = {rank.replica.layout.content_digest() for rank in self.cluster.present}
             identical = len(digests) == 1
         # run.json names the step time that was measured or assumed, so that its settings give the same run again.
-        measured = {"compute": f"{self.step_time.seconds * 1e3:.6g}ms"} if lacks_step_time(self.settings) else {}
+        measured = {"compute": f"{self.subject.default_step_s * 1e3:.6g}ms"} if lacks_step_time(self.settings) else {}
         results = Results(
             out=self.out,
             settings=self.settings,

@@ -1,11 +1,11 @@
-"""Makes a virtual cluster and its model from the settings, and checks that the replicas fit into memory."""
+"""Builds a simulation from the settings of `lasgd simulate`, and checks that its replicas fit into memory."""
 
 from __future__ import annotations
 
 import copy
 import statistics
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import psutil
@@ -16,10 +16,8 @@ from lasgd.core.layout import Layout
 from lasgd.errors import ConfigurationError
 from lasgd.lab.cluster.compute_models import ComputeModel
 from lasgd.lab.cluster.network_model import NetworkModel
-from lasgd.lab.cluster.spec_syntax import BYTES, Reader
-from lasgd.lab.simulator.compute_text import parse_compute
-from lasgd.lab.simulator.conditions import from_condition, slowed
-from lasgd.lab.simulator.network_text import parse_network
+from lasgd.lab.cluster.spec import parse_compute, parse_network
+from lasgd.lab.cluster.spec_syntax import SIZE, TermParser
 from lasgd.lab.simulator.simulation import SimulationConfig
 from lasgd.lab.simulator.timing_replica import VectorSize
 from lasgd.recipe import local_step
@@ -29,82 +27,80 @@ from lasgd.recipe.settings import SimulationSettings
 from lasgd.recipe.setup import budget, make_algorithm, make_model, make_optimizer, open_dataset, pick_device
 
 DEFAULT_STEP_S = 0.1
-BYTES_A_RANK = 20_000
-"""Most memory of a rank that computes no gradients. benchmarks/simulator/scale.py measures it."""
-
-_READ = Reader("--model-bytes")
+BYTES_PER_TIMING_RANK = 20_000
+"""An upper bound on the memory of a rank without gradients. benchmarks/simulator/scale.py measures it."""
 
 
 @dataclass(frozen=True)
-class Subject:
-    """What the simulated ranks average: a model with its data, or only a number of bytes (--model-bytes)."""
+class SimulatedWorkload:
+    """What the simulated ranks train: a model with its dataset, or only a model size (--model-bytes)."""
 
     vector: VectorSize
     data: ImageData | None = None
     model: nn.Module | None = None
+    default_step_s: float = DEFAULT_STEP_S
+    """The step time to use if the settings give none. It is measured with `--compute measured`."""
 
 
-def load_workload(settings: SimulationSettings) -> Subject:
-    """Opens the data and makes the model on the chosen device. Raises ConfigurationError, DataError."""
+def load_workload(settings: SimulationSettings) -> SimulatedWorkload:
+    """Opens the dataset and creates the model for a simulation. Raises ConfigurationError or DataError."""
     if settings.model_bytes is not None:
-        text = settings.model_bytes
-        n_bytes = _READ.quantity(text, text.strip().casefold(), "a size", BYTES, "102MB")
-        if n_bytes < 4:
-            _READ.refuse(text, "a vector needs at least one element of 4 bytes", "102MB")
-        return Subject(VectorSize(int(n_bytes) // 4))
+        term = TermParser("--model-bytes", settings.model_bytes, {"": "102MB"})
+        if (n_bytes := term.parse_quantity(term.text, SIZE)) < 4:
+            term.fail("a vector needs at least one element of 4 bytes")
+        if settings.compute == "measured":
+            raise ConfigurationError("--compute measured needs a model to measure; with --model-bytes give a duration.")
+        return SimulatedWorkload(VectorSize(int(n_bytes) // 4))
     data = open_dataset(settings)
     model = make_model(settings, data).to(pick_device(settings.device))
     layout = Layout(model)
-    return Subject(VectorSize(layout.size, torch.finfo(layout.dtype).bits // 8), data, model)
+    step_s = _measure_step_s(settings, model, data) if settings.compute == "measured" else DEFAULT_STEP_S
+    return SimulatedWorkload(VectorSize(layout.size, torch.finfo(layout.dtype).bits // 8), data, model, step_s)
 
 
-def build_cluster_models(settings: SimulationSettings, own_step_s: float) -> tuple[ComputeModel, NetworkModel]:
-    """The compute model and the network that the settings describe. `own_step_s` is the step time if they give none.
+def build_cluster_models(settings: SimulationSettings, default_step_s: float) -> tuple[ComputeModel, NetworkModel]:
+    """Combines --condition, --network and --compute into one spec, and returns its compute and network models.
 
-    Raises ConfigurationError for settings that contradict each other or cannot be understood, and DataError for a trace
-    that cannot be read.
+    Raises ConfigurationError for invalid or contradictory options, and DataError for an unreadable trace file.
     """
-    condition, world_size = settings.condition, settings.world_size
-    if settings.compute is not None and condition.step_s is not None:
+    spec, world_size, joining_ranks = settings.condition, settings.world_size, settings.faults.joining_ranks
+    if settings.compute is not None and spec.step_s is not None:
         raise ConfigurationError(
-            f"--compute {settings.compute} and step= in --condition {condition} both say how long a local "
-            "step takes. Keep one."
+            f"--compute {settings.compute} and step= in --condition {spec} both set the step time. Keep one."
         )
-    own_network, joiners = None, sum(fault.kind == "join" for fault in settings.faults.planned)
     if settings.network is not None:
-        if condition.bandwidth_bytes_per_s is not None:
+        if spec.bandwidth_bytes_per_s is not None:
             raise ConfigurationError(
-                f"--network {settings.network} and link= in --condition {condition} both describe the links. Keep one."
+                f"--network {settings.network} and link= in --condition {spec} both describe the links. Keep one."
             )
-        own_network = parse_network(settings.network, world_size, joiners)
-    compute, network = from_condition(condition, world_size, settings.seed, own_step_s, own_network)
+        spec = replace(spec, network=parse_network(settings.network, world_size, joining_ranks))
     if settings.compute not in (None, "measured"):
-        own = parse_compute(settings.compute, world_size, settings.seed)
-        compute = slowed(own, condition, world_size, settings.seed)
-    if network.nodes is not None and joiners:
-        raise ConfigurationError("--faults: join: a --network with nodes has no place for it. Leave one of them out.")
-    network.all_reduce_cost(tuple(range(world_size)), settings.all_reduce)  # raises if the method does not suit it
-    return compute, network
+        spec = replace(spec, compute=parse_compute(settings.compute, world_size, settings.seed))
+    network = spec.network_model(world_size)
+    if network.nodes is not None and joining_ranks:
+        raise ConfigurationError("--faults: ranks cannot join a --network with nodes. Remove `join=` or `nodes=`.")
+    network.all_reduce_s(0, range(world_size), settings.all_reduce)  # raises if the method does not suit the network
+    return spec.compute_model(world_size, settings.seed, default_step_s), network
 
 
 def check_memory(ranks: int, replica: VectorSize | None = None, vectors: int = 1) -> None:
-    """Raises ConfigurationError if the ranks do not fit into memory. Allocates nothing.
+    """Raises ConfigurationError if the simulated ranks would not fit into memory.
 
-    Each rank holds this many `vectors` as large as a `replica`. Without a `replica`, ranks compute no gradients.
+    Each rank holds `vectors` tensors of the size `replica`. If `replica` is None, the ranks compute no gradients.
     """
-    needed = ranks * (BYTES_A_RANK if replica is None else vectors * replica.nbytes)
+    needed = ranks * (BYTES_PER_TIMING_RANK if replica is None else vectors * replica.nbytes)
     available = available_bytes()
     if needed > available:
-        each = "" if replica is None else f" of {vectors} times {replica.nbytes / 1e6:.3g} MB each"
+        size = "" if replica is None else f" of {vectors} times {replica.nbytes / 1e6:.3g} MB each"
         advice = "Use fewer ranks" if replica is None else "Use fewer ranks, a smaller model, or --no-gradients"
         raise ConfigurationError(
-            f"--ranks: {ranks:,} replicas{each} need about {needed / 1e9:.3g} GB of memory, and "
+            f"--ranks: {ranks:,} replicas{size} need about {needed / 1e9:.3g} GB of memory, and "
             f"{available / 1e9:.3g} GB are free. {advice}."
         )
 
 
 def available_bytes() -> int:
-    """Bytes of memory that this process may still use, as the machine and its control group allow."""
+    """Returns the memory that this process may still allocate, within the limits of the machine and its cgroup."""
     available = psutil.virtual_memory().available
     try:
         limit, used = (int(Path(f"/sys/fs/cgroup/memory.{name}").read_text()) for name in ("max", "current"))
@@ -114,29 +110,12 @@ def available_bytes() -> int:
 
 
 def lacks_step_time(settings: SimulationSettings) -> bool:
-    """Whether neither --compute nor --condition says how long a local step takes."""
+    """Returns whether neither --compute nor --condition specifies the duration of a local step."""
     return settings.compute in (None, "measured") and settings.condition.step_s is None
 
 
-@dataclass(frozen=True)
-class StepTime:
-    """How long a local step takes if the settings do not say so."""
-
-    seconds: float
-    said: str  # where the figure comes from
-
-
-def default_step_time(settings: SimulationSettings, subject: Subject) -> StepTime:
-    """The step time that `cluster` needs: measured here, or the default. Raises ConfigurationError."""
-    if settings.compute != "measured":
-        return StepTime(DEFAULT_STEP_S, "assumed, because neither --compute nor step= in --condition is given")
-    if subject.model is None or subject.data is None:
-        raise ConfigurationError("--compute measured needs a model to measure; with --model-bytes give a duration.")
-    return StepTime(_measured_step_s(settings, subject.model, subject.data), "measured here")
-
-
-def _measured_step_s(settings: SimulationSettings, model: nn.Module, data: ImageData) -> float:
-    """Median seconds of a local step on this machine. Leaves `model` unchanged."""
+def _measure_step_s(settings: SimulationSettings, model: nn.Module, data: ImageData) -> float:
+    """Returns the median duration of a training step on this machine, measured on a copy of `model`."""
     model = copy.deepcopy(model)
     optimizer = make_optimizer(settings, model)
     batch = TrainingBatchDataset(data, settings.seed, rank=0, batch_size=settings.batch_size)[0]
@@ -152,19 +131,19 @@ def _measured_step_s(settings: SimulationSettings, model: nn.Module, data: Image
         if device.type == "cuda":
             torch.cuda.current_stream(device).synchronize()
         seconds.append(time.perf_counter() - begin_s)
-    return statistics.median(seconds[2:])  # the first ones are slower
+    return statistics.median(seconds[2:])  # the first steps are a warm-up
 
 
-def build_simulation(settings: SimulationSettings, subject: Subject, own_step_s: float) -> SimulationConfig:
-    """The simulation that the settings describe. Raises ConfigurationError, DataError."""
-    compute, network = build_cluster_models(settings, own_step_s)
+def build_simulation(settings: SimulationSettings, workload: SimulatedWorkload) -> SimulationConfig:
+    """Converts command-line settings into a `SimulationConfig`. Raises ConfigurationError or DataError."""
+    compute, network = build_cluster_models(settings, workload.default_step_s)
     return SimulationConfig(
         make_algorithm(settings),
         ranks=settings.world_size,
         compute=compute,
         network=network,
-        vector=subject.vector,
-        samples=budget(settings, subject.data),
+        vector=workload.vector,
+        samples=budget(settings, workload.data),
         seconds=settings.seconds,
         batch_size=settings.batch_size,
         steps_per_round=settings.steps_per_round,

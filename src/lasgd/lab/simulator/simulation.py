@@ -1,10 +1,10 @@
-"""Runs of the virtual cluster without gradients: how fast an algorithm would be, and how stale, before anyone tries.
+"""The Python API of the simulator, which predicts an algorithm's throughput and staleness on a modeled cluster.
 
-    simulation = Simulation(registry.find("lasgd"), ranks=64, compute=Constant(0.1), network=Network(64, 2.5e6),
-                            vector=Vector(391_466), samples=64 * 32 * 200)
-    simulate(simulation).samples_per_s
+    config = SimulationConfig(registry.find("lasgd"), ranks=64, compute=ConstantStepTime(0.1),
+                              network=NetworkModel(64, 2.5e6), vector=VectorSize(391_466), samples=64 * 32 * 200)
+    simulate(config).samples_per_s
 
-`build_cluster` is for runs with gradients too, which bring replicas and work of their own.
+`simulate` computes no gradients. To train real models, pass replicas and trainers to `build_cluster`.
 """
 
 from __future__ import annotations
@@ -17,64 +17,65 @@ from typing import Any, Literal
 from lasgd.algorithms.registry import Algorithm
 from lasgd.core.codec import wire as wire_named
 from lasgd.core.counters import RankCounters
+from lasgd.core.mean_collector import MeanCollector
 from lasgd.core.run_state import RunState
 from lasgd.lab.cluster.compute_models import ComputeModel, stall_s
 from lasgd.lab.cluster.faults import FaultPlan
 from lasgd.lab.cluster.network_model import NetworkModel
-from lasgd.lab.simulator.cluster import CommunicationModel, Means, SimulatedCluster
+from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, GradientBuckets
 from lasgd.lab.simulator.elastic import ElasticCluster
-from lasgd.lab.simulator.rank_state import SimulatedRank, Trace, Work
+from lasgd.lab.simulator.rank_state import RankTrainer, SimulatedRank, TimelineCallback
 from lasgd.lab.simulator.timing_replica import TimingReplica, VectorSize
 
 
 @dataclass(frozen=True)
 class SimulationConfig:
-    """What is to run on which cluster."""
+    """The algorithm, cluster, model size and training budget of one simulation."""
 
     algorithm: Algorithm
     ranks: int
     compute: ComputeModel
     network: NetworkModel
     vector: VectorSize
-    """What is averaged, or as many gradients."""
+    """The size of the parameters or gradients that are averaged."""
     samples: int | None
-    """Budget of all ranks together; None where it is in `seconds`."""
+    """The training budget in samples, summed over all ranks. None if `seconds` is given."""
     batch_size: int = 32
     steps_per_round: float = 1.0
     fragments: int | Literal["auto"] = "auto"
     evaluations: int = 0
     seconds: float | None = None
-    """Budget in virtual time, instead of samples."""
+    """The training budget in virtual time, as an alternative to `samples`."""
     wire: str = "fp32"
-    """How the averages travel."""
+    """The wire format of the all-reduces."""
     all_reduce: str = "ring"
-    """How the network all-reduces: one of network_models.METHODS."""
+    """The all-reduce algorithm, one of `network_model.METHODS`."""
     faults: FaultPlan = field(default_factory=FaultPlan)
-    """What befalls the ranks."""
+    """The faults to inject."""
 
     @property
     def slots(self) -> int:
-        """The `ranks` with which the run begins, and those that will join."""
-        return self.ranks + sum(fault.kind == "join" for fault in self.faults.planned)
+        """The number of initial ranks plus the number of ranks that join later."""
+        return self.ranks + self.faults.joining_ranks
 
     @property
     def keeps_mean(self) -> bool:
-        """Replicas keep the latest mean: corrections have momentum, or ranks come back to what they knew."""
+        """Whether replicas store the latest mean, which outer momentum and returning ranks need."""
         return self.algorithm.keeps_mean or bool(self.faults)
 
     @property
     def initial_fragments(self) -> int:
-        """How many fragments the run begins with."""
+        """The number of fragments into which the parameters are split at the start of the run."""
         return self.algorithm.initial_fragments(self.fragments)
 
 
 @dataclass(frozen=True)
 class SimulationResult:
-    """What came of a run."""
+    """The duration, throughput and staleness of a finished simulation."""
 
     virtual_s: float
-    """From the first local step to the agreed end."""
+    """The virtual time from the first local step to the end of training."""
     samples: int
     rounds: int
     fragments: int
@@ -82,35 +83,35 @@ class SimulationResult:
 
     @property
     def samples_per_s(self) -> float:
-        """Of all ranks together; ranks that agree on nothing end at different times, so each counts at its own pace."""
+        """The total throughput in samples per virtual second. Each rank's rate counts until that rank finished."""
         return sum(rank.counters.samples / (rank.left_s or self.virtual_s) for rank in self.ranks)
 
     @property
     def steps_per_s(self) -> float:
-        """Local steps of all ranks together."""
+        """The number of local steps per virtual second, summed over all ranks."""
         return sum(rank.counters.local_steps / (rank.left_s or self.virtual_s) for rank in self.ranks)
 
     @property
     def waited_share(self) -> float:
-        """Mean over the ranks of the time that they stood still."""
+        """The fraction of time in which training was blocked on communication, averaged over the ranks."""
         return sum(rank.counters.waited_s / (rank.left_s or self.virtual_s) for rank in self.ranks) / len(self.ranks)
 
     @property
     def staleness_steps(self) -> float:
-        """Local steps between snapshot and merge, mean over all merges of all ranks; 0 where none was stale."""
+        """The mean number of local steps between a snapshot and the merge of its correction, or 0 without merges."""
         merges = sum(rank.counters.staleness.merges for rank in self.ranks)
         return sum(rank.counters.staleness.total_steps for rank in self.ranks) / merges if merges else 0.0
 
 
-def simulate(simulation: SimulationConfig, record: Trace | None = None) -> SimulationResult:
-    """Runs it without gradients. Raises ConfigurationError, and ProtocolError for ranks that wait for ever."""
+def simulate(simulation: SimulationConfig, record: TimelineCallback | None = None) -> SimulationResult:
+    """Runs a simulation without gradients. Raises ConfigurationError, or ProtocolError if the ranks deadlock."""
     cluster, run_states = build_cluster(simulation, make_timing_replicas(simulation), record=record)
     cluster.run()
     return collect_result(cluster, run_states)
 
 
 def make_timing_replicas(simulation: SimulationConfig) -> list[TimingReplica]:
-    """A replica without values for every rank."""
+    """Returns a replica without parameter values for every rank of a simulation, including joining ranks."""
     vector, batch_size, fragments = simulation.vector, simulation.batch_size, simulation.initial_fragments
     return [TimingReplica(vector, RankCounters(batch_size, rank), fragments) for rank in range(simulation.slots)]
 
@@ -118,13 +119,13 @@ def make_timing_replicas(simulation: SimulationConfig) -> list[TimingReplica]:
 def build_cluster(
     simulation: SimulationConfig,
     replicas: Sequence[Any],
-    works: Sequence[Work | None] | None = None,
+    works: Sequence[RankTrainer | None] | None = None,
     *,
-    record: Trace | None = None,
+    record: TimelineCallback | None = None,
     recorded_ranks: int | None = None,
-    means: Means | None = None,
+    means: MeanCollector | None = None,
 ) -> tuple[SimulatedCluster, list[RunState]]:
-    """The cluster that will run it on `replicas`, and its agreements: one, or one of each rank."""
+    """Returns a simulated cluster that is ready to run on `replicas`, and its run states (shared, or one per rank)."""
     algorithm, network = simulation.algorithm, simulation.network
     wire = algorithm.wire(simulation.wire)
     run_states = [
@@ -149,33 +150,23 @@ def build_cluster(
         )
         for rank, replica in enumerate(replicas)
     ]
-    kind = partial(ElasticCluster, faults=simulation.faults) if simulation.faults else SimulatedCluster
-    cluster = kind(
-        algorithm,
-        ranks,
-        run_states,
-        CommunicationModel(
-            lambda n_bytes, share: network.all_reduce_s(
-                n_bytes, run_states[0].members, simulation.all_reduce, share=share
-            ),
-            simulation.vector.nbytes,
-            network,
-            buckets=GradientBuckets() if algorithm.averages_gradients else NO_OVERLAP,
-            wire=wire_named(wire),
-        ),
-        record=record,
-        recorded_ranks=recorded_ranks,
-        means=means,
-    )
-    return cluster, run_states
+
+    def all_reduce_s(n_bytes: int, fraction: float) -> float:
+        return network.all_reduce_s(n_bytes, run_states[0].members, simulation.all_reduce, fraction=fraction)
+
+    buckets = GradientBuckets() if algorithm.averages_gradients else NO_OVERLAP
+    communication = CommunicationModel(all_reduce_s, simulation.vector.nbytes, network, buckets, wire_named(wire))
+    # Fault injection adds membership checks to every rank's every round, which large simulations should not pay for.
+    cluster_class = partial(ElasticCluster, faults=simulation.faults) if simulation.faults else SimulatedCluster
+    return cluster_class(algorithm, ranks, run_states, communication, record, recorded_ranks, means), run_states
 
 
 def collect_result(cluster: SimulatedCluster, run_states: Sequence[RunState]) -> SimulationResult:
-    """Returns the figures of a cluster that has run."""
-    own = sum(rank.counters.samples for rank in cluster.ranks)  # where ranks agree on nothing, nobody knows the sum
+    """Returns the duration, sample count and per-rank totals of a simulated cluster that has finished."""
+    local_samples = sum(rank.counters.samples for rank in cluster.ranks)  # independent ranks share no total
     return SimulationResult(
         virtual_s=max(rank.left_s or 0.0 for rank in cluster.ranks) if len(run_states) > 1 else cluster.ended_s or 0.0,
-        samples=own if len(run_states) > 1 else run_states[0].samples,
+        samples=local_samples if len(run_states) > 1 else run_states[0].samples,
         rounds=cluster.rounds,
         fragments=len(cluster.ranks[0].replica.fragments),
         ranks=cluster.ranks,

@@ -1,123 +1,147 @@
-"""The clock of virtual time: it jumps from one scheduled moment to the next and lets the actors of each act.
+"""The simulator's event queue, which advances virtual time from one scheduled event to the next.
 
-Actors of the same moment act in the order in which they were scheduled. The heap of moments is an idea of SimPy
-(simpy.readthedocs.io). Here it holds each moment once, as a number, and a dictionary holds its actors, because
-thousands of equal ranks act at the same moment.
+As in SimPy, timestamps are kept in a heap. Each is stored only once, and a dictionary maps it to its events, because
+thousands of identical ranks have simultaneous events.
 
-With thousands of unequal ranks, a heap of all moments would not fit into the processor's cache. So time is divided into
-windows: the heap holds the moments of the present window, and each later window is an unordered list, as in a calendar
-queue (R. Brown (1988), Calendar queues, Communications of the ACM 31(10)).
+With thousands of unequal ranks, a heap of all timestamps would not fit into the CPU cache. Time is therefore divided
+into windows: the heap holds the current window, and each later window is an unordered list, as in a calendar queue
+(R. Brown (1988), Calendar queues, Communications of the ACM 31(10)).
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from typing import Any, Protocol
 
 from lasgd.errors import ConfigurationError
 
-NEAR = 128
-"""The number of moments that a window should hold: about as many as fit into the processor's nearest cache."""
+TARGET_WINDOW_SIZE = 128
+"""The number of timestamps that a window should hold: about as many as fit into the CPU's L1 cache."""
 
-MAX_NEAR = 1024
-"""When the present window holds more moments than this, windows are made narrower."""
+MAX_WINDOW_SIZE = 1024
+"""Windows are narrowed when the current one holds more timestamps than this."""
 
 
-class Actor(Protocol):
-    """Something that is scheduled to act at a moment."""
+class ScheduledEvent(Protocol):
+    """Any object that can be scheduled on the simulator's clock."""
 
-    act: Any
-    """The function that the clock calls at that moment, with the actor as its argument."""
+    callback: Any
+    """The function that the clock calls at the scheduled time, with the event as its argument."""
+
+
+class ScheduledCall:
+    """A simulator event that calls `function(*arguments)` at its scheduled time, unless it is cancelled first."""
+
+    __slots__ = ("arguments", "callback")
+
+    def __init__(self, function: Callable[..., object], *arguments: Any):
+        self.arguments = arguments
+        self.callback: Any = lambda _: function(*arguments)
+
+    def cancel(self) -> None:
+        """Turns the scheduled call into a no-op."""
+        self.callback = lambda _: None
 
 
 class EventClock:
-    """Virtual time in seconds, and the actors that are scheduled."""
+    """The current virtual time in seconds, and the queue of scheduled events."""
 
-    __slots__ = ("_at", "_later", "_moments", "_width_s", "_window", "_windows", "is_stopped", "now_s")
+    __slots__ = ("_events", "_heap", "_later", "_width_s", "_window", "_windows", "is_stopped", "now_s")
 
     def __init__(self) -> None:
         self.now_s = 0.0
         self.is_stopped = False
-        self._moments: list[float] = []
-        self._at: dict[float, Any] = {}  # by moment: one actor, or a list of several
-        self._width_s = 0.0  # of a window; 0: one window holds all moments
-        self._window = 0  # the number of the present window
-        self._later: dict[int, list[float]] = {}  # the moments of later windows, by the window's number
-        self._windows: list[int] = []  # a heap of the numbers in _later
+        self._heap: list[float] = []
+        self._events: dict[float, Any] = {}  # by timestamp: one event, or a list of several
+        self._width_s = 0.0  # of a window; 0: one window holds all timestamps
+        self._window = 0  # the index of the current window
+        self._later: dict[int, list[float]] = {}  # the timestamps of later windows, by window index
+        self._windows: list[int] = []  # a heap of the keys of _later
 
-    def at(self, time_s: float, actor: Actor) -> None:
-        """Schedules `actor` for `time_s`, after the actors that are scheduled for the same moment already.
+    def at(self, time_s: float, event: ScheduledEvent) -> None:
+        """Schedules `event` for `time_s`, after the events that are already scheduled for the same time.
 
-        Raises ConfigurationError where `time_s` is in the past or not finite.
+        Raises ConfigurationError if `time_s` is in the past or not finite.
         """
-        there = self._at.setdefault(time_s, actor)
-        if there is actor:
+        scheduled = self._events.setdefault(time_s, event)
+        if scheduled is event:
             if not self.now_s <= time_s < math.inf:
                 raise ConfigurationError(
                     f"virtual time {self.now_s:g} s: an event cannot be scheduled for {time_s:g} s. Expected step "
                     "times from 0 s on, and links on which every round ends."
                 )
             if self._width_s and int(time_s / self._width_s) > self._window:
-                self._keep(int(time_s / self._width_s), time_s)
+                self._add_to_window(int(time_s / self._width_s), time_s)
             else:
-                heappush(self._moments, time_s)
-        elif type(there) is list:
-            there.append(actor)
+                heappush(self._heap, time_s)
+        elif type(scheduled) is list:
+            scheduled.append(event)
         else:
-            self._at[time_s] = [there, actor]
+            self._events[time_s] = [scheduled, event]
+
+    def postpone(self, event: ScheduledEvent, delay_s: float) -> None:
+        """Delays the next occurrence of a scheduled event by `delay_s`."""
+        callback = event.callback
+
+        def reschedule(event: ScheduledEvent) -> None:
+            event.callback = callback
+            self.at(self.now_s + delay_s, event)
+
+        event.callback = reschedule
 
     def run(self) -> None:
-        """Lets the actors act in the order of time, until none is left or `stop` is called."""
-        moments, at = self._moments, self._at
+        """Runs the scheduled events in time order, until none is left or `stop` is called."""
+        times, events_by_time = self._heap, self._events
         while not self.is_stopped:
-            if not moments and not self._open_window():
+            if not times and not self._open_window():
                 return
-            if len(moments) > MAX_NEAR:
-                self._divide()
-            self.now_s = time_s = heappop(moments)
-            actors = at.pop(time_s)
-            if type(actors) is list:
-                for actor in actors:
+            if len(times) > MAX_WINDOW_SIZE:
+                self._resize_windows()
+            self.now_s = time_s = heappop(times)
+            events = events_by_time.pop(time_s)
+            if type(events) is list:
+                for event in events:
                     if self.is_stopped:
                         return
-                    actor.act(actor)
+                    event.callback(event)
             else:
-                actors.act(actors)
+                events.callback(events)
 
     def _open_window(self) -> bool:
-        """Moves the moments of the next window into the heap; returns False if there is none."""
+        """Moves the timestamps of the calendar queue's next window into the heap. Returns False if there is none."""
         if not self._windows:
             return False
         self._window = heappop(self._windows)
-        self._moments += self._later.pop(self._window)
-        heapify(self._moments)
+        self._heap += self._later.pop(self._window)
+        heapify(self._heap)
         return True
 
-    def _divide(self) -> None:
-        """Chooses the width of the windows anew, so that the nearest ones hold about NEAR moments each."""
-        moments = sorted(self._moments)
+    def _resize_windows(self) -> None:
+        """Rebuilds the calendar queue so that the nearest windows hold about TARGET_WINDOW_SIZE timestamps each."""
+        times = sorted(self._heap)
         for later in self._later.values():
-            moments += later
+            times += later
         self._later, self._windows = {}, []
-        middle = MAX_NEAR // 2
-        self._width_s = (moments[middle] - moments[0]) / middle * NEAR
-        self._window = int(moments[0] / self._width_s)
-        self._moments.clear()
-        for time_s in moments:
+        middle = MAX_WINDOW_SIZE // 2
+        self._width_s = (times[middle] - times[0]) / middle * TARGET_WINDOW_SIZE
+        self._window = int(times[0] / self._width_s)
+        self._heap.clear()
+        for time_s in times:
             window = int(time_s / self._width_s)
             if window > self._window:
-                self._keep(window, time_s)
+                self._add_to_window(window, time_s)
             else:
-                self._moments.append(time_s)
-        heapify(self._moments)
+                self._heap.append(time_s)
+        heapify(self._heap)
 
-    def _keep(self, window: int, time_s: float) -> None:
+    def _add_to_window(self, window: int, time_s: float) -> None:
         if window not in self._later:
             self._later[window] = []
             heappush(self._windows, window)
         self._later[window].append(time_s)
 
     def stop(self) -> None:
-        """Ends `run` after the actor that is acting now. A signal handler may call this."""
+        """Stops the event loop after the current event. Safe to call from a signal handler."""
         self.is_stopped = True

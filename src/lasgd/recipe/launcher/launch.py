@@ -70,7 +70,7 @@ def launch(
                 supervisor.poll_callbacks.append(RunWatcher(out, display, ranks.notes).look)
             if settings.faults:
                 injector = FaultInjector(settings.faults, out, supervisor, network, ranks.start_rank)
-                supervisor.poll_callbacks.append(injector.look)
+                supervisor.poll_callbacks.append(injector.poll)
             outcome = supervisor.wait_ended()
 
     for status in outcome.ended.values():
