@@ -33,12 +33,11 @@ from lasgd.lab.emulation.step_padding import StepPadding
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import Batch, training_batches
 from lasgd.recipe.display.live import print_summary
-from lasgd.recipe.evaluation import EvalSnapshot, EvalSnapshotStore
-from lasgd.recipe.results import Results
-from lasgd.recipe.resume import StartingPoint
+from lasgd.recipe.eval_snapshots import EvalSnapshot, EvalSnapshotStore
+from lasgd.recipe.evaluation import ResultWriter, recorded_settings
 from lasgd.recipe.settings import Settings
 from lasgd.recipe.setup import budget, make_model, make_optimizer, open_dataset, rank_seed
-from lasgd.recording.rank_recorder import RankReport, wait_reports
+from lasgd.recording.reports import RankReport, build_record
 from lasgd.rendezvous.torchrun import wait_transport
 from lasgd.run_folder.records import LinkEmulation, RankRecord, RunRecord, StalenessSteps
 from lasgd.run_folder.timeline import Timeline
@@ -63,17 +62,6 @@ class ReplicaSnapshot:
     vector: Tensor  # (D,), a copy
     samples: int  # of this rank
     at_s: float  # time.monotonic()
-
-
-@dataclass(frozen=True)
-class NodeRunState:
-    """What `Results` asks of a run's pace."""
-
-    samples: int
-    wire: str = "fp32"
-    counted: Mapping[int, int] = field(default_factory=dict)
-    health_incidents: Sequence[Any] = ()
-    changes: Sequence[Any] = ()
 
 
 @dataclass
@@ -238,7 +226,7 @@ class PeerRun:
         """Gathers all ranks' replicas and reports; rank 0 evaluates, writes the run folder and returns its record."""
         replicas = self.snapshots | {self.settings.evaluations: self._replica()}
         _write_replicas(self.out, self.rank, self.begin_s, replicas)
-        reports = wait_reports(self.group, self._report(), FINISH_TIMEOUT_S)
+        reports = self.group.wait_exchange("report", self._report().model_dump_json().encode(), FINISH_TIMEOUT_S)
         timelines = self.group.wait_exchange("timeline", self.timeline.to_bytes(), self.settings.timeout_s)
         self.group.leave()
         if self.rank != 0:
@@ -253,35 +241,22 @@ class PeerRun:
             )
         self.model.load_state_dict(self.layout.state_dict(self.model, average_snapshots(final)))
         end_s = max(replica.at_s for replica in final)
-        record = Results(
-            out=self.out,
-            settings=self.settings,
+        record = build_record(
+            [RankReport.model_validate_json(report) for report in reports],
+            None,
+            status="finished",
+            condition=self.settings.condition.canonical,
+            settings=recorded_settings(self.settings, self.budget) | {"peer": dict(options)},
             link_emulation=self.link_emulation,
-            budget=self.budget,
-            data=self.data,
-            model=self.model,
-            device=torch.device("cpu"),
-            layout=self.layout,
-            run_state=NodeRunState(
-                sum(replica.samples for replica in final),
-                counted={rank: replica.samples for rank, replica in enumerate(final)},
-            ),
-            fragments=None,
-            means=means,
-            before=StartingPoint(),
+            wire="fp32",
+            counted={rank: replica.samples for rank, replica in enumerate(final)},
             start_s=begin_s - self.process_s,
             wall_s=end_s - begin_s,
-            end_s=end_s,
-            average_s=0.0,
-            display=None,
-            asked_to_stop=lambda: False,
-            settings_beside={"peer": dict(options)},
-        ).write(
-            reports,
-            [Timeline.from_bytes(timeline) for timeline in timelines],
-            identical=all(torch.equal(replica.vector, final[0].vector) for replica in final),
-            was_interrupted=False,
+            finish_s=time.monotonic() - end_s,
+            replicas_identical=all(torch.equal(replica.vector, final[0].vector) for replica in final),
         )
+        writer = ResultWriter(self.out, self.settings, self.data, [self.model])
+        writer.write(record, [Timeline.from_bytes(timeline) for timeline in timelines], wall_s=record.wall_s)
         # Some peers end with different replicas by design, which the summary would report as an error.
         print_summary(record.model_dump(mode="json") | {"replicas_identical": None}, out=str(self.out))
         return record

@@ -6,12 +6,14 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 from lasgd.errors import ConfigurationError, DataError, DivergenceError, LasgdError, PeerError, ProtocolError
+from lasgd.extras import require
 
 if TYPE_CHECKING:
     from lasgd.api import attach, connect
     from lasgd.checkpoint.checkpointer import Checkpointer
     from lasgd.config import AveragingConfig
     from lasgd.core.mean_collector import MeanSnapshot
+    from lasgd.recording.recorder import Recorder
     from lasgd.rendezvous.group import Group
     from lasgd.rendezvous.policy import MembershipPolicy
     from lasgd.runtime.averaging import Averaging
@@ -31,6 +33,7 @@ __all__ = [
     "MembershipPolicy",
     "PeerError",
     "ProtocolError",
+    "Recorder",
     "__version__",
     "attach",
     "connect",
@@ -43,6 +46,7 @@ _LAZY_MODULES = {
     "Group": "rendezvous.group",
     "MeanSnapshot": "core.mean_collector",
     "MembershipPolicy": "rendezvous.policy",
+    "Recorder": "recording.recorder",
     "attach": "api",
     "connect": "api",
 }
@@ -50,6 +54,8 @@ _LAZY_MODULES = {
 
 def __getattr__(name: str) -> Any:
     # Loads torch only when it is needed, so that `lasgd --help` answers at once (PEP 562).
+    if name == "Recorder":
+        require("record", "recording a run")
     if name in _LAZY_MODULES:
         return getattr(importlib.import_module(f"lasgd.{_LAZY_MODULES[name]}"), name)
     raise AttributeError(f"module 'lasgd' has no attribute {name!r}")

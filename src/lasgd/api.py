@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, replace
 from typing import Any
@@ -11,6 +11,7 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
+import lasgd
 from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
 from lasgd.config import AveragingConfig, check_budget
@@ -21,9 +22,7 @@ from lasgd.core.momentum import MIN_FRAGMENTS, check_momentum, default_outer_set
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
 from lasgd.network.secret import Secret
-from lasgd.recording.elastic_outputs import ElasticOutputs
-from lasgd.recording.outputs import Outputs, about, check_outputs
-from lasgd.recording.trackers import Tracker
+from lasgd.recording.trackers import Tracker, TrackerSink, check_trackers
 from lasgd.rendezvous.base import StaticRendezvous
 from lasgd.rendezvous.group import Group
 from lasgd.rendezvous.lighthouse import LighthouseRendezvous
@@ -54,7 +53,7 @@ def attach(
     algorithm: str = "lasgd",
     adapt_steps: bool = True,
     timeout_s: float = 60.0,
-    run: str | os.PathLike[str] | None = None,
+    run: str | os.PathLike[str] | lasgd.Recorder | None = None,
     trackers: Sequence[str | Tracker] = (),
     config: AveragingConfig | None = None,
     group: Group | Transport | None = None,
@@ -85,7 +84,7 @@ def attach(
         adapt_steps: If True, use the hyperparameters that you would use with DDP. The local learning rate and momentum,
             the outer momentum and the boost are derived from them. If False, ranks use your values unchanged.
         timeout_s: The timeout of one averaging round.
-        run: A new or empty folder in which to record the run, for `lasgd watch` and `lasgd report`.
+        run: A new or empty folder in which to record the run, for `lasgd watch` and `lasgd report`, or a `Recorder`.
         trackers: Where to log metrics: "tensorboard", "wandb", or objects with `log(numbers, samples)` and `close()`.
         config: All other options.
         group: The result of `connect`, or a connected transport. The averaging takes ownership of it.
@@ -104,7 +103,8 @@ def attach(
     if node is not None:
         model, batch_size = node.module, batch_size * len(node.ranks)
     check_model(model, optimizers)
-    check_outputs(run, trackers)
+    check_trackers(trackers)
+    recorder = run if run is None or isinstance(run, lasgd.Recorder) else lasgd.Recorder(run)
     check_writable(model)
 
     with ExitStack() as cleanup:
@@ -129,8 +129,10 @@ def attach(
         )
         schedule = {"samples": samples, "seconds": seconds} | {name: getattr(config, name) for name in _SCHEDULE}
         settings = schedule | _shared_settings(spec, config, adapt_steps)
-        outputs = _open_outputs(group, run, trackers, about(model, optimizers, batch_size) | settings)
-        _on_error(cleanup, lambda _: outputs.close())
+        run_settings = _training_settings(model, optimizers, batch_size) | settings
+        if recorder is not None:
+            recorder.open(group, config.lighthouse or "", run_settings)
+            _on_error(cleanup, lambda _: recorder.release())
         wait_initial_sync(group, settings | {"run": run is not None}, model, replica.layout, config.start_timeout_s)
         if samples is not None:
             check_budget(f"samples: {samples:,}", samples, group.world_size, batch_size)
@@ -153,7 +155,12 @@ def attach(
         _on_error(cleanup, averaging.close)
         if together is not None:
             together.on_recovery(replica.on_recovery)
-        parts.all.extend(outputs.parts(model, averaging))
+        if recorder is not None:
+            recorder.bind(averaging, model)
+            parts.all.append(recorder)
+        for tracker in trackers:
+            target = (None, run_settings) if recorder is None else (recorder.folder, recorder.settings)
+            averaging.metrics_logger.add_sink(TrackerSink(tracker, averaging, *target))
         if config.min_ranks > 1:
             averaging.min_ranks_guard = MinRanksGuard(
                 config.min_ranks, config.wait_for_ranks, lambda said: parts.metrics_logger.warn(said)
@@ -227,9 +234,12 @@ def _shared_settings(spec: Algorithm, config: AveragingConfig, adapt_steps: bool
     }
 
 
-def _open_outputs(
-    group: Transport, run: str | os.PathLike[str] | None, trackers: Sequence[str | Tracker], settings: Mapping[str, Any]
-) -> Outputs | ElasticOutputs:
-    if group.policy.survives_lost_rank:
-        return ElasticOutputs(run, trackers, group.rendezvous.address, settings)
-    return Outputs(run, trackers, group.rank, settings)
+def _training_settings(model: nn.Module, optimizers: Sequence[Optimizer], batch_size: int) -> dict[str, Any]:
+    """Returns a description of the model and optimizers for run.json and experiment trackers."""
+    lr = optimizers[0].param_groups[0].get("lr")  # may be None, as in Adafactor
+    return {
+        "model": type(model).__name__,
+        "optimizer": ", ".join(type(optimizer).__name__ for optimizer in optimizers),
+        "lr": None if lr is None else float(lr),
+        "batch_size": batch_size,
+    }

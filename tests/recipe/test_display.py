@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import io
-from dataclasses import replace
+from dataclasses import asdict, replace
 
 import pytest
 import torch
 from rich.console import Console
 
 from helpers import alone, small_model
-from lasgd.core.run_state import HealthIncident
-from lasgd.recipe.display.display_sink import Shown
-from lasgd.recipe.display.live import ProgressDisplay, print_summary, run_warnings
+from lasgd.recipe.display.live import ProgressDisplay, format_health_event, print_summary, run_warnings
 from lasgd.recipe.display.progress_view import ProgressState, format_duration, format_log_line
-from lasgd.runtime.monitoring.metrics_logger import LogEntry
+from lasgd.run_folder.progress import progress_line
 
 HALF = ProgressState(
     samples=26_500,
@@ -233,19 +231,14 @@ def test_durations_read_as_hours_minutes_seconds():
     assert [format_duration(s) for s in (0.4, 65, 3600 * 30 + 1, -1)] == ["0:00:00", "0:01:05", "30:00:01", "0:00:00"]
 
 
-def test_entries_of_the_logbook_are_shown_with_the_ranks_that_sit_out(monkeypatch):
+def test_progress_lines_are_shown_with_their_warnings():
     model = small_model()
     averaging = alone(model, torch.optim.SGD(model.parameters(), lr=0.1))
-    monkeypatch.setattr("lasgd.recipe.display.display_sink.MAX_LOSSES", 10)
-    display, notes = ProgressDisplay("a run"), []
-    shown = Shown(display, averaging.run_state, notes)
+    display, lines = ProgressDisplay("a run"), []
     for loss in range(1, 30):
         averaging.counters.loss = float(loss)
-        shown.add(LogEntry(averaging.stats(), {}))
-    averaging.run_state.health_incidents.append(HealthIncident(0, 17))
-    shown.add(LogEntry(averaging.stats(), {}))
-    shown.add(LogEntry(averaging.stats(), {}))
+        lines.append(progress_line(asdict(averaging.stats())) | {"title": "a run"})
     averaging.close()
-    assert notes == ["rank 0 held NaN or Inf at round 17 and takes the mean instead"]
+    display.show_lines(lines, [format_health_event({"rank": 0, "round": 17})])
     text = text_of(display, 80)
     assert "held NaN or Inf" in text and "loss 29.0000" in text and "training" in text

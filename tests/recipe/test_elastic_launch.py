@@ -8,7 +8,7 @@ import pytest
 
 from fake_ranks import Fakes
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.recipe.launcher.launch import LEFT
+from lasgd.recipe.launcher.launch import DEPARTED_MESSAGE
 from lasgd.run_folder.records import read_run
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
@@ -28,7 +28,7 @@ def test_a_killed_rank_is_replaced_by_one_with_a_new_number_and_the_same_local_r
     assert sorted(lines) == ["0", "1", "2"]
     assert lines["2"].environment["LOCAL_RANK"] == "1"
     assert len({line.environment["LASGD_LIGHTHOUSE"] for line in lines.values()}) == 1
-    assert read_run(fakes.out).error == LEFT  # no fake has written the results
+    assert read_run(fakes.out).error == DEPARTED_MESSAGE  # no fake has written the results
 
 
 def test_without_restarts_the_others_continue_alone(fakes):

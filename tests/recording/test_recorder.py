@@ -103,7 +103,7 @@ def test_a_run_that_is_not_a_path_is_refused(run):
 
 def test_a_folder_is_free_again_for_the_same_script_when_its_run_has_failed(tmp_path):
     averaging = attach(tmp_path)
-    with pytest.raises(ConfigurationError, match="another lasgd process is at work"):
+    with pytest.raises(ConfigurationError, match="another lasgd process is using"):
         attach(tmp_path)
     with pytest.raises(ValueError, match="oh"), averaging:
         raise ValueError("oh")
@@ -133,3 +133,24 @@ def test_a_resumed_run_keeps_the_evaluations_from_before_its_checkpoint(tmp_path
         averaging.log(top1=0.3)
         averaging.stop()
     assert [line["top1"] for line in read_metrics(out / "metrics.jsonl")] == [0.1, 0.3]
+
+
+@pytest.mark.parametrize(
+    ("lost_topic", "identical", "warning"),
+    [("timeline", True, "timeline.json.gz contains only this rank"), ("report", None, "could not gather the reports")],
+)
+def test_a_failed_exchange_at_the_end_keeps_the_other_results(tmp_path, monkeypatch, lost_topic, identical, warning):
+    exchange = lasgd.Group.wait_exchange
+
+    def fail(group: lasgd.Group, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
+        if topic == lost_topic:
+            raise lasgd.PeerError("the link is too slow")
+        return exchange(group, topic, value, timeout_s)
+
+    monkeypatch.setattr(lasgd.Group, "wait_exchange", fail)
+    raise_any(run_attached(2, "lasgd", until_finished, samples=20, run=tmp_path))
+    run = read_run(tmp_path)
+    assert (run.status, run.replicas_identical, run.world_size) == ("finished", identical, 2)
+    assert run.notes[0].startswith(f"rank 0: {warning}") and run.notes[0].endswith("the link is too slow")
+    assert {event["pid"] for event in read_chrome_trace(tmp_path / "timeline.json.gz")} == {0}
+    assert (tmp_path / "model.safetensors").exists()

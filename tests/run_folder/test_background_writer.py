@@ -10,7 +10,7 @@ from lasgd.run_folder.background_writer import BackgroundWriter
 
 def test_jobs_are_done_in_order_before_the_wait_ends():
     done: list[int] = []
-    writer = BackgroundWriter(report=lambda text: None, capacity=10)
+    writer = BackgroundWriter(warn=lambda text: None, capacity=10)
     for number in range(5):
         assert writer.submit(lambda number=number: done.append(number))
     assert writer.wait_written(10)

@@ -14,7 +14,7 @@ from lasgd.run_folder.lock import lock_folder, prepare_run_folder
 
 
 def test_a_locked_folder_is_refused_until_it_is_released(tmp_path):
-    in_use = pytest.raises(ConfigurationError, match="another lasgd process is at work in")
+    in_use = pytest.raises(ConfigurationError, match="another lasgd process is using")
     with lock_folder(tmp_path), in_use, lock_folder(tmp_path):
         pass
     with lock_folder(tmp_path):
@@ -51,7 +51,7 @@ def test_a_lock_ends_with_its_process_and_is_not_inherited(tmp_path):
 
 
 def test_two_runs_that_start_together_do_not_both_take_an_empty_folder(tmp_path):
-    in_use = pytest.raises(ConfigurationError, match="at work")
+    in_use = pytest.raises(ConfigurationError, match="is using")
     with prepare_run_folder(tmp_path / "run", None), in_use, prepare_run_folder(tmp_path / "run", None):
         pass
     with prepare_run_folder(tmp_path / "run", None):

@@ -11,7 +11,7 @@ from typing import Any
 from lasgd.processes.output import print_line
 from lasgd.processes.signals import raise_on_sigint
 from lasgd.recipe.display.live import ProgressDisplay, print_summary
-from lasgd.recipe.display.run_watcher import LOOK_EVERY_S, show
+from lasgd.recipe.display.run_watcher import POLL_INTERVAL_S, show_status
 from lasgd.run_folder.records import as_json
 from lasgd.run_folder.status import RunStatus, newest_run, read_status
 
@@ -49,8 +49,8 @@ def _wait_end(folder: Path) -> RunStatus:
         return current
     with ProgressDisplay(str(folder)) as display:
         while current.status == "running":
-            show(display, current)
-            time.sleep(LOOK_EVERY_S)
+            show_status(display, current)
+            time.sleep(POLL_INTERVAL_S)
             current = read_status(folder)
     return current
 

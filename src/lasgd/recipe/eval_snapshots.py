@@ -1,80 +1,135 @@
-"""What a rank keeps of a running training, to be evaluated after it: the mean of the replicas, and its own replica."""
+"""Saves model snapshots during training, so that they can be evaluated afterwards without costing training time.
+
+At each evaluation point the leader saves the mean of the replicas in means/, and every rank saves its own replica in
+replicas/. The replicas give the consensus distance, and also the mean for algorithms that never compute it (gossip,
+parameter servers). That requires a run folder that all hosts share.
+"""
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable
+import json
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-from lasgd import Group
-from lasgd.core.mean_collector import MeanSnapshot
-from lasgd.recipe.evaluation import EvalSnapshot, EvalSnapshotStore
-from lasgd.recipe.loop import Notes
-from lasgd.recipe.replicas import SavedReplicas
+import safetensors
+import safetensors.torch
+from torch import Tensor
+
+from lasgd import Averaging, MeanSnapshot, Recorder
+from lasgd.lab.simulator.replica_means import consensus_distance, mean_replica
 from lasgd.run_folder.background_writer import BackgroundWriter
-from lasgd.runtime.averaging import Averaging
+from lasgd.run_folder.files import atomic_write
 
 
-class KeptModels:
-    """One rank's. The writer's thread saves them, and an evaluation is left out if the disk is busy."""
+@dataclass(frozen=True)
+class EvalSnapshot:
+    """The flattened parameters of a model to evaluate, and the point of the run at which they were copied."""
 
-    def __init__(
-        self,
-        out: Path,
-        group: Group,
-        averaging: Averaging,
-        writer: BackgroundWriter,
-        notes: Notes,
-        earlier_wall_s: float,
-        is_first: Callable[[], bool],
-    ):
-        """`group`: all ranks. `earlier_wall_s`: how long the run had lasted when this rank went on with it. `is_first`:
-        whether this rank saves the means for all."""
-        self.means = EvalSnapshotStore(out)
-        self._out, self._group, self._earlier_wall_s = out, group, earlier_wall_s
-        self._averaging, self._writer, self._notes, self._is_first = averaging, writer, notes, is_first
-        self._samples_at: dict[int, int] = {}  # for each evaluation, those of the mean that was saved for it
+    vector: Tensor  # (D,)
+    samples: int  # of all ranks
+    wall_s: float
+    virtual_s: float | None = None  # in a simulated run
+    consensus: float | None = None  # the distance between the replicas, sqrt(mean_i |x_i - mean|^2)
 
     @property
-    def _replicas(self) -> SavedReplicas:
-        return SavedReplicas(self._out, self._group.world_size)  # which changes where members come and go
+    def metadata(self) -> dict[str, float | None]:
+        """All fields of the snapshot except the parameter vector."""
+        return {name: value for name, value in vars(self).items() if name != "vector"}
 
-    def forget_later(self) -> None:
-        """Removes what was saved later in the run than the checkpoint from which it goes on."""
-        self.means.remove(above_samples=self._averaging.run_state.samples)
-        self._replicas.remove(above_evaluation=self._averaging.run_state.evaluation)
+    def parameters(self) -> Tensor:
+        """Returns the flattened parameters, so that a snapshot can be averaged like a replica."""
+        return self.vector
+
+
+class EvalSnapshotStore:
+    """A subfolder of the run folder `out` that contains one safetensors file per model snapshot."""
+
+    def __init__(self, out: Path, name: str = "means"):
+        self.folder = out / name
+
+    def save(self, snapshot: EvalSnapshot, index: int | None = None) -> None:
+        """Writes a snapshot under `index`, by default its number of samples. Raises LasgdError."""
+        self.folder.mkdir(parents=True, exist_ok=True)
+        metadata = {name: json.dumps(value) for name, value in snapshot.metadata.items()}
+        with atomic_write(self.folder / f"{snapshot.samples if index is None else index:012d}.safetensors") as path:
+            path.write_bytes(safetensors.torch.save({"vector": snapshot.vector}, metadata=metadata))
+
+    def __len__(self) -> int:
+        return len(list(self.folder.glob("*.safetensors")))
+
+    def __iter__(self) -> Iterator[EvalSnapshot]:
+        """Loads the snapshots one at a time, ordered by index."""
+        for path in sorted(self.folder.glob("*.safetensors")):
+            with safetensors.safe_open(path, framework="pt") as file:
+                metadata = {name: json.loads(text) for name, text in file.metadata().items()}
+                yield EvalSnapshot(file.get_tensor("vector"), **metadata)
+
+    def remove(self, above: int = -1) -> None:
+        """Deletes the snapshots with an index greater than `above`, and the folder if it becomes empty."""
+        for path in self.folder.glob("*.safetensors"):
+            if int(path.stem) > above:
+                path.unlink()
+        with suppress(OSError):
+            self.folder.rmdir()
+
+
+class EvalSnapshotSaver:
+    """Saves one rank's evaluation snapshots on a background thread, and skips a snapshot if the disk is busy.
+
+    `earlier_wall_s` is the duration of the run before this rank resumed or joined it.
+    """
+
+    def __init__(self, averaging: Averaging, recorder: Recorder, earlier_wall_s: float):
+        self._averaging, self._recorder, self._earlier_wall_s = averaging, recorder, earlier_wall_s
+        self._means, self._replicas = EvalSnapshotStore(recorder.folder), recorder.folder / "replicas"
+        self._evaluation_by_samples: dict[int, int] = {}
+        self.writer = BackgroundWriter(recorder.warnings.add)
+
+    def discard_stale(self) -> None:
+        """Deletes the snapshots that an earlier attempt saved after the checkpoint from which the run resumes."""
+        self._means.remove(above=self._averaging.run_state.samples)
+        for evaluation, _, store in self._replica_stores():
+            if evaluation > self._averaging.run_state.evaluation:
+                store.remove()
 
     def save_mean(self, mean: MeanSnapshot) -> None:
-        """Saves the mean that is due."""
-        if not self._is_first():
-            return
-        wall_s = self._wall_s(mean)
-        if not self._writer.submit(lambda: self.means.save(EvalSnapshot(mean.vector, mean.samples, wall_s))):
-            self._notes.add(f"no evaluation at {mean.samples:,} samples: the disk was busy")
-        self._samples_at[mean.evaluation] = mean.samples
+        """Saves the mean of the replicas if this rank is the leader."""
+        if self._recorder.is_leader():
+            self._evaluation_by_samples[mean.samples] = mean.evaluation
+            self._submit(self._means, mean, mean.samples)
 
-    def save_replica(self, own: MeanSnapshot) -> None:
-        """Saves this rank's replica of the same moment."""
-        wall_s = self._wall_s(own)
-        rank = self._averaging.rank
-        save = functools.partial(self._replicas.save, rank, own.evaluation, own.vector, own.samples, wall_s)
-        if not self._writer.submit(save):
-            self._notes.add(f"replica of evaluation {own.evaluation} left out: the disk was busy")
+    def save_replica(self, replica: MeanSnapshot) -> None:
+        """Saves this rank's replica in replicas/EVALUATION-WORLD_SIZE/."""
+        store = EvalSnapshotStore(self._replicas, f"{replica.evaluation}-{self._averaging.world_size}")
+        self._submit(store, replica, self._averaging.rank)
 
-    def _wall_s(self, kept: MeanSnapshot) -> float:
-        return self._earlier_wall_s + kept.at_s - (self._averaging.first_step_s or kept.at_s)
+    def reduce_replicas(self) -> None:
+        """Reduces each complete set of saved replicas to its consensus distance and mean, then deletes the replicas."""
+        distances: dict[int | None, float] = {}
+        for evaluation, world_size, store in self._replica_stores():
+            if len(store) == world_size:
+                replicas = list(store)
+                distances[evaluation] = distance = consensus_distance(replicas)
+                if self._averaging.uses_p2p:
+                    self._means.save(replace(replicas[0], vector=mean_replica(replicas), consensus=distance))
+        for mean in self._means:
+            if (evaluation := self._evaluation_by_samples.get(mean.samples)) in distances:
+                self._means.save(replace(mean, consensus=distances[evaluation]))
+        shutil.rmtree(self._replicas, ignore_errors=True)
 
-    def forget_replicas(self) -> None:
-        """Removes the replicas on a disk that rank 0 does not reach, and so cannot compare."""
-        self._replicas.remove()
+    def wall_s(self, monotonic_s: float) -> float:
+        """Converts a `time.monotonic()` value to seconds since the start of the run."""
+        return self._earlier_wall_s + monotonic_s - (self._averaging.first_step_s or monotonic_s)
 
-    def compare_replicas(self) -> None:
-        """Notes how far the replicas were apart, and saves their means if no rounds have brought any."""
-        consensus: dict[int, float | None] = {}
-        for evaluation, mean in self._replicas.compared():
-            if self._averaging.uses_p2p:
-                self.means.save(mean)
-            elif evaluation in self._samples_at:
-                consensus[self._samples_at[evaluation]] = mean.consensus
-        self.means.note_consensus(consensus)
-        self._replicas.remove()
+    def _submit(self, store: EvalSnapshotStore, source: MeanSnapshot, index: int) -> None:
+        snapshot = EvalSnapshot(source.vector, source.samples, self.wall_s(source.at_s))
+        if not self.writer.submit(lambda: store.save(snapshot, index)):
+            self._recorder.warnings.add(f"skipped a snapshot for evaluation {source.evaluation}: the disk was busy")
+
+    def _replica_stores(self) -> Iterator[tuple[int, int, EvalSnapshotStore]]:
+        for folder in sorted(self._replicas.glob("[0-9]*-*[0-9]")):
+            evaluation, world_size = map(int, folder.name.split("-"))
+            yield evaluation, world_size, EvalSnapshotStore(self._replicas, folder.name)

@@ -1,80 +1,39 @@
-"""Evaluates averaged models on the validation images, after the run, so that no rank spends training time on it.
-
-During the run the means of the replicas are only saved (`EvalSnapshotStore`). Rank 0 evaluates them when all ranks are done.
-"""
+"""Evaluates the final model and the saved snapshots on the validation set after training, and writes the results."""
 
 from __future__ import annotations
 
-import json
+import functools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
+from typing import Any
 
-import safetensors
-import safetensors.torch
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.nn import functional
 
+from lasgd.core.layout import Layout
+from lasgd.errors import LasgdError
+from lasgd.processes.cores import usable_cores
 from lasgd.recipe.data.batches import ValidationLoader
 from lasgd.recipe.data.dataset import DEFAULT_IMAGE_SIZE, ImageData
-from lasgd.run_folder.files import atomic_write
-from lasgd.run_folder.records import EvalResult
+from lasgd.recipe.display.live import ProgressDisplay
+from lasgd.recipe.eval_snapshots import EvalSnapshotStore
+from lasgd.recipe.settings import Settings
+from lasgd.recipe.setup import make_model
+from lasgd.run_folder.disk_space import FallbackWriter
+from lasgd.run_folder.model_file import save_model
+from lasgd.run_folder.records import EvalResult, RunRecord, append_metrics, write_run
+from lasgd.run_folder.timeline import Timeline, write_chrome_trace
 
-BATCH = 250
-"""Images of up to 224 x 224 pixels that are evaluated at once; of larger ones fewer, with as many pixels."""
-
-
-@dataclass(frozen=True)
-class EvalSnapshot:
-    """One mean of the replicas, and when it was taken."""
-
-    vector: Tensor  # (D,)
-    samples: int  # of all ranks
-    wall_s: float
-    virtual_s: float | None = None  # in a simulated run
-    consensus: float | None = None  # how far the replicas were apart then: sqrt(mean_i |x_i - mean|^2)
-
-
-class EvalSnapshotStore:
-    """Means of the replicas that are still to be evaluated, each in a file means/<samples>.safetensors."""
-
-    def __init__(self, out: Path):
-        self.folder = out / "means"
-
-    def save(self, mean: EvalSnapshot) -> None:
-        """Writes one mean. Raises LasgdError, naming the file."""
-        self.folder.mkdir(parents=True, exist_ok=True)
-        figures = {name: getattr(mean, name) for name in ("samples", "wall_s", "virtual_s", "consensus")}
-        metadata = {name: json.dumps(value) for name, value in figures.items()}
-        with atomic_write(self.folder / f"{mean.samples:012d}.safetensors") as temporary:
-            temporary.write_bytes(safetensors.torch.save({"mean": mean.vector}, metadata=metadata))
-
-    def __len__(self) -> int:
-        return len(list(self.folder.glob("*.safetensors")))
-
-    def __iter__(self) -> Iterator[EvalSnapshot]:
-        """Reads the means one by one, in the order of samples."""
-        for path in sorted(self.folder.glob("*.safetensors")):
-            with safetensors.safe_open(path, framework="pt") as file:
-                figures = {name: json.loads(text) for name, text in file.metadata().items()}
-                yield EvalSnapshot(file.get_tensor("mean"), **figures)
-
-    def note_consensus(self, at_samples: Mapping[int, float | None]) -> None:
-        """Adds the distance between the replicas to the means whose samples are a key. Raises LasgdError."""
-        for mean in self:
-            if mean.samples in at_samples:
-                self.save(replace(mean, consensus=at_samples[mean.samples]))
-
-    def remove(self, above_samples: int = -1) -> None:
-        """Removes the means taken after `above_samples`, and the folder if it is empty then."""
-        for path in self.folder.glob("*.safetensors"):
-            if int(path.stem) > above_samples:
-                path.unlink()
-        with suppress(OSError):  # there is none, or it is not empty
-            self.folder.rmdir()
+BATCH_SIZE = 250
+"""Validation batch size for images of up to 224 x 224 pixels. Larger images use proportionally smaller batches."""
+MAX_MODELS_PER_PASS = 5
+MAX_BYTES_PER_PASS = 64 * 2**20
+"""Limit on the total size of the snapshots that are evaluated together in one pass over the validation set."""
 
 
 @torch.no_grad()
@@ -83,48 +42,122 @@ def evaluate(
     data: ImageData,
     device: torch.device,
     workers: int,
-    asked_to_stop: Callable[[], bool] = lambda: False,
+    should_stop: Callable[[], bool] = lambda: False,
 ) -> tuple[list[EvalResult], tuple[str, ...]]:
-    """Each model's results on the validation images, and the names of the images that could not be read.
+    """Returns each model's validation accuracy and loss, and the names of the images that could not be decoded.
 
-    Reads each image once for all models, and leaves them in the modes they had. Returns no results if `asked_to_stop`
-    becomes true on the way.
+    Reads each image once for all models, and restores their training modes. Returns no results if `should_stop`
+    becomes true during the pass.
     """
     modes = [model.training for model in models]
-    tallies = [_Tally() for _ in models]
+    totals, num_images = [{"top1": 0.0, "top5": 0.0, "loss": 0.0} for _ in models], 0
+    batch_size = max(1, min(BATCH_SIZE, BATCH_SIZE * DEFAULT_IMAGE_SIZE**2 // data.image_size**2))
     try:
         for model in models:
             model.eval()
-        at_once = max(1, min(BATCH, BATCH * DEFAULT_IMAGE_SIZE**2 // data.image_size**2))
-        with ValidationLoader(data, at_once, workers, device) as batches:
+        with ValidationLoader(data, batch_size, workers, device) as batches:
             for images, labels in batches:
-                for model, counters in zip(models, tallies, strict=True):
-                    counters.count(model(images).float(), labels)
-                    if asked_to_stop():
+                num_images += len(labels)
+                for model, total in zip(models, totals, strict=True):
+                    logits = model(images).float()
+                    correct = logits.topk(min(5, logits.shape[1]), dim=1).indices == labels[:, None]
+                    total["top1"] += int(correct[:, 0].sum())
+                    total["top5"] += int(correct.sum())
+                    total["loss"] += float(functional.cross_entropy(logits, labels, reduction="sum"))
+                    if should_stop():
                         return [], batches.skipped
-            skipped = batches.skipped
     finally:
         for model, mode in zip(models, modes, strict=True):
             model.train(mode)
-    return [counters.final() for counters in tallies], skipped
+    scale = 1.0 / num_images if num_images else math.nan
+    return [EvalResult(**{name: value * scale for name, value in total.items()}) for total in totals], batches.skipped
 
 
-@dataclass
-class _Tally:
-    """One model's results so far."""
+def recorded_settings(settings: Settings, samples: int | None) -> dict[str, Any]:
+    """Returns the settings as run.json stores them, with a budget in epochs converted to `samples`."""
+    return settings.model_dump(mode="json") | {"samples": samples, "epochs": None}
 
-    seen: int = 0
-    first: int = 0
-    five: int = 0
-    loss: float = 0.0
 
-    def count(self, logits: Tensor, labels: Tensor) -> None:
-        best = logits.topk(min(5, logits.shape[1]), dim=1).indices == labels[:, None]
-        self.seen += len(labels)
-        self.first += int(best[:, 0].sum())
-        self.five += int(best.sum())
-        self.loss += float(functional.cross_entropy(logits, labels, reduction="sum"))
+@dataclass(frozen=True)
+class ResultWriter:
+    """Saves and evaluates the models of a real or simulated image classification run, and writes its run.json."""
 
-    def final(self) -> EvalResult:
-        share = 1.0 / self.seen if self.seen else math.nan
-        return EvalResult(top1=self.first * share, top5=self.five * share, loss=self.loss * share)
+    out: Path
+    settings: Settings
+    data: ImageData | None
+    models: Sequence[nn.Module]
+    """The final model, optionally followed by its moving average. Empty after a simulation without gradients."""
+    display: ProgressDisplay | None = None
+    should_stop: Callable[[], bool] = lambda: False
+
+    def write(self, record: RunRecord, timelines: Sequence[Timeline], **final_point: float | None) -> None:
+        """Adds the evaluation results to `record` in place and writes all result files. Raises LasgdError.
+
+        `final_point` is the final model's `wall_s` in metrics.jsonl, and optionally its `virtual_s` and `consensus`.
+        The model is written first and run.json last, so a folder with the status `finished` is complete. An interrupted
+        run has no final model and keeps its snapshots. A run that is stopped during the evaluation keeps its model.
+        """
+        begin_s = time.monotonic()
+        warn = functools.partial(record.notes.insert, 0)  # the summary prints only the first notes
+        writer = FallbackWriter(self.out, warn)
+        if record.status == "finished" and self.models:
+            self._save_models(writer, warn)
+            self._evaluate_all(writer, record, final_point)
+            if self.should_stop():
+                record.status = "interrupted"
+        try:
+            writer.write(lambda out: write_chrome_trace(out / "timeline.json.gz", timelines))
+        except LasgdError as error:  # run.json is more important
+            record.notes.append(str(error))
+        record.finish_s += time.monotonic() - begin_s
+        writer.write_last(lambda out: write_run(out, record))
+        if self.display:
+            self.display.status("")
+            self.display.close()
+
+    def _save_models(self, writer: FallbackWriter, warn: Callable[[str], None]) -> None:
+        try:
+            save_model(self.out, self.models[0].state_dict())
+        except LasgdError:
+            if snapshots := EvalSnapshotStore(self.out):
+                snapshots.remove()
+                warn("the disk was full: the evaluation snapshots were deleted to make room for model.safetensors")
+            writer.write(lambda out: save_model(out, self.models[0].state_dict()))
+        if len(self.models) > 1:
+            writer.write(lambda out: save_model(out, self.models[1].state_dict(), "moving-average.safetensors"))
+
+    def _evaluate_all(self, writer: FallbackWriter, record: RunRecord, final_point: Mapping[str, Any]) -> None:
+        """Evaluates the final model before the snapshots, so that an interruption loses only the learning curve."""
+        assert self.data is not None
+        torch.set_num_threads(usable_cores())  # the other ranks have finished
+        data, model, store = self.data, self.models[0], EvalSnapshotStore(self.out)
+        device, layout = next(model.parameters()).device, Layout(model)
+
+        def run_pass(models: Sequence[nn.Module], num_done: int) -> list[EvalResult]:
+            if self.display:
+                self.display.status("evaluating the averaged models", f"{num_done + 1} of {len(store) + 1}")
+            results, skipped = evaluate(models, data, device, self.settings.workers, self.should_stop)
+            record.skipped_images = list(dict.fromkeys([*record.skipped_images, *skipped]))
+            return results
+
+        def append(result: EvalResult, **point: Any) -> None:
+            writer.write(lambda out: append_metrics(out / "metrics.jsonl", top1=result.top1, loss=result.loss, **point))
+
+        if not (final := run_pass(self.models, 0)):
+            return
+        record.final, record.moving_average = final[0], final[1] if len(final) > 1 else None
+        (self.out / "metrics.jsonl").unlink(missing_ok=True)
+        per_pass = max(1, min(MAX_MODELS_PER_PASS, MAX_BYTES_PER_PASS // (layout.size * layout.dtype.itemsize)))
+        clones = [make_model(self.settings, data).to(device) for _ in range(min(per_pass, len(store)))]
+        snapshots, num_done = iter(store), 1
+        while chunk := list(islice(snapshots, per_pass)):
+            for clone, mean in zip(clones, chunk, strict=False):
+                clone.load_state_dict(model.state_dict() | layout.state_dict(model, mean.vector.to(device)))
+            if not (results := run_pass(clones[: len(chunk)], num_done)):
+                break
+            num_done += len(chunk)
+            for mean, result in zip(chunk, results, strict=True):
+                append(result, **mean.metadata)
+        else:
+            store.remove()
+        append(final[0], samples=record.samples, **final_point)

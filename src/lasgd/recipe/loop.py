@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -11,37 +10,12 @@ from torch import Tensor, nn
 
 from lasgd import Averaging, Checkpointer
 from lasgd.lab.emulation.step_padding import StepPadding
-from lasgd.processes.output import escape_controls
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import Batch
 from lasgd.recipe.moving_average import MovingAverage
 from lasgd.recipe.resume import RecipeState
 from lasgd.recipe.settings import Settings
-
-
-@dataclass
-class Notes:
-    """Problems that did not end the run. Any thread may add to them."""
-
-    lines: list[str] = field(default_factory=list)  # all notes, for the display
-    troubles: list[str] = field(default_factory=list)  # the notes for which run.json has no other field
-    skipped_images: dict[str, None] = field(default_factory=dict)
-    say: Callable[[str], None] | None = None  # prints each trouble at once, on ranks that have no display
-
-    def add(self, trouble: str) -> None:
-        """Notes something that was left out, such as a checkpoint on a full disk."""
-        trouble = escape_controls(trouble)  # it may name a file, and names may be no text
-        self.lines.append(trouble)
-        self.troubles.append(trouble)
-        if self.say is not None:
-            self.say(trouble)
-
-    def skipped(self, images: tuple[str, ...]) -> None:
-        """Notes images that could not be read, each of them once."""
-        for image in images:
-            if image not in self.skipped_images:
-                self.skipped_images[image] = None
-                self.lines.append(f"skipped image {image}")
+from lasgd.recording.reports import WarningLog
 
 
 class Trainer:
@@ -57,7 +31,7 @@ class Trainer:
         *,
         padding: StepPadding,
         checkpointer: Checkpointer,
-        notes: Notes,
+        notes: WarningLog,
         state: RecipeState,
         moving_average: MovingAverage | None = None,
         at_boundary: Sequence[Callable[[], None]] = (),
@@ -90,7 +64,7 @@ class Trainer:
         self._first_batch = next(self._batches)
 
     def _local_step(self, batch: Batch) -> Tensor:
-        self._notes.skipped(batch.skipped)
+        self._notes.add_skipped(batch.skipped)
         images, labels = batch.on(self._device)
         self._padding.begin()
         loss = local_step.compute_gradients(self._forward, images, labels, self._settings)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 import os
+from collections.abc import Sequence
 
 import torch
 from torch import nn
 
-from lasgd import Averaging, AveragingConfig, ConfigurationError, Group, attach, connect
+from lasgd import Averaging, AveragingConfig, ConfigurationError, Group, Recorder, attach, connect
 from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
 from lasgd.config import check_budget
@@ -148,6 +149,8 @@ def wait_attached(
     group: Group,
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
+    recorder: Recorder | None = None,
+    trackers: Sequence[str] = (),
 ) -> Averaging:
     """Calls `lasgd.attach` with the run's settings. With --nodes, first wraps the model in DDP within its node.
 
@@ -182,6 +185,8 @@ def wait_attached(
         algorithm=settings.algorithm,
         adapt_steps=settings.supports_outer_momentum,
         timeout_s=settings.timeout_s,
+        run=recorder,
+        trackers=trackers,
         config=config,
         group=group if settings.nodes is None else None,
     )

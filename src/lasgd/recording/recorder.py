@@ -1,217 +1,296 @@
-"""`attach(run=...)`: the run folder of somebody's own loop, with the same files as those of `lasgd train`.
-
-Rank 0 writes it. The other ranks tell it at the agreed end what they have done; if the run fails before that, the
-folder has what rank 0 knew of them. Where ranks come and go, see shared_recording.py.
-"""
+"""`lasgd.Recorder`, which writes the run folder. See docs/design/0020-one-recorder.md for the design."""
 
 from __future__ import annotations
 
-import functools
+import contextlib
 import logging
+import os
 import threading
 import time
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 from torch import nn
 
+from lasgd.core.layout import Layout
 from lasgd.core.run_state import EndReason
-from lasgd.errors import LasgdError, PeerError
-from lasgd.recording.rank_recorder import (
-    GatheredReports,
-    ProgressOutput,
-    RankRecorder,
-    RankReport,
-    health_events,
-    member_events,
-)
+from lasgd.errors import ConfigurationError, LasgdError
+from lasgd.recording.reports import RankReport, WarningLog, build_record, rank_record
+from lasgd.recording.trackers import lower_ranks
+from lasgd.rendezvous.group import Group
+from lasgd.run_folder.lock import RankRegistration
 from lasgd.run_folder.model_file import save_model
+from lasgd.run_folder.progress import ProgressWriter, progress_line
 from lasgd.run_folder.records import (
+    DEPARTED_MESSAGE,
     EvalResult,
     RankRecord,
     RunRecord,
     StalenessSteps,
     Status,
     append_metrics,
-    environment,
-    read_metrics,
+    truncate_metrics,
     write_run,
 )
-from lasgd.run_folder.timeline import write_chrome_trace
+from lasgd.run_folder.timeline import Timeline, write_chrome_trace
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.lifecycle.component import Component
 from lasgd.runtime.monitoring.metrics_logger import LogEntry
-from lasgd.runtime.monitoring.stats import RankStats
 
-TELL_S = 60.0
-"""Longest wait for the other ranks' timelines at the end."""
+MAX_TIMELINE_INTERVALS = 200_000
+"""Limit on the timeline intervals of all ranks together. They take about 1 MB, which every rank downloads."""
+REPORT_TIMEOUT_S = 700.0
+"""Timeout for gathering the final reports. It is long because a rank may still be writing its last checkpoint."""
+REPORT_INTERVAL_S = 2.0
+"""Interval at which each rank saves its report in the run folder, so that the report survives a crash."""
 
 
-class Recording(Component):
-    """One rank's part in the recording; on rank 0 it writes the run folder and is an output of the logbook."""
+class Recorder(Component):
+    """Records a run in a folder that `lasgd watch` and `lasgd report` can read. Needs `pip install 'lasgd[record]'`.
+
+    `lasgd.attach(run="runs/a")` is short for `lasgd.attach(run=lasgd.Recorder("runs/a"))`. Every rank has a recorder,
+    but only the leader, the lowest live rank that shares the folder, writes the progress, the evaluations, the final
+    model, the timeline and run.json. A file that cannot be written causes a warning and does not stop training.
+
+    Args:
+        folder: The run folder. It must be new, empty, or contain an unfinished run of the same kind.
+        title: The heading in `lasgd watch`. Defaults to the names of the algorithm and the model.
+        settings: The settings to store in run.json, including "algorithm". Defaults to the arguments of `attach`.
+        group: The ranks to gather reports from. Defaults to the ranks that this rank averages with.
+        managed: If True, the caller validates and locks the folder, and writes the final results itself, for example
+            after an evaluation. It calls `wait_results`, writes if `wait_leadership` returns True, and calls `release`.
+    """
 
     def __init__(
         self,
-        out: Path | None,
-        claim: ExitStack,
-        model: nn.Module,
-        averaging: Averaging,
-        settings: Mapping[str, Any],
+        folder: str | os.PathLike[str],
+        *,
+        title: str | None = None,
+        settings: Mapping[str, Any] | None = None,
+        group: Group | None = None,
+        managed: bool = False,
     ):
-        """`out`: None on all ranks but 0. `claim` reserves it, and is given back at the end."""
-        self._out, self._claim, self._model, self._averaging = out, claim, model, averaging
-        self._settings = dict(settings)
-        self._made_s = time.monotonic()
-        self._rank_recorder = RankRecorder(averaging)
-        self._notes: list[str] = []
-        self._record: RunRecord | None = None  # what is in run.json
-        self._has_begun = False
-        self._writing = threading.Lock()  # the logbook's thread and the training thread both change the folder
-        if out is not None:
-            self._add_outputs(out, f"{settings['algorithm']}: {settings['model']}")
-        averaging.metrics_logger.warn = self._note
+        if not isinstance(folder, str | os.PathLike) or not str(folder):
+            raise ConfigurationError(f"run should be the path of a folder, got {folder!r}")
+        self.folder, self.settings = Path(folder), dict(settings or {})
+        self.warnings = WarningLog(lambda text: logging.getLogger("lasgd").warning(f"rank {self._group.rank}: {text}"))
+        """This rank's non-fatal problems, which are listed under `notes` in run.json."""
+        self.report_hook: Callable[[RankReport], None] = lambda report: None
+        """Called with this rank's report before it is saved or sent. It may modify the report in place."""
+        self.progress_hook: Callable[[Sequence[Mapping[str, Any]]], None] = lambda lines: None
+        """Called once a second on a background thread of the leader, with the lines of progress.jsonl."""
+        self._title, self._report_group, self._managed = title, group, managed
+        self._created_s, self._started_at = time.monotonic(), time.time()
+        self._compute_s = self._reported_s = 0.0
+        self._progress: ProgressWriter | None = None
+        self._record: RunRecord | None = None  # the run.json that this rank has written
+        self._is_complete = False
+        self._write_lock = threading.Lock()  # the logging thread and the training thread both write to the folder
 
-    def _add_outputs(self, out: Path, title: str) -> None:
-        self._averaging.metrics_logger.add_sink(ProgressOutput(out, title, self._averaging))
-        self._averaging.metrics_logger.add_sink(self)
+    def open(self, group: Group, run_id: str, settings: Mapping[str, Any]) -> None:
+        """Registers this rank in the run folder. `attach` calls it before the ranks synchronize their models.
 
-    # The logbook's thread
+        Raises ConfigurationError if the folder is used by another run or contains files that must not be overwritten.
+        """
+        self._group, self.settings = self._report_group or group, self.settings or dict(settings)
+        self._registration = RankRegistration(self.folder, group.rank, run_id, validate=not self._managed)
+
+    def bind(self, averaging: Averaging, model: nn.Module) -> None:
+        """Subscribes to the metrics, warnings and timeline events of `averaging`. `attach` calls it."""
+        self._averaging, self._model = averaging, model
+        self._timeline = Timeline(averaging.rank, MAX_TIMELINE_INTERVALS // self._group.world_size)
+        self._must_truncate = self.is_leader()  # a later leader continues the files of this run instead
+        averaging.on_record(self._add_interval)
+        averaging.metrics_logger.add_sink(self)
+        averaging.metrics_logger.warn = self.warnings.add
+
+    def is_leader(self) -> bool:
+        """Returns whether this rank is the lowest live rank that shares the run folder."""
+        return not any(map(self._registration.shares_folder_with, lower_ranks(self._averaging)))
+
+    def can_lead(self) -> bool:
+        """Returns whether this rank is the leader of the run folder or would take over from a lost leader."""
+        return self._group.policy.survives_lost_rank or self.is_leader()
 
     def add(self, entry: LogEntry) -> None:
-        """Writes evaluations to metrics.jsonl; one of the final model goes to run.json, too."""
-        if not entry.evaluations:
+        """Writes one log entry to metrics.jsonl and progress.jsonl if this rank is the leader. Raises LasgdError."""
+        if time.monotonic() - self._reported_s >= REPORT_INTERVAL_S:
+            self._save_report()
+        if self._record is None and not self.is_leader():
             return
-        assert self._out is not None
-        with self._writing:
-            self._begin(self._out)
-            for found in entry.evaluations:
-                append_metrics(
-                    self._out / "metrics.jsonl",
-                    wall_s=found.elapsed_s,
-                    samples=found.samples,
-                    top1=found.top1,
-                    loss=found.val_loss,
-                )
-            latest = entry.evaluations[-1]
-            if self._record is not None and latest.samples >= self._record.samples:
-                final = EvalResult(top1=latest.top1, top5=None, loss=latest.val_loss)
-                self._record = self._record.model_copy(update={"final": final})
-                write_run(self._out, self._record)
+        with self._write_lock:
+            for evaluation in entry.evaluations:
+                self._open_files()
+                scores = {"top1": evaluation.top1, "loss": evaluation.val_loss}
+                path = self.folder / "metrics.jsonl"
+                append_metrics(path, wall_s=evaluation.elapsed_s, samples=evaluation.samples, **scores)
+                if self._record is not None and evaluation.samples >= self._averaging.run_state.samples:
+                    self._record.final = EvalResult(top5=None, **scores)
+                    write_run(self.folder, self._record)
+            if self._averaging.counters.local_steps:  # before the first step, a checkpoint may still be loaded
+                title = self._title or f"{self.settings['algorithm']}: {type(self._model).__name__}"
+                header = {"title": title, "started_at": self._started_at, "logged": entry.logged}
+                progress, line = self._open_files(), progress_line(asdict(entry.stats)) | header
+                self.progress_hook([*progress.history, line])
+                progress.write(line)
 
-    def _begin(self, out: Path) -> None:
-        """Removes what an earlier, unfinished run has left; what this one continues stays."""
-        if self._has_begun:
-            return
-        self._has_begun = True
-        self._keep_metrics(out, self._averaging.run_state.resumed_samples)
+    def wait_results(self) -> tuple[RunRecord, list[Timeline]]:
+        """Gathers the reports of all ranks, and returns the contents of run.json and the ranks' timelines.
 
-    def _keep_metrics(self, out: Path, samples: int) -> None:
-        """Removes the evaluations of more than `samples`."""
-        metrics = out / "metrics.jsonl"
-        kept = [line for line in read_metrics(metrics) if line["samples"] <= samples] if samples else []
-        metrics.unlink(missing_ok=True)
-        for line in kept:
-            append_metrics(metrics, **line)
+        Call it on every rank, after `Averaging.wait_end` and before `close`. If a rank is lost meanwhile, the results
+        contain what has arrived until then, and a warning.
+        """
+        averaging, group, timeout_s = self._averaging, self._group, self._averaging.config.start_timeout_s
+        was_stopped = averaging.run_state.end is EndReason.STOP
+        layout = averaging.replica.layout if self._report_group is None else Layout(self._model)
+        self._timeline.start_s = averaging.first_step_s
+        reports, timelines, identical = [], [self._timeline], None
 
-    # The training thread
+        def gather() -> None:
+            nonlocal reports, identical
+            report = self._report().model_dump_json().encode()
+            payloads = group.wait_exchange("report", report, REPORT_TIMEOUT_S + averaging.stall_timeout_s)
+            reports = [RankReport.model_validate_json(payload) for payload in payloads]
+            digests = group.wait_exchange("final digest", layout.content_digest().encode(), timeout_s)
+            identical = None if was_stopped else len(set(digests)) == 1
+
+        with self._warn_on_error("could not gather the reports of all ranks: "):
+            group.wait_retrying(gather, REPORT_TIMEOUT_S)
+            with self._warn_on_error("timeline.json.gz contains only this rank: "):
+                payloads = group.wait_exchange("timeline", self._timeline.to_bytes(), timeout_s)
+                timelines = [Timeline.from_bytes(payload) for payload in payloads]
+        record = self._build_record("interrupted" if was_stopped else "finished", reports)
+        record.replicas_identical = identical
+        return record, timelines
+
+    def wait_leadership(self) -> bool:
+        """Returns whether this rank must write the final results of the run.
+
+        A rank that can take over from the leader blocks until run.json is written or all lower ranks have exited.
+        """
+        return self.can_lead() and self._registration.wait_turn(self._group.members)
+
+    def release(self) -> None:
+        """Releases this rank's locks on the run folder. Calling it twice is harmless."""
+        self._registration.close()
 
     def wait_recorded(self) -> None:
-        """After the agreed end, on all ranks: gathers what they have done; rank 0 writes the results."""
-        told = None
-        try:
-            told = self._rank_recorder.wait_told(self._report(), TELL_S)
-        except PeerError as error:
-            self._note(f"not all ranks could tell what they have done: {error}")
-        if self._out is not None:
-            self._write_results(self._out, told)
-
-    def _report(self) -> RankReport:
-        return RankReport(record=self._rank_recorder.record(), notes=self._notes)
-
-    def _write_results(self, out: Path, told: GatheredReports | None) -> None:
-        was_stopped = self._averaging.run_state.end is EndReason.STOP
-        if not was_stopped:
-            self._try(functools.partial(save_model, out, self._model.state_dict()))
-        self._write("interrupted" if was_stopped else "finished", None, told)
+        """Gathers and writes the final results, unless the recorder is managed. `Averaging.wait_end` calls it."""
+        if self._managed:
+            return
+        record, timelines = self.wait_results()
+        if self.wait_leadership():
+            self._write_results(record, timelines)
+        self._is_complete = True
+        self.release()
 
     def wait_closed(self, timeout_s: float) -> None:
-        """Writes the run.json of a run that has failed or was interrupted, and gives the folder back."""
-        reason = self._why_unfinished()
-        if self._out is not None and reason is not None:
-            self._write_unfinished(reason)
-        self._claim.close()
+        """Records why an incomplete run has ended, and releases the run folder. `Averaging.close` calls it."""
+        averaging, reason = self._averaging, self._averaging.close_reason
+        if self._managed or self._is_complete:
+            return
+        if averaging.run_state.end is EndReason.DEPARTED:
+            reason = DEPARTED_MESSAGE
+        elif not reason and averaging.counters.local_steps:
+            reason = "closed before the final average"
+        self._save_report(None if reason == DEPARTED_MESSAGE else reason)
+        self.release()
+        # If the other ranks continue without this one, only the last rank to leave the folder ends the record.
+        if reason and (self._registration.is_last() if self._group.policy.survives_lost_rank else self.is_leader()):
+            was_interrupted = reason.startswith(("KeyboardInterrupt", DEPARTED_MESSAGE))
+            record = self._build_record("interrupted" if was_interrupted else "failed", [])
+            record.error = reason
+            self._write_results(record, [self._timeline])
 
-    def _why_unfinished(self) -> str | None:
-        if self._record is not None:
-            return None
-        reason = self._averaging.close_reason
-        return (
-            "closed without the last exact average" if not reason and self._averaging.counters.local_steps else reason
+    def _open_files(self) -> ProgressWriter:
+        """Returns the progress writer. The first call discards what an earlier attempt logged after its checkpoint."""
+        if self._progress is None:
+            run_state = self._averaging.run_state
+            starts_run = self._must_truncate and not self._averaging.has_joined
+            samples = run_state.resumed_samples if starts_run else run_state.samples
+            self._progress = ProgressWriter(self.folder, samples)
+            if self._must_truncate:
+                truncate_metrics(self.folder / "metrics.jsonl", samples)
+        return self._progress
+
+    def _add_interval(self, kind: str, begin_s: float, end_s: float) -> None:
+        self._timeline.add(kind, begin_s, end_s)
+        if kind in ("compute", "update"):
+            self._compute_s += end_s - begin_s
+
+    def _report(self) -> RankReport:
+        averaging = self._averaging
+        rounds = averaging.counters.exchanges if averaging.uses_p2p else averaging.run_state.round
+        report = RankReport(
+            record=rank_record(averaging.rank, averaging.counters, rounds, self._compute_s, averaging.bytes_sent),
+            skipped_images=list(self.warnings.skipped_images),
+            notes=list(self.warnings.messages),
+        )
+        self.report_hook(report)
+        return report
+
+    def _save_report(self, error: str | None = None) -> None:
+        self._reported_s, report = time.monotonic(), self._report()
+        report.notes += [error] if error else []
+        self._registration.save_report(report.model_dump_json())
+
+    def _complete_reports(self, gathered: Sequence[RankReport]) -> list[RankReport]:
+        """Adds reports for the ranks that sent none, from their files in the run folder or from the latest round."""
+        averaging, run_state = self._averaging, self._averaging.run_state
+        reports = {report.record.rank: report for report in [*gathered, self._report()]}
+        for rank in run_state.samples_by_rank.keys() - reports.keys():
+            with contextlib.suppress(OSError, ValueError):
+                reports[rank] = RankReport.model_validate_json(self._registration.read_report(rank))
+        for row in averaging.stats().ranks:
+            if row.rank not in reports or reports[row.rank].record.local_steps < row.local_steps:
+                record = RankRecord(
+                    rank=row.rank,
+                    local_steps=row.local_steps,
+                    samples=row.samples,
+                    rounds=run_state.round,
+                    compute_s=max(0.0, run_state.elapsed_s - row.waited_s),
+                    waited_s=row.waited_s,
+                    staleness_steps=StalenessSteps(mean=row.staleness_steps, max=None),
+                    bytes_sent=averaging.bytes_sent,  # all ranks send the same amount in an all-reduce
+                )
+                reports.setdefault(row.rank, RankReport(record=record)).record = record
+        return [reports[rank] for rank in sorted(reports)]
+
+    def _build_record(self, status: Status, gathered: Sequence[RankReport]) -> RunRecord:
+        averaging, run_state, now_s = self._averaging, self._averaging.run_state, time.monotonic()
+        first_step_s, end_s = averaging.first_step_s or now_s, averaging.end_agreed_s or now_s
+        return build_record(
+            self._complete_reports(gathered),
+            run_state,
+            status=status,
+            condition="fast",
+            settings=self.settings,
+            start_s=first_step_s - self._created_s,
+            wall_s=run_state.elapsed_s if averaging.has_joined else end_s - first_step_s,
+            finish_s=now_s - end_s,
+            fragments=len(averaging.replica.fragments),
+            resumed_from_samples=None if averaging.has_joined else run_state.resumed_samples or None,
         )
 
-    def _write_unfinished(self, reason: str) -> None:
-        self._write("interrupted" if reason.startswith("KeyboardInterrupt") else "failed", reason, None)
+    def _write_results(self, record: RunRecord, timelines: Sequence[Timeline]) -> None:
+        with self._write_lock:
+            num_warnings = len(self.warnings.messages)
+            if record.status == "finished":
+                with self._warn_on_error():
+                    save_model(self.folder, self._model.state_dict())
+            with self._warn_on_error():
+                self._open_files()
+                write_chrome_trace(self.folder / "timeline.json.gz", timelines)
+            record.notes += self.warnings.messages[num_warnings:]
+            self._record = record
+            with self._warn_on_error():
+                write_run(self.folder, record)
 
-    def _write(self, status: Status, error: str | None, told: GatheredReports | None) -> None:
-        assert self._out is not None
-        averaging, stats, rank = self._averaging, self._averaging.stats(), self._averaging.rank
-        now_s = time.monotonic()
-        timelines = [self._rank_recorder.timeline] if told is None else told.timelines
-        reports = [RankReport(record=self._known_of(row)) for row in stats.ranks] if told is None else told.reports
-        reports = self._with_lost(reports)
-        with self._writing:
-            self._begin(self._out)
-            self._try(functools.partial(write_chrome_trace, self._out / "timeline.json.gz", timelines))
-            self._record = RunRecord(
-                status=status,
-                algorithm=self._settings["algorithm"],
-                condition="fast",
-                settings=self._settings,
-                environment=environment(),
-                world_size=len(reports),
-                samples=stats.samples,
-                wall_s=stats.elapsed_s,
-                start_s=(averaging.first_step_s or now_s) - self._made_s,
-                finish_s=now_s - (averaging.end_agreed_s or now_s),
-                replicas_identical=None if told is None else told.identical,
-                fragments=stats.fragments,
-                wire=stats.wire,
-                ranks=[report.record for report in reports],
-                error=error,
-                health=health_events(averaging.run_state),
-                counted=averaging.run_state.samples_by_rank,
-                members=member_events(averaging.run_state),
-                notes=self._notes + [note for report in reports if report.record.rank != rank for note in report.notes],
-            )
-            self._try(functools.partial(write_run, self._out, self._record))
-
-    def _with_lost(self, reports: list[RankReport]) -> list[RankReport]:
-        """The reports, and those of ranks that were lost, where a run goes on without them."""
-        return reports
-
-    def _known_of(self, row: RankStats) -> RankRecord:
-        """What rank 0 knows of a rank that could not tell it."""
-        if row.rank == self._averaging.rank:
-            return self._rank_recorder.record()
-        return RankRecord(
-            rank=row.rank,
-            local_steps=row.local_steps,
-            samples=row.samples,
-            rounds=self._averaging.run_state.round,
-            compute_s=max(0.0, self._averaging.run_state.elapsed_s - row.waited_s),
-            waited_s=row.waited_s,
-            staleness_steps=StalenessSteps(mean=row.staleness_steps, max=None),
-            bytes_sent=self._averaging.bytes_sent,  # as many, in all-reduces
-        )
-
-    def _try(self, act: Callable[[], None]) -> None:
+    @contextlib.contextmanager
+    def _warn_on_error(self, prefix: str = "") -> Iterator[None]:
         try:
-            act()
+            yield
         except LasgdError as error:
-            self._note(str(error))
-
-    def _note(self, trouble: str) -> None:
-        self._notes.append(f"rank {self._averaging.rank}: {trouble}")
-        logging.getLogger("lasgd").warning(self._notes[-1])
+            self.warnings.add(f"{prefix}{error}")

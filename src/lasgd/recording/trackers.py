@@ -1,136 +1,151 @@
-"""Experiment trackers, which draw a run's numbers in a browser: TensorBoard, Weights & Biases, or one of your own.
-
-Rank 0 opens them before the training and is the only rank that logs to them.
-"""
+"""Logs a run to experiment trackers: TensorBoard, Weights & Biases, or a user-defined one."""
 
 from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
 from lasgd.errors import ConfigurationError, LasgdError, unknown
 from lasgd.extras import require
+from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.monitoring.metrics_logger import LogEntry
 
 
 @runtime_checkable
 class Tracker(Protocol):
-    """What a tracker of your own has to have. Both methods are called by a thread that nobody waits for."""
+    """The interface of an experiment tracker. Its methods run on a background thread and never block training."""
 
-    def log(self, numbers: Mapping[str, float], samples: int) -> None:
-        """Takes numbers by their names, about once a second; `samples` have been processed by all ranks together."""
-        ...
+    def log(self, metrics: Mapping[str, float], samples: int, /) -> None:
+        """Logs named metrics, about once a second. `samples` is the number processed by all ranks together."""
 
     def close(self) -> None:
-        """Nothing more will be logged."""
-        ...
+        """Flushes and closes the tracker when this rank stops logging."""
 
 
-class TensorBoard:
-    """Writes event files, which `tensorboard --logdir FOLDER` shows."""
+class TensorBoardTracker:
+    """Writes TensorBoard event files to `folder`/tensorboard."""
 
     def __init__(self, folder: Path, settings: Mapping[str, Any]):
-        """The files go to `folder`/tensorboard."""
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
         self._writer = EventFileWriter(str(folder / "tensorboard"))
 
-    def log(self, numbers: Mapping[str, float], samples: int) -> None:
-        """Adds a point to each number's curve; in a single event, which takes a twentieth of the time of many."""
-        from tensorboard.compat.proto import event_pb2
+    def log(self, metrics: Mapping[str, float], samples: int) -> None:
+        """Writes all metrics as one TensorBoard event, which is about 20 times faster than one event per metric."""
+        from tensorboard.compat.proto.event_pb2 import Event  # pyright: ignore[reportAttributeAccessIssue]
 
-        made: Any = event_pb2  # whose names are made when it is imported
-        values = [{"tag": name, "simple_value": value} for name, value in numbers.items()]
-        self._writer.add_event(made.Event(wall_time=time.time(), step=samples, summary={"value": values}))
+        values = [{"tag": name, "simple_value": value} for name, value in metrics.items()]
+        self._writer.add_event(Event(wall_time=time.time(), step=samples, summary={"value": values}))
         self._writer.flush()
 
     def close(self) -> None:
-        """Writes the rest."""
+        """Flushes and closes the event file."""
         self._writer.close()
 
 
-class WeightsAndBiases:
-    """Logs to Weights & Biases, or with WANDB_MODE=offline to files that `wandb sync` uploads later.
+class WandbTracker:
+    """Logs to Weights & Biases, or to files in `folder`/wandb if WANDB_MODE=offline.
 
-    If the script has called `wandb.init`, its run gets the numbers and stays open at the end.
+    If the script has already called `wandb.init`, the metrics go to that run, which stays open at the end.
     """
 
     def __init__(self, folder: Path, settings: Mapping[str, Any]):
-        """Offline files go to `folder`/wandb. WANDB_PROJECT and the like name the project."""
         import wandb
 
-        self._is_own = wandb.run is None
-        if self._is_own:
+        self._run: Any = wandb.run
+        self._owns_run = self._run is None
+        if self._owns_run:
             project = os.environ.get("WANDB_PROJECT", "lasgd")
-            folder.mkdir(parents=True, exist_ok=True)  # else wandb takes another one, with a warning
-            self._run: Any = wandb.init(dir=folder, project=project, name=folder.name, config=dict(settings))
-        else:
-            self._run = wandb.run
+            folder.mkdir(parents=True, exist_ok=True)  # otherwise wandb warns and uses another folder
+            self._run = wandb.init(dir=folder, project=project, name=folder.name, config=dict(settings))
         self._run.define_metric("*", step_metric="samples")
 
-    def log(self, numbers: Mapping[str, float], samples: int) -> None:
-        """Logs the numbers over `samples`."""
-        self._run.log({**numbers, "samples": samples})
+    def log(self, metrics: Mapping[str, float], samples: int) -> None:
+        """Logs the metrics with the number of samples as the x-axis."""
+        self._run.log({**metrics, "samples": samples})
 
     def close(self) -> None:
-        """Waits for what is still on its way."""
-        if self._is_own:
+        """Finishes the W&B run if this tracker has created it, and waits for pending uploads."""
+        if self._owns_run:
             self._run.finish()
 
 
-KNOWN = {"tensorboard": TensorBoard, "wandb": WeightsAndBiases}
-"""By the name of the extra that installs the library."""
+BUILTIN_TRACKERS = {"tensorboard": TensorBoardTracker, "wandb": WandbTracker}
+"""The built-in trackers by name. Each name is also the pip extra that installs the library."""
 
 
 def check_trackers(trackers: Sequence[str | Tracker]) -> None:
-    """Raises ConfigurationError for a tracker that is not known, not installed, or has no `log` and `close`."""
+    """Raises ConfigurationError if a tracker is unknown, is not installed, or lacks `log` or `close`."""
     if isinstance(trackers, str) or not isinstance(trackers, Sequence):
         raise ConfigurationError(f"trackers should be a list, such as ['tensorboard'], got {trackers!r}")
     for tracker in trackers:
         if isinstance(tracker, str):
-            if tracker not in KNOWN:
-                raise unknown("tracker", tracker, KNOWN)
+            if tracker not in BUILTIN_TRACKERS:
+                raise unknown("tracker", tracker, BUILTIN_TRACKERS)
             require(tracker, f"the tracker {tracker!r}")
         elif not isinstance(tracker, Tracker):
             raise ConfigurationError(
-                f"a tracker is one of {', '.join(KNOWN)}, or an object with log(numbers, samples) and close(); "
-                f"got {tracker!r}"
+                f"a tracker is one of {', '.join(BUILTIN_TRACKERS)}, or an object with log(metrics, samples) and "
+                f"close(); got {tracker!r}"
             )
 
 
-class Tracked:
-    """Hands the logbook's entries to one tracker."""
+def lower_ranks(averaging: Averaging) -> Sequence[int]:
+    """Returns the live ranks below this one, which take precedence over it as the leader.
 
-    def __init__(self, tracker: Tracker):
-        self._tracker = tracker
-        self._is_open = True
+    A rank that is still joining, or is part of a node, does not know all members and assumes that all are alive.
+    """
+    if averaging.node is not None or (averaging.group.is_joining and not averaging.counters.local_steps):
+        return range(averaging.rank)
+    return [rank for rank in averaging.run_state.members if rank < averaging.rank]
 
-    @classmethod
-    def opened(cls, tracker: str | Tracker, folder: Path, settings: Mapping[str, Any]) -> Tracked:
-        """Opens a tracker that is known by its name. Raises ConfigurationError if that does not work."""
-        if not isinstance(tracker, str):
-            return cls(tracker)
-        try:
-            return cls(KNOWN[tracker](folder, settings))
-        except Exception as error:  # each library has errors of its own
-            raise ConfigurationError(f"the tracker {tracker!r} cannot be opened: {error}") from error
+
+class TrackerSink:
+    """Forwards log entries to an experiment tracker while this rank is the lowest live rank of the run.
+
+    That rank opens the tracker immediately, so that a broken tracker raises ConfigurationError before training.
+    """
+
+    def __init__(self, spec: str | Tracker, averaging: Averaging, folder: Path | None, settings: Mapping[str, Any]):
+        self._spec, self._averaging, self._settings = spec, averaging, settings
+        self._folder = folder or Path("runs", f"{settings['model']}-{time.strftime('%Y%m%d-%H%M%S')}")
+        self._is_closed = False
+        self._tracker = None if lower_ranks(averaging) else self._open()
 
     def add(self, entry: LogEntry) -> None:
-        """Logs the run's figures and what the training loop has logged."""
-        if self._is_open:
-            self._try(lambda: self._tracker.log({**entry.stats.flat(), **entry.logged}, entry.stats.samples))
+        """Logs the run's statistics and the user's metrics, opening or closing the tracker if the leader changed."""
+        if lower_ranks(self._averaging):
+            self._close_tracker()
+        elif not self._is_closed:
+            if self._tracker is None:
+                self._tracker = self._open()
+            _call_tracker(self._tracker, "log", {**entry.stats.flat(), **entry.logged}, entry.stats.samples)
 
     def close(self) -> None:
-        """Closes the tracker."""
-        self._is_open = False
-        self._try(self._tracker.close)
+        """Closes the tracker. Later log entries are ignored."""
+        self._is_closed = True
+        self._close_tracker()
 
-    def _try(self, act: Callable[[], None]) -> None:
+    def _open(self) -> Tracker:
+        if not isinstance(self._spec, str):
+            return self._spec
         try:
-            act()
-        except Exception as error:  # each library has errors of its own
-            what = f"{type(error).__name__}: {error}"
-            raise LasgdError(f"the tracker {type(self._tracker).__name__} has failed ({what})") from error
+            return BUILTIN_TRACKERS[self._spec](self._folder, self._settings)
+        except Exception as error:  # each library has its own exception types
+            raise ConfigurationError(f"the tracker {self._spec!r} cannot be opened: {error}") from error
+
+    def _close_tracker(self) -> None:
+        tracker, self._tracker = self._tracker, None
+        if tracker is not None:
+            _call_tracker(tracker, "close")
+
+
+def _call_tracker(tracker: Tracker, method: str, *args: Any) -> None:
+    try:
+        getattr(tracker, method)(*args)
+    except Exception as error:
+        cause = f"{type(error).__name__}: {error}"
+        raise LasgdError(f"the tracker {type(tracker).__name__} has failed ({cause})") from error

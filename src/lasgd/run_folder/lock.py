@@ -1,4 +1,4 @@
-"""Reserves a folder for one run, so that two runs do not write over each other's checkpoints and results."""
+"""File locks that keep two runs from using the same run folder, and that reveal which ranks share one."""
 
 from __future__ import annotations
 
@@ -9,181 +9,170 @@ import os
 import shutil
 import tempfile
 import time
-from collections.abc import Iterator
+import zlib
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from shlex import quote
 
 from lasgd.errors import ConfigurationError
-from lasgd.run_folder.progress import PROGRESS_FILE as PROGRESS
-from lasgd.run_folder.records import has_checkpoint, is_finished, is_safe_to_overwrite
+from lasgd.run_folder.progress import PROGRESS_FILE
+from lasgd.run_folder.records import file_version, has_checkpoint, is_finished, is_safe_to_overwrite
 
-RUN = "run"
-"""The file in ranks/ that names the run whose ranks share the folder."""
-PREPARED_S = 5.0
-"""Longest wait for another rank that prepares the folder."""
+POLL_INTERVAL_S = 0.05
 
 
 @contextlib.contextmanager
-def lock_folder(folder: Path) -> Iterator[int]:
-    """Within the block, other processes that call this function with the existing `folder` get a ConfigurationError.
+def lock_folder(path: Path, mode: int = fcntl.LOCK_EX) -> Iterator[int]:
+    """Locks an existing folder or file with `flock`, exclusively by default, and yields the file descriptor.
 
-    The folder itself is locked, so no lock file is left behind. Yields the descriptor that holds the lock. The lock
-    lasts until this process and all children that inherited the descriptor have ended. Network file systems do not
-    tell other hosts of it, so the block keeps out processes of this host only.
+    Raises ConfigurationError if another process holds a conflicting lock. Does nothing on a file system without locks.
+    On network file systems, the lock on a folder is visible only to processes of the same host.
     """
-    descriptor = os.open(folder, os.O_RDONLY)  # ranks do not inherit it, so none can hold the lock after the run
+    descriptor = os.open(path, os.O_RDONLY if path.is_dir() else os.O_RDWR)  # NFS locks need write access
     try:
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
         except (BlockingIOError, PermissionError) as error:
-            raise ConfigurationError(
-                f"another lasgd process is at work in {folder}. Wait for it to end, or name another folder."
-            ) from error
+            raise _in_use_error(path) from error
         except OSError:
-            pass  # this file system has no locks
+            pass
         yield descriptor
     finally:
         os.close(descriptor)
 
 
-def is_deserted(folder: Path) -> bool:
-    """Whether no process of this host is at work in the folder. False also if the file system has no locks."""
-    descriptor = os.open(folder, os.O_RDONLY)
+def is_locked(path: Path) -> bool | None:
+    """Returns whether a process holds a lock on a folder or file, or None if that cannot be determined."""
+    # Files are only locked exclusively, so a shared lock detects that without disturbing concurrent checks.
+    mode = fcntl.LOCK_EX if path.is_dir() else fcntl.LOCK_SH
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        with lock_folder(path, mode) as descriptor:
+            fcntl.flock(descriptor, fcntl.LOCK_UN)  # fails on a file system without locks
+    except ConfigurationError:
         return True
     except OSError:
-        return False
-    finally:
-        os.close(descriptor)
+        return None
+    return False
+
+
+def _in_use_error(path: Path) -> ConfigurationError:
+    return ConfigurationError(f"another lasgd process is using {path}. Wait for it to end, or choose another folder.")
 
 
 @contextlib.contextmanager
-def prepare_run_folder(out: Path, resume: Path | None, on_several_hosts: bool = False) -> Iterator[None]:
-    """Creates the run folder `out`; within the block, no other run can use it.
+def prepare_run_folder(out: Path, resume: Path | None, multi_host: bool = False) -> Iterator[None]:
+    """Creates the run folder of a command such as `lasgd train`, and locks it for the duration of the block.
 
-    `resume` is the folder of the run to continue, if any. Raises ConfigurationError if this run would write over the
-    contents of `out`, if another run uses it, or if there is nothing to continue.
+    `resume` is the folder of the run to continue, if any. Raises ConfigurationError if the run would overwrite the
+    contents of `out`, if another run is using it, or if there is no checkpoint to resume from.
     """
     if resume is not None and is_finished(resume):
         raise ConfigurationError(
             f"--resume: the run in {resume} is finished, there is nothing to continue. Its model is "
             f"{resume / 'model.safetensors'}. To train longer, start a new run with a larger --samples or --epochs."
         )
-    if resume is not None and not has_checkpoint(resume, on_several_hosts):
+    if resume is not None and not has_checkpoint(resume, multi_host):
         raise ConfigurationError(
             f"--resume: {resume} holds no checkpoint of all its ranks to continue from. Start a new run."
         )
-    continues = resume is not None and out.exists() and out.samefile(resume)
+    resumes_in_place = resume is not None and out.exists() and out.samefile(resume)
     with contextlib.ExitStack() as stack:
         try:
             out.mkdir(parents=True, exist_ok=True)
             stack.enter_context(lock_folder(out))
-            if not continues and not is_safe_to_overwrite(out):
-                can_go_on = has_checkpoint(out) and not is_finished(out)
-                or_go_on = f", or continue its run with lasgd train --resume {quote(str(out))}" if can_go_on else ""
-                raise ConfigurationError(f"--out: {out} is not empty. Name another folder or remove it{or_go_on}.")
+            if not resumes_in_place and not is_safe_to_overwrite(out):
+                can_resume = has_checkpoint(out) and not is_finished(out)
+                hint = f", or continue its run with lasgd train --resume {quote(str(out))}" if can_resume else ""
+                raise ConfigurationError(f"--out: {out} is not empty. Name another folder or remove it{hint}.")
             (out / "logs").mkdir(exist_ok=True)
-            with tempfile.TemporaryFile(dir=out):
-                pass
+            tempfile.TemporaryFile(dir=out).close()  # checks that the folder is writable
         except OSError as error:
             raise ConfigurationError(f"--out: {out} cannot be used as a folder: {error.strerror or error}.") from error
+        shutil.rmtree(out / "ranks", ignore_errors=True)
         yield
 
 
-@contextlib.contextmanager
-def claimed_for_loop(out: Path) -> Iterator[None]:
-    """Creates the run folder `out` of a training loop of one's own; within the block, no other run can use it.
+class RankRegistration:
+    """Registers one rank in a run folder, through a lock file that it holds while it is alive and a report file.
 
-    An unfinished run of such a loop may be there: its script starts again, or resumes. Raises ConfigurationError if
-    anything else is there, or if another run uses the folder.
-    """
-    with contextlib.ExitStack() as stack:
-        try:
-            out.mkdir(parents=True, exist_ok=True)
-            stack.enter_context(lock_folder(out))
-            _begin_loop(out)
-        except OSError as error:
-            raise ConfigurationError(f"run: {out} cannot be used as a folder: {error.strerror or error}.") from error
-        yield
-
-
-def _begin_loop(out: Path) -> None:
-    if is_finished(out):
-        raise ConfigurationError(f"run: {out} holds a finished run. Name another folder or remove it.")
-    is_own = (out / PROGRESS).exists() and not (out / "settings.json").exists()
-    if not is_own and any(out.iterdir()):
-        raise ConfigurationError(
-            f"run: {out} is not empty, and what it holds is not from a loop like this one. Name another folder."
-        )
-    (out / "run.json").unlink(missing_ok=True)  # it says how the run before has ended
-    (out / PROGRESS).touch()
-
-
-class SharedClaim:
-    """`claimed_for_loop` for one of the ranks that share the folder, where ranks come and go.
-
-    Each holds a shared lock. The one that finds nobody else there prepares the folder.
+    The files are ranks/RUN/RANK.lock and RANK.json, where RUN is a hash of `run_id`. Raises ConfigurationError if
+    another run is using the folder. With `validate`, also raises it unless the folder is empty or contains an
+    unfinished run of `lasgd.attach(run=...)`.
     """
 
-    def __init__(self, out: Path, run: str):
-        """`run`: a name that all ranks of the run know, and no other run at work. Raises ConfigurationError."""
-        self._ranks = out / "ranks"
-        try:
-            out.mkdir(parents=True, exist_ok=True)
-            self._descriptor = os.open(out, os.O_RDONLY)
+    def __init__(self, folder: Path, rank: int, run_id: str, validate: bool = True):
+        self._rank, self._run_file = rank, folder / "run.json"
+        self._registry = folder / "ranks" / f"{zlib.crc32(run_id.encode()):08x}"
+        with contextlib.ExitStack() as locks:
+
+            def acquire(path: Path, mode: int) -> None:
+                # Closing the descriptor would not release a lock that forked data loader workers have inherited.
+                locks.callback(fcntl.flock, locks.enter_context(lock_folder(path, mode)), fcntl.LOCK_UN)
+
             try:
-                self._wait_shared(out, run)
-            except BaseException:
-                self.close()
-                raise
-        except OSError as error:
-            raise ConfigurationError(f"run: {out} cannot be used as a folder: {error.strerror or error}.") from error
+                folder.mkdir(parents=True, exist_ok=True)
+                if validate:
+                    acquire(folder, fcntl.LOCK_SH)
+                    _check_reusable(folder)
+                    (folder / PROGRESS_FILE).touch()  # before ranks/, so that the check passes on the other ranks
+                self._registry.mkdir(parents=True, exist_ok=True)
+                self._lock_file(rank).touch()
+                acquire(self._lock_file(rank), fcntl.LOCK_EX)
+                if any(is_locked(path) for path in folder.glob("ranks/*/*.lock") if path.parent != self._registry):
+                    raise _in_use_error(folder)
+                if validate:
+                    self._run_file.unlink(missing_ok=True)  # it describes how the previous attempt ended
+            except OSError as error:
+                raise ConfigurationError(f"run: {folder} cannot be used as a folder: {error.strerror}.") from error
+            self._locks = locks.pop_all()
+        self._initial_version = file_version(self._run_file)
 
-    def _wait_shared(self, out: Path, run: str) -> None:
-        deadline_s = time.monotonic() + PREPARED_S
-        while True:
-            is_alone = self._lock(fcntl.LOCK_EX)
-            if is_alone or (is_alone is None and self._run != run):
-                _begin_loop(out)
-                shutil.rmtree(self._ranks, ignore_errors=True)
-                self._ranks.mkdir()
-                (self._ranks / RUN).write_text(run)
-            is_shared = self._lock(fcntl.LOCK_SH) is not False  # else another rank is preparing the folder
-            if is_shared and self._run == run:
-                return
-            if is_shared or time.monotonic() > deadline_s:
-                raise ConfigurationError(f"run: another run is at work in {out}. Name another folder.")
-            time.sleep(0.01)
-
-    @property
-    def _run(self) -> str | None:
-        with contextlib.suppress(OSError):
-            return (self._ranks / RUN).read_text()
-
-    def _lock(self, kind: int) -> bool | None:
-        """Whether this rank has the lock now; None if this file system has none."""
-        try:
-            fcntl.flock(self._descriptor, kind | fcntl.LOCK_NB)
-        except (BlockingIOError, PermissionError):
-            return False
-        except OSError:
-            return None
-        return True
+    def shares_folder_with(self, rank: int) -> bool:
+        """Returns whether `rank` has registered in the same run folder, rather than on another host's disk."""
+        return self._lock_file(rank).exists()
 
     def is_last(self) -> bool:
-        """Whether no other rank is at work in the folder. `close` has to follow, because this may give the lock up."""
-        return self._lock(fcntl.LOCK_EX) is True
+        """Returns whether all ranks have released the run folder. Call it after `close`."""
+        return all(is_locked(path) is False for path in self._registry.glob("*.lock"))
+
+    def wait_turn(self, members: Sequence[int]) -> bool:
+        """Blocks until another rank writes run.json (returns False) or all lower `members` exit without (True)."""
+        while True:
+            is_lowest = not any(is_locked(self._lock_file(rank)) for rank in members if rank < self._rank)
+            is_written = file_version(self._run_file) != self._initial_version
+            if is_lowest or is_written:
+                return not is_written
+            time.sleep(POLL_INTERVAL_S)
+
+    def save_report(self, report: str) -> None:
+        """Replaces this rank's report file. Ignores I/O errors, because the file is only read after a crash."""
+        temporary = self._registry / f"{self._rank}.new"
+        with contextlib.suppress(OSError):
+            temporary.write_text(report, encoding="utf-8")
+            temporary.replace(temporary.with_suffix(".json"))
+
+    def read_report(self, rank: int) -> bytes:
+        """Returns the latest report that `rank` has saved in the run folder. Raises OSError if there is none."""
+        return (self._registry / f"{rank}.json").read_bytes()
 
     def close(self) -> None:
-        """Gives the folder back; may be called twice."""
-        if self._descriptor >= 0:
-            os.close(self._descriptor)
-            self._descriptor = -1
+        """Releases the locks and keeps the files. Calling it twice is harmless."""
+        with contextlib.suppress(OSError):  # the file system has no locks
+            self._locks.close()
+
+    def _lock_file(self, rank: int) -> Path:
+        return self._registry / f"{rank}.lock"
+
+
+def _check_reusable(folder: Path) -> None:
+    if is_finished(folder):
+        raise ConfigurationError(f"run: {folder} holds a finished run. Choose another folder or remove it.")
+    if any(folder.iterdir()) and (not (folder / PROGRESS_FILE).exists() or (folder / "settings.json").exists()):
+        raise ConfigurationError(f"run: {folder} is not empty and was not written by attach. Choose another folder.")
 
 
 def new_run_path(name: str) -> Path:
-    """An unused path runs/NAME-TIME, with a number behind it if needed. Does not create the folder."""
-    first = Path("runs") / f"{name}-{time.strftime('%Y%m%d-%H%M%S')}"
-    others = (first.with_name(f"{first.name}-{number}") for number in itertools.count(2))
-    return next(folder for folder in itertools.chain([first], others) if not folder.exists())
+    """Returns an unused path runs/NAME-TIME, with a numeric suffix if needed. Does not create the folder."""
+    base = Path("runs") / f"{name}-{time.strftime('%Y%m%d-%H%M%S')}"
+    numbered = (base.with_name(f"{base.name}-{number}") for number in itertools.count(2))
+    return next(folder for folder in itertools.chain([base], numbered) if not folder.exists())

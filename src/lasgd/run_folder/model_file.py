@@ -11,10 +11,8 @@ from torch import Tensor
 
 from lasgd.run_folder.files import atomic_write
 
-FILE, MOVING_AVERAGE = "model.safetensors", "moving-average.safetensors"
 
-
-def save_model(out: Path, state: Mapping[str, Any], name: str = FILE) -> None:
+def save_model(out: Path, state: Mapping[str, Any], name: str = "model.safetensors") -> None:
     """Writes the tensors of a model's state dict into the run folder `out`. Raises LasgdError."""
     with atomic_write(out / name) as temporary:
         # safetensors' save_file ignores the umask and makes the file readable only by its owner.

@@ -32,6 +32,9 @@ from lasgd.run_folder.files import atomic_write, complete_checkpoints
 Status = Literal["finished", "failed", "interrupted"]
 LinkEmulation = Literal["none", "namespaces", "user space", "virtual"]
 
+DEPARTED_MESSAGE = "the ranks of this machine have left the run before its end"
+"""The `error` in run.json when all ranks that share the folder have left while other hosts continue."""
+
 
 def _finite_or_none(value: Any) -> Any:
     return None if isinstance(value, float) and not math.isfinite(value) else value
@@ -309,6 +312,21 @@ def read_metrics(path: Path) -> list[dict[str, Any]]:
         except json.JSONDecodeError as error:
             raise ConfigurationError(f"{path}, line {number}: not JSON: {error.msg}.") from error
     return lines
+
+
+def truncate_metrics(path: Path, samples: int) -> None:
+    """Removes the evaluations after `samples` from metrics.jsonl, or the whole file if `samples` is 0."""
+    lines = [line for line in read_metrics(path) if line["samples"] <= samples] if samples else []
+    path.unlink(missing_ok=True)
+    for line in lines:
+        append_metrics(path, **line)
+
+
+def file_version(path: Path) -> tuple[int, int] | None:
+    """Returns a value that changes whenever the file is replaced, or None if the file does not exist."""
+    with contextlib.suppress(OSError):
+        stat = path.stat()
+        return stat.st_ino, stat.st_mtime_ns
 
 
 def environment() -> dict[str, Any]:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from lasgd.errors import ConfigurationError
-from lasgd.run_folder.lock import is_deserted
+from lasgd.run_folder.lock import is_locked
 from lasgd.run_folder.progress import PROGRESS_FILE, host_id, read_progress
 from lasgd.run_folder.records import Status, read_json
 
@@ -49,7 +49,7 @@ def read_status(folder: Path) -> RunStatus:
     if run is not None:
         return RunStatus(run["status"], lines, run, silent_s)
     is_local = latest.get("host", host_id()) == host_id()  # otherwise the folder is on a network disk
-    has_vanished = silent_s > HEARTBEAT_TIMEOUT_S and is_local and is_deserted(folder)
+    has_vanished = silent_s > HEARTBEAT_TIMEOUT_S and is_local and is_locked(folder) is False
     return RunStatus("vanished" if has_vanished else "running", lines, None, silent_s)
 
 

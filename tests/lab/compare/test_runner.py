@@ -253,7 +253,7 @@ def test_a_folder_of_other_files_is_left_alone(runs, tmp_path):
 
 
 def test_two_comparisons_do_not_work_in_one_folder(runs, tmp_path):
-    with lock_folder(tmp_path), pytest.raises(ConfigurationError, match="is at work in"):
+    with lock_folder(tmp_path), pytest.raises(ConfigurationError, match="is using"):
         run_comparison(runs, tmp_path)
     assert runs.started == []
     run_comparison(runs, tmp_path)

@@ -12,7 +12,7 @@ from torch import Tensor
 from lasgd.algorithms import registry
 from lasgd.core.mean_collector import MeanCollector, MeanSnapshot
 from lasgd.lab.simulator.replica_means import consensus_distance, mean_replica
-from lasgd.recipe.evaluation import EvalSnapshot, EvalSnapshotStore
+from lasgd.recipe.eval_snapshots import EvalSnapshot, EvalSnapshotStore
 from quadratics import Run
 
 TARGETS = [[-2.0, 1.0], [0.5, 3.0], [4.5, -1.0], [1.0, 1.0]]

@@ -39,13 +39,11 @@ from lasgd.recipe.data.batches import Batch, MultiRankBatchLoader
 from lasgd.recipe.data.dataset import ImageData
 from lasgd.recipe.display.live import ProgressDisplay, print_summary
 from lasgd.recipe.display.progress_view import ProgressState
-from lasgd.recipe.evaluation import EvalSnapshot, EvalSnapshotStore
-from lasgd.recipe.loop import Notes
-from lasgd.recipe.results import Results
-from lasgd.recipe.resume import StartingPoint
+from lasgd.recipe.eval_snapshots import EvalSnapshot, EvalSnapshotStore
+from lasgd.recipe.evaluation import ResultWriter, recorded_settings
 from lasgd.recipe.settings import SimulationSettings
 from lasgd.recipe.setup import make_optimizer, pick_device, rank_seed
-from lasgd.recording.rank_recorder import RankReport, rank_record
+from lasgd.recording.reports import RankReport, WarningLog, build_record, rank_record
 from lasgd.run_folder.records import write_json_atomically, write_unfinished
 from lasgd.run_folder.timeline import Timeline
 from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
@@ -65,7 +63,7 @@ class RecipeWork:
         settings: SimulationSettings,
         model: nn.Module,
         batches: MultiRankBatchLoader,
-        notes: Notes,
+        notes: WarningLog,
         pool: Executor | None,
     ):
         """`pool` computes gradients ahead of their virtual time. Without it, the calling thread does so on time."""
@@ -104,7 +102,7 @@ class RecipeWork:
 
     def _next_batch(self) -> Batch:
         batch = self._batches.take(self._rank)
-        self._notes.skipped(batch.skipped)
+        self._notes.add_skipped(batch.skipped)
         return batch
 
     def _compute(self, batch: Batch) -> Tensor:
@@ -133,7 +131,7 @@ class SimulatedRun:
         self.begin_s = time.monotonic()
         self.settings, self.out, self.display = settings, out, display
         self.device = pick_device(settings.device)
-        self.notes = Notes()
+        self.notes = WarningLog()
         if settings.model_bytes is None:
             display.status("opening data and model")
         self.subject = load_workload(settings)
@@ -246,40 +244,26 @@ class SimulatedRun:
             identical = len(digests) == 1
         # run.json names the step time that was measured or assumed, so that its settings give the same run again.
         measured = {"compute": f"{self.subject.default_step_s * 1e3:.6g}ms"} if lacks_step_time(self.settings) else {}
-        results = Results(
-            out=self.out,
-            settings=self.settings,
+        record = build_record(
+            self._reports(),
+            self.run_states[0],
+            status="interrupted" if was_interrupted else "finished",
+            condition=self.settings.condition.canonical,
+            settings=recorded_settings(self.settings, self.simulation.samples) | measured,
             link_emulation="virtual",
-            budget=self.simulation.samples,
-            data=self.subject.data,
-            model=self._final_model,
-            device=self.device,
-            layout=self.cluster.present[0].replica.layout if self._works else None,
-            run_state=self.run_states[0],
             fragments=simulated.fragments,
-            means=self.saved_means,
-            before=StartingPoint(),
             start_s=self._first_step_s - self.begin_s,
             wall_s=self._end_s - self._first_step_s,
-            end_s=self._end_s,
-            average_s=self.cluster.average_s,
-            display=self.display,
-            asked_to_stop=lambda: self.asked_to_stop,
             virtual_s=simulated.virtual_s,
-            consensus=consensus,
-            settings_beside=measured,
+            replicas_identical=identical,
             faults=faults,
         )
-        record = results.write(self._reports(), self.timelines, identical, was_interrupted)
-        self.display.status("")
-        self.display.close()
+        models = [self._works[self.cluster.present[0].counters.rank].model] if self._works else []
+        data, averaged_s = self.subject.data, simulated.virtual_s + self.cluster.average_s
+        writer = ResultWriter(self.out, self.settings, data, models, self.display, lambda: self.asked_to_stop)
+        writer.write(record, self.timelines, wall_s=record.wall_s, virtual_s=averaged_s, consensus=consensus)
         print_summary(record.model_dump(mode="json"), out=str(self.out))
         return INTERRUPTED if record.status == "interrupted" else 0
-
-    @property
-    def _final_model(self) -> nn.Module | None:
-        """The model of the first rank that was there at the end."""
-        return self._works[self.cluster.present[0].counters.rank].model if self._works else None
 
     def _reports(self) -> list[RankReport]:
         reports = []
@@ -288,7 +272,7 @@ class SimulatedRun:
             rounds = rank.counters.exchanges if self.simulation.algorithm.uses_p2p else run_state.round
             record = rank_record(index, rank.counters, rounds, rank.compute_s, rank.bytes_sent)
             reports.append(RankReport(record=record))
-        reports[0].notes, reports[0].skipped_images = self.notes.troubles, list(self.notes.skipped_images)
+        reports[0].notes, reports[0].skipped_images = self.notes.messages, list(self.notes.skipped_images)
         return reports
 
     def _record(self, rank: int, kind: str, begin_s: float, end_s: float) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -23,6 +24,7 @@ from lasgd.recipe.display.progress_view import (
     format_log_line,
     format_number,
     limit_rows,
+    parse_progress,
 )
 from lasgd.recipe.stability_margin import MIN_STABILITY_MARGIN, StabilityMargin, run_stability_margin
 
@@ -50,7 +52,6 @@ class ProgressDisplay:
         self._closing = threading.Event()
         self._print_lock = threading.Lock()
         self._printed: tuple[str, Sequence[str]] = ("", ())
-        self._notes_printed = 0
 
     def __enter__(self) -> ProgressDisplay:
         if self._console.is_terminal:
@@ -67,6 +68,10 @@ class ProgressDisplay:
     def update(self, progress: ProgressState) -> None:
         """Sets the progress to show at the next refresh. Does not block."""
         self._latest = progress
+
+    def show_lines(self, lines: Sequence[Mapping[str, Any]], warnings: Sequence[str] = ()) -> None:
+        """Sets the title and the progress from the lines of progress.jsonl. Does not block."""
+        self.title, self._latest = lines[-1]["title"], parse_progress(lines, warnings)
 
     def status(self, text: str, detail: str = "") -> None:
         """Shows the current phase of the run, such as `evaluating`. An empty `text` means training.
@@ -103,10 +108,9 @@ class ProgressDisplay:
             progress = self._latest
             if progress is None or self._printed == (line := format_log_line(progress), progress.notes):
                 return
-            self._printed = line, progress.notes
-            for note in progress.notes[self._notes_printed :]:
+            for note in (Counter(progress.notes) - Counter(self._printed[1])).elements():
                 self._console.print(Text(f"! {note}"), soft_wrap=True)
-            self._notes_printed = len(progress.notes)
+            self._printed = line, progress.notes
             self._console.print(Text(line), soft_wrap=True)
 
 
@@ -204,17 +208,19 @@ def run_warnings(run: Mapping[str, Any]) -> list[str]:
         messages.append(_stability_warning(margin, run["settings"]))
     if run.get("replicas_identical") is False and run["algorithm"] != "independent":
         messages.append("the replicas differ at the end. This is a bug in lasgd, please report it.")
-    health = []
-    for event in run.get("health", ()):
-        problem = Health[event.get("found", Health.NOT_FINITE.name).upper()].description
-        health.append(f"rank {event['rank']} {problem} at round {event['round']} and was reset to the mean")
-    messages += _truncate(health, "health")
+    messages += _truncate([format_health_event(event) for event in run.get("health", ())], "health")
     skipped = run.get("skipped_images") or ()
     if skipped:
         names = ", ".join(skipped[:3]) + (", ..." if len(skipped) > 3 else "")
         images = "image" if len(skipped) == 1 else "images"
         messages.append(f"{len(skipped):,} {images} could not be decoded and skipped: {names}")
     return messages + _truncate(run.get("notes") or (), "notes")
+
+
+def format_health_event(event: Mapping[str, Any]) -> str:
+    """Returns the warning about a diverged or non-finite rank, given an entry of `health` in run.json."""
+    problem = Health[event.get("found", "not_finite").upper()].description
+    return f"rank {event['rank']} {problem} at round {event['round']} and was reset to the mean"
 
 
 def _stability_warning(margin: StabilityMargin, settings: Mapping[str, Any]) -> str:

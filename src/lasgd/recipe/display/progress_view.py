@@ -43,10 +43,9 @@ class ProgressState:
     """Whether `world_size` counts multi-rank nodes instead of ranks."""
 
 
-def snapshot_of(
-    line: Mapping[str, Any], losses: Sequence[tuple[float, float]], notes: Sequence[str] = ()
-) -> ProgressState:
-    """The state that a line of progress.jsonl describes."""
+def parse_progress(lines: Sequence[Mapping[str, Any]], notes: Sequence[str] = ()) -> ProgressState:
+    """Returns the statistics to display, given the lines of progress.jsonl."""
+    line = lines[-1]
     waited_s = line["ranks"]["waited_s"]
     return ProgressState(
         samples=line["samples"],
@@ -62,7 +61,7 @@ def snapshot_of(
         fragments=line["fragments"],
         notes=tuple(notes),
         ranks=line["ranks"],
-        losses=tuple(losses),
+        losses=[(point["samples"], point["loss"]) for point in lines if point["loss"] is not None],
         per_node=line.get("per_node", False),
     )
 

@@ -22,10 +22,11 @@ from lasgd.recipe.display.live import ProgressDisplay, print_summary
 from lasgd.recipe.display.run_watcher import RunWatcher
 from lasgd.recipe.launcher.local_ranks import LocalRankManager, log_path
 from lasgd.recipe.settings import Settings, resume_options
-from lasgd.recording.shared_folder import LEFT, SharedFolder
 from lasgd.run_folder.records import (
+    DEPARTED_MESSAGE,
     FaultRecord,
     LinkEmulation,
+    file_version,
     has_checkpoint,
     read_json,
     write_json_atomically,
@@ -55,8 +56,7 @@ def launch(
     (out / "logs").mkdir(parents=True, exist_ok=True)
     write_json_atomically(out / "settings.json", settings.model_dump(mode="json"))
     clear_fault_logs(out)
-    SharedFolder.forget(out)
-    previous_version = _file_version(out / "run.json")
+    previous_version = file_version(out / "run.json")
 
     with contextlib.ExitStack() as stack:
         network, emulation = _open_network(settings, join, stack)
@@ -67,7 +67,7 @@ def launch(
         with ranks.create_supervisor(join, grace_s, stack) as supervisor:
             if shows_progress:
                 display = stack.enter_context(ProgressDisplay(str(out)))
-                supervisor.poll_callbacks.append(RunWatcher(out, display, ranks.notes).look)
+                supervisor.poll_callbacks.append(RunWatcher(out, display, ranks.notes).poll)
             if settings.faults:
                 injector = FaultInjector(settings.faults, out, supervisor, network, ranks.start_rank)
                 supervisor.poll_callbacks.append(injector.poll)
@@ -82,10 +82,10 @@ def launch(
     else:
         error = None if interrupted else missed_faults_error(faults)
     try:
-        if _file_version(out / "run.json") not in (None, previous_version):
+        if file_version(out / "run.json") not in (None, previous_version):
             _amend_record(out / "run.json", error, faults, ranks.notes)
         elif error or faults or interrupted or shows_progress:
-            message = str(error or ("interrupted before a clean shutdown" if interrupted else LEFT))
+            message = str(error or ("interrupted before a clean shutdown" if interrupted else DEPARTED_MESSAGE))
             values, run_status = settings.model_dump(mode="json"), "failed" if error else "interrupted"
             write_unfinished(out, values, settings.world_size, emulation, run_status, message, faults)
     except LasgdError as write_error:
@@ -94,8 +94,8 @@ def launch(
         raise error if outcome.cause is None else _add_hints(error, settings, out, outcome.cause.rank, resume)
     if shows_progress:
         run = read_json(out / "run.json")
-        if run["error"] == LEFT:
-            print_line(LEFT)
+        if run["error"] == DEPARTED_MESSAGE:
+            print_line(DEPARTED_MESSAGE)
         else:
             print_summary(run, out=str(out))
     return INTERRUPTED if interrupted else 0
@@ -171,12 +171,3 @@ def _amend_record(path: Path, error: LasgdError | None, faults: Sequence[FaultRe
         record["faults"] = [fault.model_dump(mode="json") for fault in faults]
         record["notes"] = [*record.get("notes", ()), *notes]
         write_json_atomically(path, record)
-
-
-def _file_version(path: Path) -> tuple[int, int] | None:
-    """Returns a value that changes whenever the file is replaced, or None if the file does not exist."""
-    try:
-        status = path.stat()
-    except OSError:
-        return None
-    return status.st_ino, status.st_mtime_ns
