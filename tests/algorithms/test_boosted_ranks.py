@@ -19,7 +19,7 @@ from lasgd.core.health import Health
 from lasgd.core.momentum import default_outer_settings
 from lasgd.core.requests import Mean
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
+from lasgd.runtime.lifecycle.optimizer_hooks import HyperparameterOverride
 from lasgd.transport.scripted import ScriptedNetwork
 from scripted_driver import Ranks
 

@@ -1,4 +1,4 @@
-"""What every algorithm of the registry must do: its own coroutines, in virtual time, on quadratics with a known optimum."""
+"""What every algorithm of the registry must do, in virtual time, on quadratics with a known optimum."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_one_rank_is_torchs_sgd_with_momentum_bit_for_bit(name):
         optimizer.step()
         iterates.append(plain.detach().clone())
     assert torch.equal(alone.x(0), iterates[-1])
-    # Steps after the end of the run are discarded, so at 1 s a step and 0.1 s a round the last one or two are not in it.
+    # Steps after the end are discarded, so at 1 s a step and 0.1 s a round the last one or two are not in it.
     assert any(torch.equal(ended.x(0), iterate) for iterate in iterates[17:22])
 
 

@@ -68,7 +68,7 @@ NEEDED_ON_HOST = {
 
 
 class Model(nn.Module):
-    """With `mixed_precision`, some parameters have less precision than the vector, whose residual keeps what they lose."""
+    """With `mixed_precision`, some parameters have less precision than the vector, whose residual keeps the error."""
 
     def __init__(self, mixed_precision: bool = False) -> None:
         super().__init__()

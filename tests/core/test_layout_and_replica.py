@@ -337,7 +337,7 @@ def test_the_residual_survives_saving_and_loading():
 @pytest.mark.parametrize("fragments", [1, 4])
 def test_no_round_allocates_after_the_first_cycle(fragments):
     torch.manual_seed(0)
-    # Torch casts a lower-precision parameter in a temporary of that tensor's size; where all have one dtype there is none.
+    # Torch casts a lower-precision parameter in a temporary of that tensor's size; with one dtype there is none.
     models = [nn.Sequential(nn.Linear(64, 64), nn.BatchNorm1d(64), nn.Conv2d(16, 32, 3)) for _ in range(2)]
     ranks = Ranks(models, fragments=fragments)
     replica = ranks.replicas[0]

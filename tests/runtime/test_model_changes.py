@@ -12,7 +12,7 @@ from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.lifecycle.phase import Lifecycle
-from lasgd.runtime.monitoring.model_changes import AddedParameterCheck
+from lasgd.runtime.monitoring.usage_checks import AddedParameterCheck
 
 
 @pytest.fixture

@@ -33,8 +33,8 @@ from lasgd.runtime.lifecycle.phase import Phase
 from lasgd.runtime.mean_model import MeanModelProvider
 from lasgd.runtime.membership.intra_node_sync import NodeRunState
 from lasgd.runtime.membership.min_ranks import MinRanksGuard
-from lasgd.runtime.monitoring.duplicate_batches import DuplicateBatchDetector
 from lasgd.runtime.monitoring.stats import Stats
+from lasgd.runtime.monitoring.usage_checks import DuplicateBatchDetector
 from lasgd.runtime.rank_runtime import Components, Connections
 from lasgd.runtime.resharding import reshard
 from lasgd.runtime.seeding import restore_common_seed

@@ -28,9 +28,9 @@ from lasgd.runtime.membership.initial_sync import not_averaged
 from lasgd.runtime.membership.intra_node_sync import IntraNodeSync, NodeRunState
 from lasgd.runtime.membership.manager import MembershipManager
 from lasgd.runtime.monitoring.metrics_logger import MetricsLogger
-from lasgd.runtime.monitoring.model_changes import AddedParameterCheck, WeightLoadingMonitor
 from lasgd.runtime.monitoring.parent_watchdog import ParentWatchdog
 from lasgd.runtime.monitoring.stats import PeerStats, Stats, stats
+from lasgd.runtime.monitoring.usage_checks import AddedParameterCheck, WeightLoadingMonitor
 from lasgd.transport.base import GradientGroup, P2PTransport
 
 

@@ -46,7 +46,7 @@ from lasgd.recipe.setup import make_optimizer, pick_device, rank_seed
 from lasgd.recording.reports import RankReport, WarningLog, build_record, rank_record
 from lasgd.run_folder.records import write_json_atomically, write_unfinished
 from lasgd.run_folder.timeline import Timeline
-from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
+from lasgd.runtime.lifecycle.optimizer_hooks import HyperparameterOverride
 
 SHOW_EVERY_S = 0.25
 MAX_GRADIENT_S = 3600.0

@@ -17,8 +17,8 @@ from lasgd.rendezvous.group import Group
 from lasgd.runtime.engine.averager import Averager
 from lasgd.runtime.lifecycle.phase import Lifecycle
 from lasgd.runtime.membership.manager import MembershipManager
-from lasgd.runtime.monitoring.model_changes import AddedParameterCheck
 from lasgd.runtime.monitoring.stats import PeerStats
+from lasgd.runtime.monitoring.usage_checks import AddedParameterCheck
 
 
 class Rounds:

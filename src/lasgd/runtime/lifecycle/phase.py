@@ -60,13 +60,9 @@ class Lifecycle:
         self.on_failure: Callable[[], None] = lambda: None
         """Called once, on the thread that failed, to wake up threads that would otherwise wait forever."""
         self._rank, self._run_state = rank, run_state
-        self._phase = Phase.READY
+        self.phase = Phase.READY
+        """The current lifecycle phase of this rank. Change it only through `move`."""
         self._lock = threading.RLock()
-
-    @property
-    def phase(self) -> Phase:
-        """The current lifecycle phase of this rank."""
-        return self._phase
 
     @property
     def where(self) -> str:
@@ -76,10 +72,10 @@ class Lifecycle:
     def move(self, event: str) -> Phase:
         """Makes the transition for `event` and returns the new phase. Raises ProtocolError if it is illegal."""
         with self._lock:
-            if (self._phase, event) not in MOVES:
-                raise ProtocolError(f"{self.where}: {event!r} cannot happen when {self._phase.value}")
-            self._phase = MOVES[self._phase, event]
-            return self._phase
+            if (self.phase, event) not in MOVES:
+                raise ProtocolError(f"{self.where}: {event!r} cannot happen when {self.phase.value}")
+            self.phase = MOVES[self.phase, event]
+            return self.phase
 
     def fail(self, error: BaseException, source: str) -> None:
         """Stores `error`, raised by the thread named `source`, as this rank's failure unless there already is one."""

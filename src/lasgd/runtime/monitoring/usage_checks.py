@@ -1,0 +1,151 @@
+"""Detects mistakes in a training script: parameters added or weights loaded mid-run, and unsharded data."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from lasgd.core.counters import RankCounters
+from lasgd.core.header import StatsColumn
+from lasgd.core.replica import Replica
+from lasgd.errors import ConfigurationError, format_ranks
+from lasgd.runtime.lifecycle.component import Component
+from lasgd.runtime.lifecycle.optimizer_hooks import ModelHook
+from lasgd.runtime.lifecycle.phase import Lifecycle
+
+
+class AddedParameterCheck:
+    """Detects parameters that were added to an optimizer after `attach` and would therefore not be averaged."""
+
+    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], replica: Replica, lifecycle: Lifecycle):
+        self._model, self._optimizers, self._replica, self._lifecycle = model, optimizers, replica, lifecycle
+        self._known = {id(parameter): parameter for parameter in self._parameters()}
+
+    def check(self) -> None:
+        """Raises ConfigurationError if an optimizer has gained a trainable parameter. Cheap enough for every round."""
+        count = sum(len(group["params"]) for optimizer in self._optimizers for group in optimizer.param_groups)
+        if count == len(self._known):
+            return
+        # A parameter that replaced an averaged one in its module is averaged instead of it.
+        covered = self._known.keys() | {id(slot.tensor()) for slot in self._replica.layout.slots}
+        for parameter in self._parameters():
+            if parameter.requires_grad and id(parameter) not in covered:
+                names = [repr(name) for name, other in tuple(self._model.named_parameters()) if other is parameter]
+                label = names[0] if names else f"of shape {tuple(parameter.shape)}"
+                raise ConfigurationError(
+                    f"{self._lifecycle.where}: the parameter {label} has been given to an optimizer since lasgd.attach "
+                    "was called, and would not be averaged. Close this averaging, and attach again after adding it"
+                )
+
+    def _parameters(self) -> Iterator[nn.Parameter]:
+        for optimizer in self._optimizers:
+            for group in optimizer.param_groups:
+                yield from tuple(group["params"])
+
+
+class WeightLoadingMonitor(Component):
+    """Warns if the model's `load_state_dict` is called between two local steps."""
+
+    def __init__(self, model: nn.Module, replica: Replica):
+        self._replica, self._has_begun = replica, False
+        self._handle = model.register_load_state_dict_post_hook(ModelHook(self._on_load))
+
+    def begin(self) -> None:
+        """Enables the warning about loaded weights. Loading a checkpoint before the first gradient is legitimate."""
+        self._has_begun = True
+
+    def close(self) -> None:
+        """Removes the `load_state_dict` hook."""
+        self._handle.remove()
+
+    def _on_load(self, model: nn.Module, keys: Any) -> None:
+        if not self._has_begun or self._replica.is_frozen or self._replica.has_swapped_weights:
+            return
+        warnings.warn(
+            "weights were loaded into the model in the middle of the run. Averaging treats the difference as a "
+            "training update, and outer momentum amplifies it. To evaluate other weights, use "
+            "`with averaging.other_weights():`. To roll back, close this averaging, load them, and attach again",
+            stacklevel=4,
+        )
+
+
+HASHED_ELEMENTS = 4096
+"""The approximate number of elements of each tensor that enter a batch's hash."""
+
+
+class DuplicateBatchDetector:
+    """Warns if another rank starts with the same batch, which usually means that the data is not sharded.
+
+    Each rank hashes the first batch of `Averaging.batches`, or else the model's first inputs, into its header row.
+    """
+
+    def __init__(self, model: nn.Module, counters: RankCounters, begin: Callable[[], None]):
+        """Registers a forward pre-hook on `model`, which calls `begin` before the first training forward pass."""
+        self._counters, self._begin = counters, begin
+        self._needs_batch, self._is_compared = True, False
+        self._handle = model.register_forward_pre_hook(ModelHook(self._observe_inputs), with_kwargs=True)
+
+    def observe(self, batch: Any) -> None:
+        """Hashes `batch` if it is the first one, and ignores later batches."""
+        if self._needs_batch:
+            self._counters.first_batch = _hash_batch(batch)
+            self._needs_batch = not self._counters.first_batch  # no tensors: fall back to the model's inputs
+            if not self._needs_batch:
+                self.close()
+
+    def compare(self, table: np.ndarray) -> None:
+        """Warns once if the header `table` has equal first-batch hashes for several ranks. Called after every step."""
+        if self._is_compared:
+            return
+        hashes = table[:, StatsColumn.FIRST_BATCH].tolist()
+        if any(hashes):
+            self._is_compared = True
+            if duplicates := [rank for rank, value in enumerate(hashes) if value and hashes.count(value) > 1]:
+                warnings.warn(
+                    f"{format_ranks(duplicates)} have begun with the same batch. If that continues, they only "
+                    "duplicate work. Give every rank different data: use shuffle=True without a fixed generator, a "
+                    "DistributedSampler, or for an IterableDataset every world_size-th sample from averaging.rank on",
+                    stacklevel=2,
+                )
+
+    def close(self) -> None:
+        """Removes the forward hook. It is safe to call this more than once."""
+        self._needs_batch = False
+        self._handle.remove()
+
+    def _observe_inputs(self, model: nn.Module, inputs: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        if torch.compiler.is_compiling():
+            return  # torch.compile would trace the hook
+        if model.training and torch.is_grad_enabled() and self._needs_batch:
+            self.observe((inputs, kwargs))
+            self.close()
+            self._begin()
+
+
+def _hash_batch(batch: Any) -> int:
+    """Returns a 48-bit hash of the tensors in `batch` that is reproducible across ranks, or 0 if there are none."""
+    try:
+        samples = tuple(tuple(_subsample(tensor)) for tensor in _tensors(batch) if tensor.numel())
+    except Exception:  # tensors without data, as under torch.func; this check must never break training
+        return 0
+    return hash(samples) % 2**48 if samples else 0
+
+
+def _subsample(tensor: Tensor) -> list[Any]:
+    return tensor.detach().reshape(-1)[:: tensor.numel() // HASHED_ELEMENTS + 1].tolist()
+
+
+def _tensors(batch: Any) -> Iterator[Tensor]:
+    if isinstance(batch, Tensor):
+        yield batch
+    elif isinstance(batch, Mapping):
+        yield from _tensors(list(batch.values()))
+    elif isinstance(batch, list | tuple):
+        for item in batch:
+            yield from _tensors(item)
