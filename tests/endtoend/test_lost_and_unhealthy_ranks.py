@@ -46,7 +46,7 @@ def test_a_rank_that_is_killed_ends_the_run_at_once_and_the_run_can_resume(tmp_p
     assert record.status == "failed"
     assert "rank 1" in (record.error or "")
     with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path)) as ranks:
-        wait_checkpoint(out, 2, 12)  # it goes on, past where it was
+        wait_checkpoint(out, 2, 12)  # it continues past the checkpoint
         ranks.signal(0, signal.SIGINT)
         assert ranks.wait() == [130, 130], ranks.output(0) + ranks.output(1)
     assert read_run(out).status == "interrupted"
@@ -65,7 +65,7 @@ def test_under_torchrun_a_signal_ends_the_run_cleanly_and_it_can_resume(tmp_path
     assert record.status == "interrupted"
     assert record.link_emulation == "none"
     assert has_checkpoint(out)
-    assert "go on with" in command.err
+    assert "resume with" in command.err
     assert "DataLoader" not in command.out + command.err
 
 

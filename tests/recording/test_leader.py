@@ -130,3 +130,13 @@ def test_a_returning_rank_is_distinguished_from_a_joining_one():
     changes = [MembershipChange(5, joined=(), lost=(1,)), MembershipChange(9, joined=(1, 4), lost=())]
     events = member_events(SimpleNamespace(changes=changes))  # type: ignore[arg-type]
     assert [(e.rank, e.round, e.what) for e in events] == [(1, 5, "gone"), (1, 9, "returned"), (4, 9, "joined")]
+
+
+def test_a_restarted_run_does_not_inherit_the_reports_of_the_previous_attempt(tmp_path):
+    previous = RankRegistration(tmp_path, 1, "")
+    previous.save_report("{}")
+    previous.close()
+    assert previous.read_report(1) == b"{}"
+    RankRegistration(tmp_path, 1, "").close()
+    with pytest.raises(FileNotFoundError):
+        previous.read_report(1)

@@ -120,6 +120,7 @@ class RankRegistration:
                 acquire(self._lock_file(rank), fcntl.LOCK_EX)
                 if any(is_locked(path) for path in folder.glob("ranks/*/*.lock") if path.parent != self._registry):
                     raise _in_use_error(folder)
+                (self._registry / f"{rank}.json").unlink(missing_ok=True)  # from the previous attempt
                 if validate:
                     self._run_file.unlink(missing_ok=True)  # it describes how the previous attempt ended
             except OSError as error:
