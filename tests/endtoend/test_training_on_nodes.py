@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import signal
 
 import pytest
+import torch.distributed as dist
 
 from lasgd.run_folder.records import read_metrics
-from training_runs import Command, finished, running, wait_checkpoint
+from training_runs import Command, Ranks, finished, running, wait_checkpoint
 from wide_model import WIDE
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
@@ -30,6 +32,18 @@ SMALL = (
 )
 
 
+def log_process_groups(rank: int) -> None:
+    """Patches torch in a rank process to print the backend, size and store of every process group that it creates."""
+    create = dist.distributed_c10d._new_process_group_helper
+
+    def create_and_log(size, group_rank, ranks, backend, store, *args, **kwargs):
+        base = getattr(store, "_underlying_non_prefix_store", store)
+        print(f"process group: {backend} {size} {type(base).__name__}", flush=True)
+        return create(size, group_rank, ranks, backend, store, *args, **kwargs)
+
+    dist.distributed_c10d._new_process_group_helper = create_and_log
+
+
 def test_four_ranks_form_two_nodes_and_a_stopped_run_resumes(tmp_path):
     out = tmp_path / "run"
     slow = ("--condition", "step=10ms", "--checkpoints", "10")
@@ -37,8 +51,11 @@ def test_four_ranks_form_two_nodes_and_a_stopped_run_resumes(tmp_path):
         wait_checkpoint(out, 4, 2)
         first.signal(signal.SIGINT)
         assert first.wait() == 130, first.err
-    with running(Command("--resume", "run", *WIDE, cwd=tmp_path)) as second:
-        assert second.wait() == 0, second.err
+    hook = f"{__name__}:{log_process_groups.__name__}"
+    with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path, world_size=4, before=hook)) as ranks:
+        assert ranks.wait() == [0] * 4, ranks.output(0) + ranks.output(3)
+    groups = re.findall("process group: (.*)", ranks.output(3))
+    assert groups == ["fake 4 FileStore", "gloo 2 FileStore"], "no backend spans nodes or gets a Python store"
     run = finished(out)
     assert run.settings["nodes"] == 2
     assert run.resumed_from_samples and 0 < run.resumed_from_samples < SAMPLES
