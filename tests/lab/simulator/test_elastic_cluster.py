@@ -48,9 +48,9 @@ class Pull:
 class Run:
     """Founders and joiners, each with a target of its own, that have trained for `seconds` in steps of 0.1 s."""
 
-    def __init__(self, faults, founders=4, seconds=30.0, fragments=1, momentum=0.0, lr=0.05, step_s=0.1):
+    def __init__(self, faults, initial_ranks=4, seconds=30.0, fragments=1, momentum=0.0, lr=0.05, step_s=0.1):
         self.faults = parse_faults(faults) if isinstance(faults, str) else faults
-        n = founders + sum(fault.kind == "join" for fault in self.faults.planned)
+        n = initial_ranks + sum(fault.kind == "join" for fault in self.faults.planned)
         text = registry.find("lasgd", {"outer_momentum": momentum})
         models = [Point([0.0] * 4) for _ in range(n)]
         self.replicas = [
@@ -59,7 +59,7 @@ class Run:
         self.works = [
             Pull(model, torch.full((4,), float(rank % 4), dtype=model.x.dtype), lr) for rank, model in enumerate(models)
         ]
-        self.run_state = RunState(founders, None, seconds=seconds, fragments=fragments)
+        self.run_state = RunState(initial_ranks, None, seconds=seconds, fragments=fragments)
         self.cluster = ElasticCluster(
             text,
             [
@@ -79,14 +79,14 @@ class Run:
         return [work.updates for work in self.works]
 
     @property
-    def missed_faults_error(self):
+    def missed_faults(self):
         return [record for record in self.cluster.fault_records if record.happened_s is None]
 
     def check(self):
         """What must hold whatever has happened."""
         assert self.run_state.end is EndReason.SAMPLES
         assert len(self.cluster.fault_records) == len(self.faults.planned)
-        assert self.missed_faults_error == []
+        assert self.missed_faults == []
         present = [rank.counters.rank for rank in self.cluster.present]
         assert len({tuple(self.works[rank].model.x.tolist()) for rank in present}) == 1
         counted = self.run_state.samples_by_rank
@@ -134,7 +134,7 @@ def test_a_short_hang_only_makes_a_round_late():
 @pytest.mark.timeout(30)  # where it fails, the run never ends
 @pytest.mark.parametrize("faults", ["hang=0@10s:4s+hang=1@10s:4s", "kill=0@5s+hang=1@10s:4s"])
 def test_ranks_that_were_all_away_at_once_go_on_together(faults):
-    run = Run(faults, founders=2).check()
+    run = Run(faults, initial_ranks=2).check()
     assert run.steps[1] == pytest.approx(260, abs=3)
     assert run.run_state.samples_by_rank[1] == pytest.approx(260, abs=3)
 
@@ -144,11 +144,21 @@ def test_ranks_that_were_all_away_at_once_go_on_together(faults):
 )
 def test_a_run_that_loses_every_rank_is_an_error_that_says_so(faults):
     with pytest.raises(LasgdError, match="no rank is left"):
-        Run(faults, founders=2)
+        Run(faults, initial_ranks=2)
+
+
+def test_a_joining_rank_cannot_continue_a_run_whose_model_was_lost():
+    with pytest.raises(LasgdError, match="no rank is left that has the model"):
+        Run("kill=0@5s+kill=1@6s+join=@10s", initial_ranks=2)
+
+
+def test_a_joining_rank_waits_for_a_disconnected_rank_that_has_the_model():
+    run = Run("kill=0@5s+hang=1@8s:6s+join=@10s", initial_ranks=2).check()
+    assert run.works[2].first_point > 0.5  # the untrained model is at 0
 
 
 def test_a_rank_that_dies_in_its_first_step_is_not_waited_for():
-    assert Run("kill=0@10ms", founders=2).check().steps[0] == 0
+    assert Run("kill=0@10ms", initial_ranks=2).check().steps[0] == 0
 
 
 def test_ranks_that_are_cut_off_train_on_alone_and_all_of_it_counts():
@@ -218,7 +228,7 @@ def test_all_faults_at_once_leave_equal_replicas():
 def test_a_thousand_faults_lose_no_sample_and_leave_equal_replicas():
     kinds = ("kill", "hang", "cut", "join", "nan")
     faults = draw_fault_plan(1, 10, 1000, 3600.0, kinds=kinds, duration_s=(0.5, 8.0), settle_s=4.0)
-    run = Run(faults, founders=10, seconds=3600.0, fragments=2, momentum=0.5, step_s=2.0).check()
+    run = Run(faults, initial_ranks=10, seconds=3600.0, fragments=2, momentum=0.5, step_s=2.0).check()
     assert len(run.cluster.present) > 5
     assert {fault.kind for fault in faults.planned} == set(kinds)
 

@@ -5,8 +5,8 @@
     a rank joins          it enters the next generation, adopts the mean of the others, and then starts training
     the run ends          ranks that are disconnected at that time are excluded from the final average
 
-The simulation makes two simplifications: forming a new group takes no time, and an absence shorter than
-HEARTBEAT_TIMEOUT_S only delays the round.
+As on real ranks, `plan_transition` decides how the members resynchronize. Unlike there, forming a group takes no time,
+an absence shorter than HEARTBEAT_TIMEOUT_S only delays the round, and the shared run state is never rolled back.
 """
 
 from __future__ import annotations
@@ -15,8 +15,7 @@ import copy
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from lasgd.core.health import Health
-from lasgd.core.membership import MAX_STEPS_ALONE
+from lasgd.core.membership import MembershipTransition, MemberStatus, plan_transition
 from lasgd.core.requests import AllReduceMean, Answer, Failure, NextRound
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError, LasgdError, PeerError
@@ -38,10 +37,12 @@ class ElasticCluster(SimulatedCluster):
             raise ConfigurationError(f"--faults: {self._algorithm.name} does not support elastic training. Use lasgd.")
         self._faults, self._run_state = faults, self._run_states[0]
         self._dead: set[int] = set()
-        self._disconnected: dict[int, int] = {}  # each rank's number of local steps when it was lost
-        self._entering: dict[int, Health] = {}  # the ranks that wait for the next generation
+        self._disconnected: set[int] = set()
+        self._entering: set[int] = set()  # the ranks that wait for the next generation
         self._not_training: set[int] = set()  # joining ranks that do not have the model yet
         self._suspended: set[int] = set()  # ranks whose next round is scheduled when they enter a generation
+        self._latest_round = dict.fromkeys(self._members, 0)  # by rank; new ranks have no entry
+        self._steps_at_round = [0] * len(self.ranks)
         self._next_rank = len(self._members)
         self._has_lost_member = False  # true from the loss of a member until the heartbeat timeout
         self._round_faults = [fault for fault in faults.planned if fault.at.round is not None]
@@ -55,8 +56,8 @@ class ElasticCluster(SimulatedCluster):
         super().run()
         if not self._members and self._run_state.end is None and not self.was_stopped:
             raise LasgdError(
-                f"virtual time {self.now_s:.6g} s, round {self._run_state.round}: no rank is left, because --faults "
-                "has killed all of them. Keep one alive, or let another join before the last one is killed."
+                f"virtual time {self.now_s:.6g} s, round {self._run_state.round}: no rank is left that has the model, "
+                "because --faults has killed them all. Keep one alive, or let another rank join earlier."
             )
 
     def _call_later(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
@@ -85,7 +86,7 @@ class ElasticCluster(SimulatedCluster):
         if fault.kind == "join":
             self._not_training.add(self._next_rank)
             self._suspended.add(self._next_rank)
-            self._admit(self._next_rank, Health.JOINING)
+            self._admit(self._next_rank)
             self._next_rank += 1
         elif fault.kind == "nan":
             layout = getattr(self.ranks[targets[0]].replica, "layout", None)  # a TimingReplica has no values
@@ -116,51 +117,53 @@ class ElasticCluster(SimulatedCluster):
             return
         for rank in ranks:
             self._compute[rank].run_state = copy.copy(self._run_state)  # the rank misses all further updates
-            self._disconnected[rank] = self.ranks[rank].counters.local_steps
+            self._disconnected.add(rank)
             self._evict(rank)
         self._call_later(duration_s, self._reconnect, ranks)
 
     def _reconnect(self, ranks: Sequence[int]) -> None:
         for rank in ranks:
             self._compute[rank].run_state = self._run_state
-            steps_alone = self.ranks[rank].counters.local_steps - self._disconnected.pop(rank)
-            self._admit(rank, Health.RETURNING if steps_alone <= MAX_STEPS_ALONE else Health.JOINING)
+            self._disconnected.remove(rank)
+            self._admit(rank)
 
     # Generations
 
     def _evict(self, rank: int) -> None:
-        self._entering.pop(rank, None)
+        self._entering.discard(rank)
         if rank in self._members and not self._has_lost_member:
             self._has_lost_member = True
             self._call_later(HEARTBEAT_TIMEOUT_S, self._start_generation)
 
-    def _admit(self, rank: int, health: Health) -> None:
-        self._entering[rank] = health
+    def _admit(self, rank: int) -> None:
+        self._entering.add(rank)
         if not self._has_lost_member and not self._surviving_members():
             self._start_generation()
 
     def _surviving_members(self) -> list[int]:
-        lost = self._dead | self._disconnected.keys() | self._entering.keys()
+        lost = self._dead | self._disconnected | self._entering
         return [rank for rank in self._members if rank not in lost]
 
     def _start_generation(self) -> None:
         """Forms a new group of the reachable ranks. An unfinished round fails, but the final average is retried."""
-        survivors, entering = self._surviving_members(), {} if self._run_state.end is not None else self._entering
+        members = sorted([*self._surviving_members(), *(self._entering if self._run_state.end is None else ())])
+        transition = plan_transition([self._member_status(rank) for rank in members])
         interrupted: list[Any] = [self._joined[rank] for rank in sorted(self._joined)]
         if self._in_flight is not None:
             (interrupted,) = self._in_flight.arguments
             self._in_flight.cancel()
-        self._has_lost_member, self._entering, self._in_flight, self._joined = False, {}, None, {}
-        self._set_members(sorted([*survivors, *entering]))
+        self._has_lost_member, self._in_flight, self._joined = False, None, {}
+        self._entering = set() if transition else set(members)
+        self._set_members(members if transition else [])
         for row, rank in enumerate(self._members):
             self._communicate[rank].row = row
         retries = [coroutine for coroutine in interrupted if coroutine.request.exact]
         for coroutine in interrupted:
             if coroutine.index not in self._dead and not coroutine.request.exact:
                 self._resume(coroutine, Failure(PeerError("the group's members are changing")))
-        if not self._members:
-            return  # until a disconnected rank returns
-        self._apply_transition(survivors, entering)
+        if transition is None:
+            return  # until a rank that has the model returns
+        self._apply_transition(transition)
         for rank in self._suspended.intersection(self._members):
             self._suspended.remove(rank)
             self._communicate[rank].arrived_s = self.clock.now_s
@@ -168,15 +171,21 @@ class ElasticCluster(SimulatedCluster):
         for coroutine in retries:
             self._join(coroutine, coroutine.request)
 
-    def _apply_transition(self, survivors: Sequence[int], entering: dict[int, Health]) -> None:
-        if self._run_state.end is None:
-            position = self.ranks[(survivors or self._members)[0]].replica.cycle_position
-            for rank in self._members:
-                if survivors and rank in entering:
-                    self.ranks[rank].replica.rejoin(position, entering[rank])
-                else:
-                    self.ranks[rank].replica.resume_from(position)
-        self._run_state.set_members(tuple(self._members), bool(entering))
+    def _member_status(self, rank: int) -> MemberStatus:
+        # The simulation has a single history, so the round alone identifies a rank's state.
+        replica, generation = self.ranks[rank].replica, "simulated" if rank in self._latest_round else ""
+        steps_alone = replica.counters.local_steps - self._steps_at_round[rank]
+        return MemberStatus(rank, generation, self._latest_round.get(rank, 0), replica.health, steps_alone)
+
+    def _apply_transition(self, transition: MembershipTransition) -> None:
+        position = self.ranks[transition.source].replica.cycle_position
+        for rank in self._members:
+            self._latest_round[rank] = self._latest_round[transition.source]
+            if rank in transition.rejoining:
+                self.ranks[rank].replica.rejoin(position, transition.rejoining[rank])
+            elif self._run_state.end is None:
+                self.ranks[rank].replica.resume_from(position)
+        self._run_state.set_members(self._members, transition.has_joining_ranks)
 
     # Rounds
 
@@ -199,6 +208,9 @@ class ElasticCluster(SimulatedCluster):
         if self._has_lost_member:
             return  # the round fails at the heartbeat timeout
         super()._finish_all_reduce(joined)
+        for rank in self._members:
+            self._latest_round[rank] = self._run_state.round
+            self._steps_at_round[rank] = self.ranks[rank].counters.local_steps
         for rank in [rank for rank in self._not_training if rank in self._members]:
             replica = self.ranks[rank].replica
             if not replica.is_recovering:  # the joining rank has received the whole model
