@@ -17,6 +17,7 @@ from torch import nn
 
 import lasgd
 from lasgd.config import attach_arguments
+from lasgd.lab.cluster.spec import ClusterSpec
 from lasgd.lab.emulation.padded_transport import EmulatedLink, PaddedTransport
 from lasgd.rendezvous.torchrun import wait_transport
 
@@ -99,7 +100,7 @@ def attach_over_slow_links(run_config: RunConfig) -> Any:
         group: Any = wait_transport(START_TIMEOUT_S)
         if run_config.round_s is not None:
             n_bytes = sum(parameter.nbytes for parameter in model.parameters())
-            link = EmulatedLink(world_size=group.world_size, vector_bytes=n_bytes, round_s=run_config.round_s)
+            link = EmulatedLink(ClusterSpec(round_s=run_config.round_s), group.world_size, n_bytes)
             group = PaddedTransport(group, link)
         return attach(model, *args, group=group, **attach_arguments(**settings, **run_config.attach))
 

@@ -19,6 +19,7 @@ from lasgd.config import attach_arguments
 from lasgd.core.counters import RankCounters
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, DivergenceError, PeerError, ProtocolError
+from lasgd.lab.cluster.spec import ClusterSpec
 from lasgd.lab.emulation.padded_transport import EmulatedLink, PaddedTransport
 from lasgd.runtime.engine.ddp import DDPReplica
 from lasgd.transport.gloo_transport import GlooTransport
@@ -50,7 +51,7 @@ def run_ranks(loop=until_finished, make=small_model, n=2, slow=None, **options):
         group = GlooTransport(dist.PrefixStore("run", store), r, n, LIMIT_S)
         if slow is not None:
             vector_bytes = 4 * sum(p.numel() for p in models[r].parameters())
-            group = PaddedTransport(group, EmulatedLink(world_size=n, vector_bytes=vector_bytes, **slow))
+            group = PaddedTransport(group, EmulatedLink(ClusterSpec(**slow), n, vector_bytes))
         optimizer = torch.optim.SGD(models[r].parameters(), lr=0.05, momentum=0.9)
         with lasgd.attach(models[r], optimizer, group=group, **attach_arguments(**options)) as averaging:
             loop(r, averaging, models[r], optimizer)

@@ -14,6 +14,7 @@ from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
 from lasgd.config import check_budget
 from lasgd.core.layout import Layout
+from lasgd.lab.cluster.spec import ClusterSpec
 from lasgd.lab.emulation.padded_transport import EmulatedLink, PaddedTransport
 from lasgd.recipe.data.dataset import ImageData, open_data
 from lasgd.recipe.dataset_check import wait_same_data
@@ -113,13 +114,8 @@ def transport_factory(settings: Settings, link_emulation: LinkEmulation, model: 
     if condition.round_s is None and not in_user_space:
         return GlooTransport
     layout = Layout(model)
-    link = EmulatedLink(
-        world_size=settings.world_size,
-        vector_bytes=layout.size * layout.dtype.itemsize,
-        round_s=condition.round_s,
-        bandwidth_bytes_per_s=condition.bandwidth_bytes_per_s if in_user_space else None,
-        latency_s=condition.latency_s if in_user_space else 0.0,
-    )
+    spec = condition if in_user_space else ClusterSpec(round_s=condition.round_s)
+    link = EmulatedLink(spec, settings.world_size, layout.size * layout.dtype.itemsize)
     return lambda *arguments: PaddedTransport(GlooTransport(*arguments), link)
 
 

@@ -76,11 +76,3 @@ def ring_bytes_sent(n_bytes: int, world_size: int) -> int:
 def pieces_bytes_sent(n_bytes: int, world_size: int) -> int:
     """Returns the bytes that each rank sends in an all-to-all or all-gather of `n_bytes`: all but its own chunk."""
     return (world_size - 1) * n_bytes // world_size
-
-
-def pieces_s(n_bytes: float, world_size: int, latency_s: float, bandwidth_bytes_per_s: float) -> float:
-    """Seconds for an all-to-all or an all-gather over equal links, where `n_bytes` are all pieces of one rank.
-
-    Every rank sends and receives n-1 messages of n_bytes/n each, one after another: half of a ring all-reduce.
-    """
-    return ring_all_reduce_s(n_bytes, world_size, latency_s, bandwidth_bytes_per_s) / 2

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from lasgd.errors import PeerError
+from lasgd.errors import ConfigurationError, PeerError
+from lasgd.lab.cluster.spec import ClusterSpec
 from lasgd.lab.emulation.padded_transport import EmulatedLink, PaddedTransport
 from lasgd.transport.cost import ring_all_reduce_s
 from lasgd.transport.scripted import ScriptedNetwork
@@ -14,8 +15,10 @@ from virtual_clock import VirtualClock
 RING_S = ring_all_reduce_s(4000, 4, 0.01, 1000.0)  # of 1000 float32
 
 
-class FakeLane:
+class FakeGradientGroup:
     """All members have joined a collective when the clock shows `joins_s` of it; nothing else takes time."""
+
+    set_timeout = failure = check_peers = leave = None
 
     def __init__(self, clock: VirtualClock) -> None:
         self.clock = clock
@@ -34,13 +37,14 @@ class FakeLane:
             self.clock.now_s = max(self.clock.now_s, self.joins_s[started])
 
 
-class FakeGroup:
-    """Four members, this one rank 1, with a lane."""
+class FakeTransport:
+    """Four members, this one rank 1, with a gradient group."""
 
-    rank, members, bytes_sent, world_size = 1, (0, 1, 2, 3), 0, 4
+    rank, address, bytes_sent, world_size = 1, "127.0.0.1", 0, 4
+    publish = abort = None
 
     def __init__(self, clock: VirtualClock) -> None:
-        self.clock, self.gradient_group = clock, FakeLane(clock)
+        self.clock, self.gradient_group = clock, FakeGradientGroup(clock)
 
     def wait_all_reduce(self, header, vector, timeout_s):
         return self.clock.now_s, self.clock.now_s
@@ -55,16 +59,16 @@ class FakeGroup:
         return self.gradient_group
 
 
-def opened(**emulation):
+def open_gradient_group(**emulation):
     clock = VirtualClock()
-    inner = FakeGroup(clock)
-    link = EmulatedLink(world_size=4, vector_bytes=4000, **emulation)
+    inner = FakeTransport(clock)
+    link = EmulatedLink(ClusterSpec(**emulation), 4, 4000)
     group = PaddedTransport(inner, link, clock, clock.sleep)  # pyright: ignore
     return group, group.wait_gradient_group(9.0), inner.gradient_group, clock
 
 
 def link():
-    return opened(bandwidth_bytes_per_s=1000.0, latency_s=0.01)
+    return open_gradient_group(bandwidth_bytes_per_s=1000.0, latency_s=0.01)
 
 
 def test_a_bucket_takes_the_rings_time_and_a_marker_that_counts_as_nothing_sent():
@@ -94,7 +98,7 @@ def test_a_bucket_that_the_last_member_joins_late_takes_its_time_from_then_on():
 
 
 def test_a_bucket_takes_its_share_of_a_round():
-    _, gradient_group, _, clock = opened(round_s=2.0)
+    _, gradient_group, _, clock = open_gradient_group(round_s=2.0)
     gradient_group.wait_all_reduce(gradient_group.start_all_reduce(torch.zeros(250), 60.0))
     assert clock() - 50.0 == pytest.approx(0.5)
 
@@ -121,7 +125,7 @@ def test_a_broadcast_of_buffers_takes_the_links_time():
 
 
 def test_a_group_without_a_lane_has_none_on_slow_links_either():
-    link = EmulatedLink(world_size=1, vector_bytes=4000, round_s=1.0)
+    link = EmulatedLink(ClusterSpec(round_s=1.0), 1, 4000)
     group = PaddedTransport(ScriptedNetwork(1, deliver_at_once=True).group(0), link)
-    with pytest.raises(TypeError, match="ScriptedTransport has no lane"):
+    with pytest.raises(ConfigurationError, match="needs a transport with a process group"):
         group.wait_gradient_group(1.0)

@@ -1,7 +1,8 @@
 import pytest
 import torch
 
-from lasgd.errors import PeerError
+from lasgd.errors import ConfigurationError, PeerError
+from lasgd.lab.cluster.spec import ClusterSpec
 from lasgd.lab.emulation.padded_transport import EmulatedLink, PaddedTransport
 from lasgd.transport.base import Transport
 from lasgd.transport.cost import broadcast_s, ring_all_reduce_s
@@ -11,11 +12,11 @@ TIMEOUT_S = 60.0
 HEADER = torch.zeros(4, 6, dtype=torch.float64)  # 192 bytes
 
 
-class FakeGroup:
+class FakeTransport:
     """Four members, this one rank 1. A collective waits `join_s` for the last member and then takes `inner_s`."""
 
     def __init__(self, clock: VirtualClock, join_s: float = 0.0, inner_s: float = 0.0) -> None:
-        self.rank, self.members, self.bytes_sent = 1, (0, 1, 2, 3), 0
+        self.rank, self.address, self.bytes_sent = 1, "127.0.0.1", 0
         self.clock, self.join_s, self.inner_s, self.error = clock, join_s, inner_s, None
         self.calls: list[tuple] = []
 
@@ -47,11 +48,15 @@ class FakeGroup:
         self._collective("exchange", topic, timeout_s)
         return [value] * 4
 
-    def wait_all_to_all(self, header, pieces, received, timeout_s):
+    def wait_all_to_all(self, header, chunks, received, timeout_s):
         return self._collective("all_to_all", timeout_s)
 
-    def wait_all_gather(self, piece, received, timeout_s):
+    def wait_all_gather(self, chunk, received, timeout_s):
         return self._collective("all_gather", timeout_s)[1]
+
+    def publish(self, topic, value, timeout_s): ...
+
+    def abort(self): ...
 
     def leave(self, reason=None):
         self.calls.append(("leave", reason))
@@ -59,8 +64,8 @@ class FakeGroup:
 
 def padded(join_s: float = 0.0, inner_s: float = 0.0, **emulation):
     clock = VirtualClock()
-    inner = FakeGroup(clock, join_s, inner_s)
-    link = EmulatedLink(world_size=4, vector_bytes=4000, **emulation)
+    inner = FakeTransport(clock, join_s, inner_s)
+    link = EmulatedLink(ClusterSpec(**emulation), 4, 4000)
     return PaddedTransport(inner, link, clock, clock.sleep), inner, clock
 
 
@@ -73,7 +78,7 @@ def seconds(group, clock, vector, timeout_s=TIMEOUT_S) -> float:
 def test_it_is_a_group_and_shows_the_wrapped_groups_attributes():
     group, inner, _ = padded()
     assert isinstance(group, Transport)
-    assert (group.rank, group.members, group.world_size) == (1, (0, 1, 2, 3), 4)
+    assert (group.rank, group.address, group.world_size) == (1, "127.0.0.1", 4)
     inner.bytes_sent = 17
     assert group.bytes_sent == 17
 
@@ -177,7 +182,7 @@ def test_a_round_longer_than_the_time_out_ends_at_the_time_out_with_a_peer_error
 
 
 def test_a_broadcast_longer_than_the_time_out_is_a_peer_error_too():
-    group, _, _ = padded(bandwidth_bytes_per_s=100.0)
+    group, _, _ = padded(bandwidth_bytes_per_s=125.0)
     with pytest.raises(PeerError, match="broadcast"):
         group.wait_broadcast(torch.zeros(1000), 0, 2.0)
 
@@ -194,16 +199,20 @@ def test_an_error_of_the_wrapped_group_comes_at_once():
 @pytest.mark.parametrize(
     "bad",
     [
-        {"vector_bytes": 0},
-        {"vector_bytes": 1, "round_s": 0.0},
-        {"vector_bytes": 1, "bandwidth_bytes_per_s": -1.0},
-        {"vector_bytes": 1, "latency_s": 0.1},
-        {"vector_bytes": 1, "latency_s": -0.1, "bandwidth_bytes_per_s": 1.0},
+        {"round_s": 0.0},
+        {"bandwidth_bytes_per_s": -1.0},
+        {"latency_s": 0.1},
+        {"latency_s": -0.1, "bandwidth_bytes_per_s": 1e3},
     ],
 )
 def test_senseless_emulations_are_refused(bad):
+    with pytest.raises(ConfigurationError, match=r"expected|needs"):
+        EmulatedLink(ClusterSpec(**bad), 4, 1)
+
+
+def test_an_empty_vector_is_refused():
     with pytest.raises(ValueError, match="expected"):
-        EmulatedLink(world_size=4, **bad)
+        EmulatedLink(ClusterSpec(), 4, 0)
 
 
 def test_the_ring_costs_what_patarasuk_and_yuan_say():
@@ -229,9 +238,9 @@ def test_costs_refuse_no_ranks_and_no_bandwidth(cost):
 
 
 def seconds_of_pieces(group, clock, n_bytes, timeout_s=TIMEOUT_S) -> float:
-    pieces, begun_s = torch.zeros(4, n_bytes // 4, dtype=torch.uint8), clock()
-    group.wait_all_to_all(HEADER.clone(), pieces, pieces.clone(), timeout_s)
-    group.wait_all_gather(pieces[0], pieces.clone(), timeout_s)
+    chunks, begun_s = torch.zeros(4, n_bytes // 4, dtype=torch.uint8), clock()
+    group.wait_all_to_all(HEADER.clone(), chunks, chunks.clone(), timeout_s)
+    group.wait_all_gather(chunks[0], chunks.clone(), timeout_s)
     return clock() - begun_s
 
 

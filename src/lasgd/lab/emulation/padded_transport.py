@@ -1,7 +1,8 @@
-"""A group whose collectives take as long as on slower links: it emulates them by sleeping, without root."""
+"""Emulates slow links in user space, without root, by padding collectives and messages with sleep."""
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -12,114 +13,149 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lasgd.errors import PeerError
+from lasgd.errors import PeerError, format_ranks
+from lasgd.lab.cluster.network_model import MESSAGE_HEADER_BYTES
+from lasgd.lab.cluster.spec import ClusterSpec
 from lasgd.transport import cost
-from lasgd.transport.base import (
-    GradientGroup,
-    P2PMessage,
-    P2PTransport,
-    Transport,
-)
+from lasgd.transport.base import GradientGroup, P2PMessage, P2PTransport, Transport
 from lasgd.transport.gloo_process_group import megabytes
 
 
+class EmulatedLink:
+    """Computes how long collectives and messages should take on the links of a `ClusterSpec`.
+
+    If the spec has both a bandwidth and a round time, the longer duration applies. `vector_bytes` is the size of all
+    parameters, to which the round time refers.
+    """
+
+    def __init__(self, spec: ClusterSpec, world_size: int, vector_bytes: int):
+        if vector_bytes <= 0:
+            raise ValueError(f"vector_bytes is {vector_bytes}; expected more than 0")
+        self.latency_s, self._bandwidth = spec.latency_s, spec.bandwidth_bytes_per_s or math.inf
+        self._world_size, self._round_s_per_byte = world_size, (spec.round_s or 0.0) / vector_bytes
+
+    def all_reduce_s(self, n_bytes: int, header_bytes: int) -> float:
+        """Returns the emulated duration of a ring all-reduce of `n_bytes` of parameters and a header."""
+        ring_s = cost.ring_all_reduce_s(header_bytes + n_bytes, self._world_size, self.latency_s, self._bandwidth)
+        return max(self._round_s_per_byte * n_bytes, ring_s)
+
+    def all_to_all_s(self, n_bytes: int, header_bytes: int) -> float:
+        """Returns the emulated duration of an all-to-all or all-gather: half an all-reduce, with a full header."""
+        return self.all_reduce_s(n_bytes, 2 * header_bytes) / 2
+
+    def message_s(self, values: Tensor | None) -> float:
+        """Returns how long a message with this tensor occupies the emulated link, excluding the latency."""
+        n, n_bytes = self._world_size, MESSAGE_HEADER_BYTES + (0 if values is None else values.nbytes)
+        # A round time implies the bandwidth at which a ring all-reduce would take that long.
+        implied_s = self._round_s_per_byte * n_bytes * n / (2 * (n - 1)) if n > 1 else 0.0
+        return max(implied_s, n_bytes / self._bandwidth)
+
+    def broadcast_s(self, n_bytes: int) -> float:
+        """Returns the emulated duration of a broadcast, which is 0 if the bandwidth is unlimited."""
+        return cost.broadcast_s(n_bytes, self._world_size, self.latency_s, self._bandwidth)
+
+
 class PaddedTransport:
-    """Passes every call on to another group, and then sleeps until the call would have ended on the emulated link."""
+    """Wraps a transport and sleeps after each collective until it would have finished on an emulated slow link."""
 
     def __init__(
         self,
-        group: Transport,
+        transport: Transport,
         link: EmulatedLink,
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
-        """Takes over `group`."""
+        """Takes ownership of `transport`. Exchanges of small metadata are forwarded without delay."""
         self.link, self.clock, self._sleep = link, clock, sleep
-        self._group, self.rank, self.world_size, self.address = group, group.rank, group.world_size, group.address
-        self.wait_exchange, self.publish = group.wait_exchange, group.publish
-        self.abort, self.leave = group.abort, group.leave
+        self._transport, self.rank, self.world_size, self.address = (
+            transport,
+            transport.rank,
+            transport.world_size,
+            transport.address,
+        )
+        self.wait_exchange, self.publish = transport.wait_exchange, transport.publish
+        self.abort, self.leave = transport.abort, transport.leave
 
     @property
     def bytes_sent(self) -> int:
-        """Payload bytes that this rank has sent, as the wrapped group counts them."""
-        return self._group.bytes_sent
+        """The payload bytes that this rank has sent through the wrapped transport."""
+        return self._transport.bytes_sent
 
     def wait_all_reduce(self, header: Tensor, vector: Tensor, timeout_s: float) -> tuple[float, float]:
-        """Sums header and vector over the members; the vector arrives as late as on the emulated link."""
+        """All-reduces the header and the vector, and then sleeps for the rest of the emulated duration."""
         begin_s = self.clock()
-        joined_s, arrived_s = self._group.wait_all_reduce(header, vector, timeout_s)
+        joined_s, arrived_s = self._transport.wait_all_reduce(header, vector, timeout_s)
         # The emulated time begins when the last member has joined, as on a slow link. If it began when this rank
-        # joined, a rank that waits long for a straggler would then get the mean for nothing.
+        # joined, a rank that waits long for a straggler would then pay nothing for the transfer.
         end_s = joined_s + self.link.all_reduce_s(vector.nbytes, header.nbytes)
-        what = f"all-reduce of {megabytes(vector)}"
-        return joined_s, self.wait_end(what, arrived_s, end_s, begin_s, timeout_s)
+        operation = f"all-reduce of {megabytes(vector)}"
+        return joined_s, self.wait_end(operation, arrived_s, end_s, begin_s, timeout_s)
 
     def wait_all_to_all(
-        self, header: Tensor, pieces: Tensor, received: Tensor, timeout_s: float
+        self, header: Tensor, chunks: Tensor, received: Tensor, timeout_s: float
     ) -> tuple[float, float]:
-        """Exchanges pieces between the members; they arrive as late as on the emulated link."""
+        """Sends one chunk to each rank (all-to-all), and then sleeps for the rest of the emulated duration."""
         begin_s = self.clock()
-        joined_s, arrived_s = self._group.wait_all_to_all(header, pieces, received, timeout_s)
-        end_s = joined_s + self.link.pieces_s(pieces.nbytes, header.nbytes)
-        what = f"all-to-all of {megabytes(pieces)}"
-        return joined_s, self.wait_end(what, arrived_s, end_s, begin_s, timeout_s)
+        joined_s, arrived_s = self._transport.wait_all_to_all(header, chunks, received, timeout_s)
+        end_s = joined_s + self.link.all_to_all_s(chunks.nbytes, header.nbytes)
+        operation = f"all-to-all of {megabytes(chunks)}"
+        return joined_s, self.wait_end(operation, arrived_s, end_s, begin_s, timeout_s)
 
-    def wait_all_gather(self, piece: Tensor, received: Tensor, timeout_s: float) -> float:
-        """Brings every member's piece to all members, as late as on the emulated link.
+    def wait_all_gather(self, chunk: Tensor, received: Tensor, timeout_s: float) -> float:
+        """All-gathers the ranks' chunks, and then sleeps for the rest of the emulated duration.
 
-        An all-gather follows an all-to-all, which ends when all members are there. So all begin when this one begins.
+        The emulated time starts at this call, because the preceding all-to-all has synchronized the ranks.
         """
         begin_s = self.clock()
-        arrived_s = self._group.wait_all_gather(piece, received, timeout_s)
-        end_s = begin_s + self.link.pieces_s(received.nbytes, 0)
+        arrived_s = self._transport.wait_all_gather(chunk, received, timeout_s)
+        end_s = begin_s + self.link.all_to_all_s(received.nbytes, 0)
         return self.wait_end(f"all-gather of {megabytes(received)}", arrived_s, end_s, begin_s, timeout_s)
 
     def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:
-        """Copies the tensor of rank `source` to all members, as late as on the emulated link."""
+        """Broadcasts the tensor of rank `source`, and then sleeps for the emulated duration."""
         begin_s = self.clock()
-        self._group.wait_broadcast(tensor, source, timeout_s)
-        # Nobody knows here when the last member joined, so the emulated time begins at the end of the real broadcast.
+        self._transport.wait_broadcast(tensor, source, timeout_s)
+        # The time at which the last member joined is unknown, so the emulated time starts after the real broadcast.
         # That makes the broadcast too long by the time that the real one took, and never too short.
         arrived_s = self.clock()
         end_s = arrived_s + self.link.broadcast_s(tensor.nbytes)
         self.wait_end(f"broadcast of {megabytes(tensor)}", arrived_s, end_s, begin_s, timeout_s)
 
-    def wait_end(self, what: str, arrived_s: float, end_s: float, begin_s: float, timeout_s: float) -> float:
-        """Sleeps until a collective that really arrived at `arrived_s` ends on the emulated link, at `end_s`.
+    def wait_end(self, operation: str, arrived_s: float, end_s: float, begin_s: float, timeout_s: float) -> float:
+        """Sleeps until `end_s`, the emulated end of a collective that really finished at `arrived_s`.
 
-        Returns when it was complete; a collective that took longer than on the emulated link is not padded. Raises
-        PeerError after `timeout_s`, counted from `begin_s`.
+        Returns the completion time. Raises PeerError if the padding extends beyond `timeout_s` after `begin_s`.
         """
         if end_s <= arrived_s:
             return arrived_s
         deadline_s = begin_s + timeout_s
         self.wait_until(min(end_s, deadline_s))
         if end_s > deadline_s:
-            others = ", ".join(str(member) for member in range(self.world_size) if member != self.rank)
+            others = format_ranks([rank for rank in range(self.world_size) if rank != self.rank])
             raise PeerError(
-                f"{what} not finished after {timeout_s:.1f} s on the emulated link; it would have taken "
-                f"{end_s - deadline_s:.1f} s more. Waited for ranks {others or 'none'}. Raise timeout_s, or choose a "
+                f"{operation} not finished after {timeout_s:.1f} s on the emulated link; it would have taken "
+                f"{end_s - deadline_s:.1f} s more. Waited for {others}. Raise timeout_s, or choose a "
                 "faster condition"
             )
         return self.clock()
 
     def wait_until(self, end_s: float) -> None:
-        """Sleeps until the clock shows `end_s`."""
-        while (left_s := end_s - self.clock()) > 0:
-            self._sleep(left_s)
+        """Sleeps until the monotonic clock reaches `end_s`."""
+        while (remaining_s := end_s - self.clock()) > 0:
+            self._sleep(remaining_s)
 
     def wait_gradient_group(self, timeout_s: float) -> PaddedGradientGroup:
-        """Opens the wrapped group's lane, on the same emulated link."""
-        return PaddedGradientGroup(self._group.wait_gradient_group(timeout_s), self)
+        """Opens a process group for DDP whose gradient all-reduces are slowed down to the emulated link."""
+        return PaddedGradientGroup(self._transport.wait_gradient_group(timeout_s), self)
 
     def wait_p2p(self, timeout_s: float) -> PaddedP2PTransport:
-        """Opens the wrapped group's boxes, on the same emulated link."""
-        return PaddedP2PTransport(self._group.wait_p2p(timeout_s), self.rank, self.link)
+        """Opens point-to-point channels whose messages are slowed down to the emulated link."""
+        return PaddedP2PTransport(self._transport.wait_p2p(timeout_s), self.rank, self.link)
 
 
 @dataclass(frozen=True)
-class StartedPadded:
-    """An all-reduce on its way, and a marker sent before it, which arrives when the last member has joined."""
+class PaddedAllReduceHandle:
+    """A running all-reduce on an emulated link. The tiny `marker` all-reduce reveals when the last rank has joined."""
 
     marker: Any
     inner: Any
@@ -129,200 +165,108 @@ class StartedPadded:
 
 
 class PaddedGradientGroup:
-    """Passes all-reduces on to another lane, and makes them follow each other on the emulated link.
+    """Wraps DDP's gradient process group, so that its all-reduces run one after another at an emulated link's speed.
 
-    Each begins when all members have joined it and the one before has ended, and takes its emulated time from then on.
+    The emulated time of each starts when all ranks have joined it and the previous one has finished.
     """
 
-    def __init__(self, gradient_group: GradientGroup, group: PaddedTransport):
-        self._gradient_group, self._group = gradient_group, group
-        self._free_s = 0.0  # when the link has carried all that was sent before
+    def __init__(self, gradient_group: GradientGroup, transport: PaddedTransport):
+        self._gradient_group, self._transport = gradient_group, transport
+        self.set_timeout, self.failure = gradient_group.set_timeout, gradient_group.failure
+        self.check_peers, self.leave = gradient_group.check_peers, gradient_group.leave
+        self._free_s = 0.0  # when the link has transmitted all earlier buckets
 
     @property
     def process_group(self) -> dist.ProcessGroup:
-        """The wrapped lane's process group. Its own collectives are not padded; see `wait_emulated_broadcast`."""
+        """The process group to pass to DDP. Collectives that are called on it directly are not slowed down."""
         return self._gradient_group.process_group
 
     @property
     def backend(self) -> dist.ProcessGroupGloo:
-        """The Gloo group that carries `process_group`."""
+        """The Gloo backend of the process group that DDP uses."""
         return self._gradient_group.backend
 
-    def set_timeout(self, timeout_s: float) -> None:
-        """Limits later collectives of `process_group`."""
-        self._gradient_group.set_timeout(timeout_s)
-
-    def start_all_reduce(self, tensor: Tensor, timeout_s: float, is_payload: bool = True) -> StartedPadded:
-        """Begins to replace the tensor by its sum over the members, in place."""
-        begin_s = self._group.clock()
+    def start_all_reduce(self, tensor: Tensor, timeout_s: float, is_payload: bool = True) -> PaddedAllReduceHandle:
+        """Starts an asynchronous in-place sum of the tensor over all ranks, and returns its handle."""
+        begin_s = self._transport.clock()
         marker = self._gradient_group.start_all_reduce(torch.zeros(1), timeout_s, is_payload=False)
         inner = self._gradient_group.start_all_reduce(tensor, timeout_s, is_payload)
-        return StartedPadded(marker, inner, tensor.nbytes, begin_s, timeout_s)
+        return PaddedAllReduceHandle(marker, inner, tensor.nbytes, begin_s, timeout_s)
 
-    def wait_all_reduce(self, started: StartedPadded) -> None:
-        """Waits until the sum would be complete on the emulated link."""
-        self._gradient_group.wait_all_reduce(started.marker)
-        joined_s = self._group.clock()
-        self._gradient_group.wait_all_reduce(started.inner)
-        self._free_s = max(self._free_s, joined_s) + self._group.link.all_reduce_s(started.n_bytes, 0)
-        what = f"all-reduce of gradients of {started.n_bytes / 1e6:.3g} MB"
-        self._group.wait_end(what, self._group.clock(), self._free_s, started.begin_s, started.timeout_s)
+    def wait_all_reduce(self, handle: PaddedAllReduceHandle) -> None:
+        """Waits for an asynchronous all-reduce, and then until it would have finished on the emulated link."""
+        self._gradient_group.wait_all_reduce(handle.marker)
+        joined_s = self._transport.clock()
+        self._gradient_group.wait_all_reduce(handle.inner)
+        self._free_s = max(self._free_s, joined_s) + self._transport.link.all_reduce_s(handle.n_bytes, 0)
+        operation = f"all-reduce of gradients of {handle.n_bytes / 1e6:.3g} MB"
+        self._transport.wait_end(operation, self._transport.clock(), self._free_s, handle.begin_s, handle.timeout_s)
 
     def wait_emulated_broadcast(self, n_bytes: int) -> None:
-        """Sleeps for as long as a broadcast takes on the emulated link, after the real one has ended."""
-        self._group.wait_until(self._group.clock() + self._group.link.broadcast_s(n_bytes))
-
-    def failure(self, error: Exception, what: str, after_s: float) -> PeerError:
-        """Closes the wrapped lane after an `error` of `process_group`, and returns the PeerError that explains it."""
-        return self._gradient_group.failure(error, what, after_s)
-
-    def check_peers(self) -> None:
-        """Raises PeerError if another rank has reported a failure."""
-        self._gradient_group.check_peers()
-
-    def leave(self) -> None:
-        """Closes the wrapped lane."""
-        self._gradient_group.leave()
-
-
-HEAD_BYTES = 64
-"""Bytes that a letter has beside its values."""
+        """Sleeps for as long as DDP's buffer broadcast would take on the emulated link."""
+        self._transport.wait_until(self._transport.clock() + self._transport.link.broadcast_s(n_bytes))
 
 
 class PaddedP2PTransport:
-    """Passes letters on to another mail, and hands them out as late as they would arrive on emulated links.
+    """Wraps a point-to-point transport and withholds each message until it would have arrived on emulated links.
 
-    Letters pass the sender's link one after another, and then the receiver's link in the same way. A letter sent at t
-    leaves at max(t, when the letter before it left) + the time it occupies a link. It arrives at max(when it left +
-    latency, when the letter before it arrived + the time it occupies a link). Both ranks read time.time(), so between
-    hosts this is as exact as their clocks. Letters from a rank to itself take no time.
+    A message sent at time t departs at max(t, the previous departure) + its transmission time. It arrives at max(its
+    departure + latency, the previous arrival + its transmission time). Both ranks read time.time(), so between hosts
+    the emulation is only as accurate as their clocks. A rank's messages to itself are not delayed.
     """
 
     def __init__(self, p2p: P2PTransport, rank: int, link: EmulatedLink, clock: Callable[[], float] = time.time):
         self._p2p, self._rank, self._link, self._clock = p2p, rank, link, clock
-        self._up_free_s = self._down_free_s = 0.0  # when the last letter has passed this rank's link, out and in
-        self._sending, self._taking_in = threading.Lock(), threading.Lock()
-        self._waiting: dict[int, list[P2PMessage]] = {}  # by box, in the order in which they came in
+        self._up_free_s = self._down_free_s = 0.0  # when this rank's link becomes free, in each direction
+        self._send_lock, self._receive_lock = threading.Lock(), threading.Lock()
+        self._pending: dict[int, list[P2PMessage]] = {}  # by channel, in the order of arrival
 
     @property
     def bytes_sent(self) -> int:
-        """Bytes of the letters that this rank has sent, as the wrapped mail counts them."""
+        """The message bytes that this rank has sent through the wrapped transport."""
         return self._p2p.bytes_sent
 
-    def send(self, peer: int, box: int, values: Tensor | None, weight: float, note: int, due_s: float = 0.0) -> None:
-        """Sends a letter at once, marked with the time at which it leaves the emulated link."""
+    def send(
+        self, peer: int, channel: int, values: Tensor | None, weight: float, note: int, due_s: float = 0.0
+    ) -> None:
+        """Sends a message immediately, stamped with the earliest time at which the receiver may deliver it."""
         if peer != self._rank:
-            with self._sending:
+            with self._send_lock:
                 begin_s = max(self._clock(), self._up_free_s)
-                self._up_free_s = begin_s + self._link.message_s(_bytes(values))
+                self._up_free_s = begin_s + self._link.message_s(values)
                 due_s = self._up_free_s + self._link.latency_s
-        self._p2p.send(peer, box, values, weight, note, due_s)
+        self._p2p.send(peer, channel, values, weight, note, due_s)
 
-    def wait_receive(self, box: int, peer: int | None, timeout_s: float) -> P2PMessage | None:
-        """Takes the next letter out of this rank's box, once it has passed this rank's emulated link."""
-        waiting = self._waiting.setdefault(box, [])
+    def wait_receive(self, channel: int, peer: int | None, timeout_s: float) -> P2PMessage | None:
+        """Returns the next message on `channel` once its emulated arrival time has passed, or None on timeout."""
+        pending = self._pending.setdefault(channel, [])
         deadline_s = self._clock() + timeout_s
         while True:
-            while (letter := self._p2p.wait_receive(box, None, 0.0)) is not None:
-                waiting.append(self._taken_in(letter))
-            from_peer = (letter for letter in waiting if peer in (None, letter.source))
-            first = min(from_peer, key=lambda letter: letter.due_s, default=None)
+            while (message := self._p2p.wait_receive(channel, None, 0.0)) is not None:
+                pending.append(self._schedule_arrival(message))
+            from_peer = (message for message in pending if peer in (None, message.source))
+            earliest = min(from_peer, key=lambda message: message.due_s, default=None)
             now_s = self._clock()
-            if first is not None and first.due_s <= now_s:
-                waiting.remove(first)
-                return first
-            until_s = deadline_s if first is None else min(deadline_s, first.due_s)
+            if earliest is not None and earliest.due_s <= now_s:
+                pending.remove(earliest)
+                return earliest
+            until_s = deadline_s if earliest is None else min(deadline_s, earliest.due_s)
             if now_s >= deadline_s:
                 return None
-            letter = self._p2p.wait_receive(box, None, max(0.0, until_s - now_s))
-            if letter is not None:
-                waiting.append(self._taken_in(letter))
+            message = self._p2p.wait_receive(channel, None, max(0.0, until_s - now_s))
+            if message is not None:
+                pending.append(self._schedule_arrival(message))
 
-    def _taken_in(self, letter: P2PMessage) -> P2PMessage:
-        """The letter, marked with the time at which it has passed this rank's link, after those before it."""
-        if letter.source == self._rank:
-            return replace(letter, due_s=0.0)
-        seconds = self._link.message_s(_bytes(letter.values))
-        with self._taking_in:
-            # The letter passes both links at the same time, so it has occupied this one since before `due_s`.
-            self._down_free_s = max(letter.due_s, self._down_free_s + seconds)
-            return replace(letter, due_s=self._down_free_s)
+    def _schedule_arrival(self, message: P2PMessage) -> P2PMessage:
+        """Queues a received message on this rank's emulated downlink, and returns it with its arrival time."""
+        if message.source == self._rank:
+            return replace(message, due_s=0.0)
+        seconds = self._link.message_s(message.values)
+        with self._receive_lock:
+            # The message crosses both links at the same time, so it has occupied this one since before `due_s`.
+            self._down_free_s = max(message.due_s, self._down_free_s + seconds)
+            return replace(message, due_s=self._down_free_s)
 
     def leave(self) -> None:
-        """Closes the wrapped mail."""
+        """Closes the wrapped point-to-point transport."""
         self._p2p.leave()
-
-
-def _bytes(values: Tensor | None) -> int:
-    return HEAD_BYTES + (0 if values is None else values.nbytes)
-
-
-@dataclass(frozen=True, kw_only=True)
-class EmulatedLink:
-    """The links of `world_size` ranks, described by how long a round takes, by their speed, or by both.
-
-    With both, the longer time counts. Raises ValueError if a size, a time or a bandwidth is not positive.
-    """
-
-    world_size: int
-    vector_bytes: int
-    """Size of the whole vector."""
-    round_s: float | None = None
-    """Seconds for an all-reduce of the whole vector; a part takes its share, and the header nothing."""
-    bandwidth_bytes_per_s: float | None = None
-    """Speed of every rank's link, each way; then headers cost time too."""
-    latency_s: float = 0.0
-    """Seconds that a message is on its way; needs a bandwidth."""
-
-    def __post_init__(self) -> None:
-        for name in ("vector_bytes", "round_s", "bandwidth_bytes_per_s"):
-            value = getattr(self, name)
-            if value is not None and not value > 0:
-                raise ValueError(f"{name} is {value}; expected more than 0")
-        if self.latency_s < 0 or (self.latency_s and self.bandwidth_bytes_per_s is None):
-            raise ValueError(
-                f"latency_s is {self.latency_s}; expected 0 or more, and more than 0 only with a bandwidth"
-            )
-
-    def all_reduce_s(self, n_bytes: int, header_bytes: int) -> float:
-        """Seconds for an all-reduce of `n_bytes` of the vector, with its header."""
-        seconds = self._share_of_round_s(n_bytes)
-        if self.bandwidth_bytes_per_s is not None:
-            link = self.world_size, self.latency_s, self.bandwidth_bytes_per_s
-            seconds = max(seconds, cost.ring_all_reduce_s(header_bytes + n_bytes, *link))
-        return seconds
-
-    def pieces_s(self, n_bytes: int, header_bytes: int) -> float:
-        """Seconds for an all-to-all or an all-gather whose pieces are `n_bytes` together, with its header.
-
-        With `round_s` it takes half as long as an all-reduce of as many bytes.
-        """
-        seconds = self._share_of_round_s(n_bytes) / 2
-        if self.bandwidth_bytes_per_s is not None:
-            link_s = cost.pieces_s(n_bytes, self.world_size, self.latency_s, self.bandwidth_bytes_per_s)
-            link_s += cost.ring_all_reduce_s(
-                header_bytes, self.world_size, latency_s=0.0, bandwidth_bytes_per_s=self.bandwidth_bytes_per_s
-            )
-            seconds = max(seconds, link_s)
-        return seconds
-
-    def message_s(self, n_bytes: int) -> float:
-        """Seconds for which a message of `n_bytes` occupies a link, without the latency.
-
-        With `round_s`, the link is as fast as a ring all-reduce would need it.
-        """
-        seconds = 0.0
-        if self.world_size > 1:
-            seconds = self._share_of_round_s(n_bytes) * self.world_size / (2 * (self.world_size - 1))
-        if self.bandwidth_bytes_per_s is not None:
-            seconds = max(seconds, n_bytes / self.bandwidth_bytes_per_s)
-        return seconds
-
-    def broadcast_s(self, n_bytes: int) -> float:
-        """Seconds for a broadcast; 0 without a bandwidth."""
-        if self.bandwidth_bytes_per_s is None:
-            return 0.0
-        return cost.broadcast_s(n_bytes, self.world_size, self.latency_s, self.bandwidth_bytes_per_s)
-
-    def _share_of_round_s(self, n_bytes: int) -> float:
-        return 0.0 if self.round_s is None else self.round_s * n_bytes / self.vector_bytes
