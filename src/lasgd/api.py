@@ -15,7 +15,6 @@ import lasgd
 from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
 from lasgd.config import AveragingConfig, check_budget
-from lasgd.core.codec import wire as wire_named
 from lasgd.core.counters import RankCounters
 from lasgd.core.layout import Layout
 from lasgd.core.momentum import MIN_FRAGMENTS, check_momentum, default_outer_settings
@@ -28,13 +27,13 @@ from lasgd.rendezvous.group import Group
 from lasgd.rendezvous.lighthouse import LighthouseRendezvous
 from lasgd.rendezvous.torchrun import wait_transport
 from lasgd.runtime.averaging import Averaging, close_previous_runs
+from lasgd.runtime.engine.context import RankContext
 from lasgd.runtime.engine.ddp import DDPReplica
 from lasgd.runtime.lifecycle.optimizer_hooks import HyperparameterOverride
 from lasgd.runtime.membership.initial_sync import check_writable, wait_initial_sync
 from lasgd.runtime.membership.intra_node_sync import IntraNodeSync
-from lasgd.runtime.membership.min_ranks import MinRanksGuard
 from lasgd.runtime.membership.node import Node
-from lasgd.runtime.rank_runtime import Connections, assemble
+from lasgd.runtime.rank_runtime import RankRuntime
 from lasgd.runtime.seeding import seed_per_rank
 from lasgd.runtime.validation import check_algorithm, check_arguments, check_model, unwrap_optimizers
 from lasgd.transport.base import Transport
@@ -136,36 +135,22 @@ def attach(
         wait_initial_sync(group, settings | {"run": run is not None}, model, replica.layout, config.start_timeout_s)
         if samples is not None:
             check_budget(f"samples: {samples:,}", samples, group.world_size, batch_size)
-        connections = Connections.wait_opened(group, spec, config.ddp, timeout_s, config.start_timeout_s)
-        if (p2p := connections.p2p) is not None:
-            _on_error(cleanup, lambda _: p2p.leave())
         fragments = spec.fragments(config.fragments)
         run_state = RunState(group.world_size, fragments=fragments, min_fragments=spec.min_fragments, **schedule)
         run_state.members = group.members
-        together = node and node_transport and IntraNodeSync(node, node_transport, replica, run_state, timeout_s)
-        parts = assemble(wrapped, optimizers, spec, replica, run_state, connections, wire_named(config.wire), together)
-        if config.keep_mean:
-            parts.means.keep()
-        if adapts:  # before the hooks of Averaging, which may raise an error after a step
-            steps = HyperparameterOverride(optimizers, group.world_size, spec.outer_momentum, boost=spec.boost)
-            parts.all.append(steps)
-            parts.membership_callbacks.append(steps.set_members)
-        averaging = Averaging(model, optimizers, spec, replica, run_state, connections, parts)
-        averaging.algorithm, averaging.config, averaging.node = spec, config, node
+        node_sync = None
+        if node is not None and node_transport is not None:
+            node_sync = IntraNodeSync(node, node_transport, replica, run_state, timeout_s)
+        context = RankContext(spec, config, timeout_s, group, replica, run_state)
+        runtime = RankRuntime(context, wrapped, optimizers, node_sync, adapts)
+        averaging = Averaging(runtime)
         _on_error(cleanup, averaging.close)
-        if together is not None:
-            together.on_recovery(replica.on_recovery)
         if recorder is not None:
             recorder.bind(averaging, model)
-            parts.all.append(recorder)
+            runtime.components.append(recorder)
         for tracker in trackers:
             target = (None, run_settings) if recorder is None else (recorder.folder, recorder.settings)
             averaging.metrics_logger.add_sink(TrackerSink(tracker, averaging, *target))
-        if config.min_ranks > 1:
-            averaging.min_ranks_guard = MinRanksGuard(
-                config.min_ranks, config.wait_for_ranks, lambda said: parts.metrics_logger.warn(said)
-            )
-            parts.membership_callbacks.append(averaging.min_ranks_guard.set_members)
         seed_per_rank(group.rank, averaging)
         if group.is_joining:
             averaging.wait_joined(config.start_timeout_s)

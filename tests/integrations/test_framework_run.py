@@ -137,7 +137,7 @@ def test_what_is_saved_is_what_was_evaluated_until_the_next_batch(monkeypatch):
     model = small_model()
     _, run = run_of(model)
     means = ({name: torch.full_like(tensor, n) for name, tensor in model.state_dict().items()} for n in count())
-    monkeypatch.setattr(run.averaging, "lent_mean_weights", lambda: next(means))
+    monkeypatch.setattr(run.averaging, "mean_weights", lambda copy_frozen: next(means))
 
     def value(state):
         return next(iter(state.values())).mean().item()

@@ -30,11 +30,11 @@ def attach_all(models, **options):
 @pytest.mark.parametrize(
     "option, value, words",
     [
-        ("samples", 0, "samples should be a whole number from 1 on, got 0"),
+        ("samples", 0, "samples should be an integer of at least 1, got 0"),
         ("samples", 1.5, "samples .* got 1.5"),
         ("samples", True, "samples .* got True"),
         ("batch_size", -1, "batch_size .* got -1"),
-        ("fragments", 0, "fragments should be 'auto' or a whole number from 1 on, got 0"),
+        ("fragments", 0, "fragments should be 'auto' or an integer of at least 1, got 0"),
         ("fragments", "many", "got 'many'"),
         ("fragments", 2.0, "got 2.0"),
         ("fragments", True, "got True"),
@@ -44,7 +44,7 @@ def attach_all(models, **options):
         ("timeout_s", float("inf"), "timeout_s .* got inf"),
         ("timeout_s", 1e15, "timeout_s should be a number from 0.001 to 2,592,000"),
         ("start_timeout_s", 1e-6, "start_timeout_s .* got 1e-06"),
-        ("evaluations", -1, "evaluations should be a whole number from 0 on, got -1"),
+        ("evaluations", -1, "evaluations should be an integer of at least 0, got -1"),
         ("checkpoints", 0.5, "checkpoints .* got 0.5"),
         ("algorithm", "lasdg", "Did you mean 'lasgd'"),
         ("algorithm", None, "algorithm None is not known"),

@@ -43,7 +43,7 @@ def test_a_checksum_fits_into_a_header_whatever_the_bytes_are():
 )
 def test_the_rank_that_differs_is_named(told, said):
     notes, received = [], ChecksumVerifier()
-    received.tell(1, notes.append)
+    received.set_logger(1, notes.append)
     table = np.zeros((3, HEADER_COLUMNS))
     table[:, StatsColumn.CHECKSUM] = told
     received.update((1, 3, 7), table)

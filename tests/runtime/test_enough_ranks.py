@@ -12,18 +12,18 @@ from lasgd.runtime.membership.min_ranks import MinRanksGuard
 
 def test_it_says_once_that_ranks_are_missing_and_once_that_they_are_there():
     said = []
-    ranks = MinRanksGuard(least=3, waits=False, say=said.append)
+    ranks = MinRanksGuard(min_ranks=3, pauses=False, warn=said.append)
     for members in ((0, 1, 2), (0, 1), (0,), (0, 4), (0, 4, 5)):
         ranks.set_members(members)
     assert said == [
-        "2 of at least 3 ranks take part: the run goes on with fewer",
-        "3 of at least 3 ranks take part: the run goes on",
+        "2 of at least 3 ranks take part: the run continues",
+        "3 of at least 3 ranks take part: the run continues",
     ]
     assert ranks.wait(pytest.fail) == 0.0
 
 
 def test_it_waits_until_there_are_enough():
-    ranks = MinRanksGuard(least=2, waits=True, say=lambda _: None)
+    ranks = MinRanksGuard(min_ranks=2, pauses=True, warn=lambda _: None)
     ranks.set_members((0,))
     joining = threading.Timer(0.05, ranks.set_members, [(0, 1)])
     joining.start()
@@ -32,7 +32,7 @@ def test_it_waits_until_there_are_enough():
 
 
 def test_what_goes_wrong_meanwhile_ends_the_wait():
-    ranks = MinRanksGuard(least=2, waits=True, say=lambda _: None)
+    ranks = MinRanksGuard(min_ranks=2, pauses=True, warn=lambda _: None)
     ranks.set_members((0,))
 
     def is_over() -> bool:

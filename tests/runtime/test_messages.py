@@ -13,10 +13,13 @@ import lasgd
 from helpers import LIMIT_S, raise_any, run_attached, small_model, train_step, until_finished, values, wait_all
 from lasgd.algorithms import osgp, registry
 from lasgd.config import attach_arguments
+from lasgd.core.counters import RankCounters
+from lasgd.core.replica import Replica
 from lasgd.core.requests import Channel, Receive, Stop
 from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import ConfigurationError, PeerError, ProtocolError
-from lasgd.runtime.engine.p2p_worker import P2PEndpoint
+from lasgd.runtime.engine.context import RankContext
+from lasgd.runtime.engine.p2p_worker import P2PWorker
 from lasgd.transport.scripted import ScriptedNetwork
 
 WRITING = [name for name in registry.names() if registry.find(name).uses_p2p]
@@ -206,37 +209,42 @@ def test_ranks_that_disagree_on_an_algorithms_setting_are_told():
         assert "ranks disagree on algorithm_settings" in str(error)
 
 
-def opened(network: ScriptedNetwork, is_over=lambda: False, timeout_s=LIMIT_S) -> tuple[P2PEndpoint, RunState]:
+def make_worker(network: ScriptedNetwork, is_over=lambda: False, timeout_s=LIMIT_S) -> tuple[P2PWorker, RunState]:
     run_state = RunState(2, samples=10)
     p2p = network.group(0).wait_p2p(LIMIT_S)
-    return P2PEndpoint(
-        p2p, Channel.COMPUTE, 1, run_state, is_over, timeout_s, lambda: "rank 0 of 2: round 1"
-    ), run_state
+    replica, group = (
+        Replica(torch.nn.Linear(1, 1, bias=False), RankCounters(1), 1),
+        lasgd.Group.from_transport(network.group(0)),
+    )
+    context = RankContext(registry.find("sgp"), lasgd.AveragingConfig(), timeout_s, group, replica, run_state)
+    if is_over():
+        context.lifecycle.move("close")
+    return P2PWorker(context, p2p), run_state
 
 
 def test_a_silent_peer_is_named_after_the_time_out():
-    postbox, _ = opened(ScriptedNetwork(2), timeout_s=0.01)
+    worker, _ = make_worker(ScriptedNetwork(2), timeout_s=0.01)
     with pytest.raises(PeerError, match=r"rank 0 of 2: round 1: no message from rank 1 within 0\.01 s"):
-        postbox.wait_receive(Receive(1))
+        worker.wait_receive(Receive(1))
 
 
 def test_after_the_end_only_what_is_there_is_received():
     network = ScriptedNetwork(2)
-    postbox, run_state = opened(network)
+    worker, run_state = make_worker(network)
     run_state.end = EndReason.SAMPLES
     network.group(1).wait_p2p(LIMIT_S).send(0, Channel.COMPUTE, torch.ones(1), 1.0, 4)
-    assert postbox.wait_receive(Receive(1, until_end=True)).note == 4
-    assert isinstance(postbox.wait_receive(Receive(1, until_end=True)), Stop)
+    assert worker.wait_receive(Receive(1, until_end=True)).note == 4
+    assert isinstance(worker.wait_receive(Receive(1, until_end=True)), Stop)
 
 
 def test_values_that_do_not_fit_the_model_are_averaged_with_nothing():
     network = ScriptedNetwork(2)
-    postbox, _ = opened(network)
+    worker, _ = make_worker(network)
     network.group(1).wait_p2p(LIMIT_S).send(0, Channel.COMPUTE, torch.ones(3), 1.0, 4)
     with pytest.raises(PeerError, match=r"rank 0 of 2: round 1: rank 1 has sent 3 values, and the model has 1"):
-        postbox.wait_receive(Receive(1))
+        worker.wait_receive(Receive(1))
 
 
 def test_who_is_being_closed_waits_for_no_message():
-    postbox, _ = opened(ScriptedNetwork(2), is_over=lambda: True)
-    assert isinstance(postbox.wait_receive(Receive(1)), Stop)
+    worker, _ = make_worker(ScriptedNetwork(2), is_over=lambda: True)
+    assert isinstance(worker.wait_receive(Receive(1)), Stop)

@@ -21,7 +21,7 @@ class SimulatedRounds:
     def __init__(self, rank: int = 0, step_s: float = 0.1) -> None:
         self.notes: list[str] = []
         self.detector = StallDetector()
-        self.detector.tell(rank, self.notes.append)
+        self.detector.set_logger(rank, self.notes.append)
         self.table = np.zeros((3, HEADER_COLUMNS))
         self.table[:, Column.STEP_S] = step_s
         self.now_s = 0.0

@@ -87,7 +87,7 @@ class FrameworkRun:
             return dict(self._evaluated_mean)
         if self._final_average is None:
             is_last = self.averaging.finished  # read first, because the run may end at any moment
-            mean = self.averaging.lent_mean_weights()
+            mean = self.averaging.mean_weights(copy_frozen=False)
             if not is_last:
                 return mean
             self._final_average = mean

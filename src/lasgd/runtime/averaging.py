@@ -1,4 +1,4 @@
-"""What `lasgd.attach` returns: the averaging of one rank, as its training loop sees it."""
+"""The object that `lasgd.attach` returns, through which a training loop controls and observes the averaging."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import os
 import sys
 import time
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import TracebackType
 from typing import Any
 
@@ -17,293 +17,249 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lasgd.algorithms.registry import Algorithm
 from lasgd.core.counters import IntervalCallback
 from lasgd.core.health import Health
 from lasgd.core.mean_collector import MeanSnapshot
-from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
 from lasgd.core.timeouts import IdleTimer
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.rendezvous.policy import MembershipPolicy
 from lasgd.runtime.data_iterator import Batch, BatchIterator
-from lasgd.runtime.finalizer import Finalizer
 from lasgd.runtime.lifecycle.optimizer_hooks import OptimizerHooks
 from lasgd.runtime.lifecycle.phase import Phase
 from lasgd.runtime.mean_model import MeanModelProvider
 from lasgd.runtime.membership.intra_node_sync import NodeRunState
-from lasgd.runtime.membership.min_ranks import MinRanksGuard
 from lasgd.runtime.monitoring.stats import Stats
 from lasgd.runtime.monitoring.usage_checks import DuplicateBatchDetector
-from lasgd.runtime.rank_runtime import Components, Connections
+from lasgd.runtime.rank_runtime import RankRuntime
 from lasgd.runtime.resharding import reshard
 from lasgd.runtime.seeding import restore_common_seed
 from lasgd.runtime.state_dict import AveragingState
 
-CLOSE_S = 2.0
-"""Longest wait of `close` for each background thread, which has been told to leave."""
+CLOSED_MESSAGE = "this averaging is closed; call lasgd.attach again for another run"
 
-CLOSED = "this averaging is closed; call lasgd.attach again for another run"
-
-_latest: weakref.WeakKeyDictionary[Optimizer, weakref.ref[Averaging]] = weakref.WeakKeyDictionary()
-"""The averaging that an optimizer was attached to last."""
+_attached: weakref.WeakKeyDictionary[Optimizer, weakref.ref[Averaging]] = weakref.WeakKeyDictionary()
+"""The Averaging to which each optimizer was attached most recently."""
 
 
 def close_previous_runs(optimizers: Iterable[Optimizer]) -> None:
-    """Closes what these optimizers belong to from an earlier run, whose hooks would change their steps.
-
-    Raises ConfigurationError if that run still goes on.
-    """
+    """Closes finished runs whose hooks are still on these optimizers. Raises ConfigurationError for a running one."""
     for optimizer in optimizers:
-        earlier = found() if (found := _latest.get(optimizer)) is not None else None
+        earlier = reference() if (reference := _attached.get(optimizer)) is not None else None
         if earlier is None:
             continue
         if earlier.is_running:
             raise ConfigurationError(
-                "this optimizer belongs to a run that goes on. End that one first, with finish(), or close() to leave "
-                "it; or attach another optimizer"
+                "this optimizer belongs to a run that is in progress. Call its finish() or close() first"
             )
         earlier.close()
 
 
 class Averaging:
-    """The averaging of one rank. Made by `lasgd.attach`; used by one thread, the one that trains.
+    """The handle for one rank's background averaging. `lasgd.attach` creates it, and the training thread uses it.
 
-    Errors of the background (a lost rank, divergence) are raised by the optimizer's step, at the next step boundary,
-    by the next batch of `batches`, or when the `with` block ends.
+    Background errors, such as a lost rank or divergence, are raised by the next `optimizer.step()`, by `batches`, or at
+    the end of the `with` block.
     """
 
-    def __init__(
-        self,
-        model: nn.Module,
-        optimizers: Sequence[Optimizer],
-        algorithm: Algorithm,
-        replica: Replica,
-        run_state: RunState,
-        connections: Connections,
-        parts: Components,
-    ):
-        self.run_state = run_state
-        """What the ranks agree on. Read only."""
-        self.counters = replica.counters
-        """What this rank counts about itself. Read only."""
-        self.replica = replica
-        self.group = connections.group
-        self.metrics_logger = parts.metrics_logger
-        """Where the run's figures go while it lasts."""
-        self.first_step_s: float | None = None
-        """time.monotonic() when the loop began: entering the `with` block."""
-        self.close_reason: str | None = None
-        """Why it was closed before the agreed end, if it was."""
-        self._optimizers, self._algorithm, self._connections = optimizers, algorithm, connections
-        self._parts, self._lifecycle, self._steps = parts, parts.lifecycle, parts.steps
-        self.model: nn.Module = parts.passes.module
-        """What the loop calls: the model itself, or DistributedDataParallel around it where `ddp=True` asks for it."""
+    def __init__(self, runtime: RankRuntime):
+        context = runtime.context
+        self.algorithm, self.config, self.group = context.algorithm, context.config, context.group
+        self.replica, self.counters, self.run_state = context.replica, context.replica.counters, context.run_state
+        self.metrics_logger = runtime.metrics_logger
+        self.node = runtime.node_sync.node if runtime.node_sync else None
+        self.model: nn.Module = runtime.ddp.module if runtime.ddp else runtime.model
+        """The module that the training loop calls: the attached model, or its DDP wrapper with `ddp=True`."""
         self.has_joined = False
-        """This rank has joined a run that goes on, and has the others' model: it loads no checkpoint."""
-        self.min_ranks_guard: MinRanksGuard | None = None
-        """Where a run waits if it has too few."""
+        """Whether this rank has received its model from a run in progress. It must then not load a checkpoint."""
+        self.close_reason: str | None = None
+        """The reason why this rank left before the run finished, or None."""
+        self._runtime, self._context, self._lifecycle = runtime, context, context.lifecycle
+        model, optimizers = runtime.node_sync.node.module if runtime.node_sync else runtime.model, runtime.optimizers
         self._pid = os.getpid()
         self._error_at_start: BaseException | None = None
         self._digests = 0
         self._replicas_delivered = 0
-        self._deliver_replica: Callable[[MeanSnapshot], None] | None = None
+        self._replica_callback: Callable[[MeanSnapshot], None] | None = None
         self._hooks = OptimizerHooks(
-            optimizers, self._gradient_is_there, self._step_is_done, takes_closures=not algorithm.averages_gradients
+            optimizers, self._before_step, self._after_step, takes_closures=not self.algorithm.averages_gradients
         )
-        self._first_batch = DuplicateBatchDetector(model, self.counters, self._begin)
-        self._end = Finalizer(algorithm, replica, run_state, parts, connections)
-        place = self.group.members.index(self.rank)
+        self._first_batch = DuplicateBatchDetector(model, self.counters, self._ensure_started)
+        index = self.group.members.index(self.rank)
         self._reshard = functools.partial(
-            reshard, rank=place, world_size=self.world_size, model=model, layout=replica.layout
+            reshard, rank=index, world_size=self.world_size, model=model, layout=self.replica.layout
         )
-        self._loop = BatchIterator(parts.agreed, self.counters, self._batch_is_there, self.wait_end)
-        self._mean = MeanModelProvider(model, replica, algorithm, run_state, parts, self._end, connections.timeout_s)
-        self._saved = AveragingState(replica, run_state, self._loop, parts.averager, connections)
-        self._forgetters: list[Callable[[], None]] = []
+        self._loop = BatchIterator(runtime.loop_state, self.counters, self._on_batch, self.wait_end)
+        self._mean = MeanModelProvider(runtime, model)
+        self._state = AveragingState(context, self._loop, runtime.averager)
+        self._recovery_callbacks: list[Callable[[], None]] = []
         for optimizer in optimizers:
-            _latest[optimizer] = weakref.ref(self)
-        replica.on_recovery = self._forget_optimizer_state
-        # Whoever never closes is closed at exit: before the interpreter is torn down, for a thread that comes back
-        # from native code into one that is may end the process by SIGABRT; and so that the others hear of it.
+            _attached[optimizer] = weakref.ref(self)
+        self.replica.on_recovery = self._reset_optimizers
+        if runtime.node_sync is not None:
+            runtime.node_sync.on_recovery(self._reset_optimizers)
+        # Closing at exit notifies the other ranks, and joins threads that could abort a finalized interpreter.
         self._at_exit = functools.partial(_close_at_exit, weakref.ref(self))
         atexit.register(self._at_exit)
 
-    # How far the run is
+    # Progress
 
     @property
     def finished(self) -> bool:
-        """The end is agreed, or this rank is to leave: leave the loop.
-
-        The last exact average is taken when the `with` block ends.
-        """
-        return self._parts.agreed.end is not None or self.counters.is_leaving
+        """Whether the training loop should exit, because the run has finished or this rank is leaving it."""
+        return self._runtime.loop_state.end is not None or self.counters.is_leaving
 
     @property
     def is_running(self) -> bool:
-        """Training has begun, and this rank has not come to the end yet."""
-        return self._lifecycle.phase in (Phase.RUNNING, Phase.ENDING, Phase.AVERAGED) and not self._end.is_over
+        """Whether training has started on this rank and has not finished, failed or been closed."""
+        return self._lifecycle.phase in (Phase.RUNNING, Phase.ENDING, Phase.AVERAGED) and not self._runtime.has_finished
 
     @property
     def progress(self) -> float:
-        """Share of the budget that all ranks together have processed, 0 to 1, as of the latest round."""
-        return self._parts.agreed.progress
+        """The fraction of the budget that all ranks together have used, from 0 to 1, as of the latest round."""
+        return self._runtime.loop_state.progress
 
     @property
     def checkpoint_due(self) -> int:
-        """Number of the newest checkpoint that all ranks have agreed to save; 0: none yet."""
-        return self._parts.agreed.checkpoint
+        """The number of the newest checkpoint that the ranks have agreed to save, or 0."""
+        return self._runtime.loop_state.checkpoint
 
     @property
     def durable_checkpoint(self) -> int:
-        """Number of the newest checkpoint of which every rank has saved its part."""
-        return self._parts.agreed.durable_checkpoint
+        """The number of the newest checkpoint that every rank has finished writing."""
+        return self._runtime.loop_state.durable_checkpoint
 
     @property
     def evaluation_due(self) -> int:
-        """Number of the newest evaluation that all ranks have agreed on; 0: none yet."""
-        return self._parts.agreed.evaluation
+        """The number of the newest evaluation that is due, or 0."""
+        return self._runtime.loop_state.evaluation
+
+    @property
+    def first_step_s(self) -> float | None:
+        """The `time.monotonic()` at which training started on this rank, or None before that."""
+        return self.counters.started_s
 
     @property
     def end_agreed_s(self) -> float | None:
-        """time.monotonic() of the round in which the end was agreed."""
-        return self._parts.communicator.end_agreed_s
+        """The `time.monotonic()` of the round in which the ranks agreed to finish, or None."""
+        return self._runtime.communicator.end_agreed_s
 
     @property
     def arrived_s(self) -> float | None:
-        """time.monotonic() when the latest mean arrived; after the end, the last exact average."""
-        return self._parts.communicator.arrived_s
+        """The `time.monotonic()` at which the latest all-reduce completed, or None."""
+        return self._runtime.rounds.arrived_s
 
     @property
     def rank(self) -> int:
-        """This rank."""
+        """The rank of this process."""
         return self.group.rank
 
     @property
     def world_size(self) -> int:
-        """How many ranks there are."""
+        """The current number of ranks that average together."""
         return self.group.world_size
 
     @property
     def bytes_sent(self) -> int:
-        """Payload bytes that this rank has put on the wire, in all-reduces and messages."""
-        return self._connections.bytes_sent
+        """The payload bytes that this rank has sent in collectives and point-to-point messages."""
+        return self.group.bytes_sent + (self._runtime.p2p.bytes_sent if self._runtime.p2p else 0)
 
     @property
     def uses_p2p(self) -> bool:
-        """The ranks write to each other, and no round brings the mean of the replicas before the end."""
-        return self._algorithm.uses_p2p
+        """Whether the algorithm uses point-to-point messages, and so has no global mean during training."""
+        return self.algorithm.uses_p2p
 
     @property
     def stall_timeout_s(self) -> float:
-        """Every rank takes a local step within so many seconds, unless it is standing still."""
-        return self._parts.peer_stats.stall_detector.limit_s
+        """The time without an optimizer step after which a rank is reported as stalled."""
+        return self._context.peer_stats.stall_detector.limit_s
 
     @property
     def ddp_waited_s(self) -> float:
-        """Seconds in which forward and backward passes have stood still for the network; only with DDP above 0."""
-        return self._parts.passes.waited_s
+        """The time for which forward and backward passes have blocked on DDP's communication."""
+        return self._runtime.ddp.waited_s if self._runtime.ddp else 0.0
 
-    # What goes on
+    # Metrics
 
     def stats(self) -> Stats:
-        """Numbers of the run, of this rank and of all others, at any moment; nobody waits for them."""
-        return self._parts.stats()
+        """Returns the current statistics of the run and of every rank, without communicating."""
+        return self._runtime.stats()
 
     def log(self, **numbers: Any) -> None:
-        """Logs numbers, or tensors that hold one, under names of your own; never waits, not even for a GPU.
+        """Logs scalars or one-element tensors by name, without blocking or synchronizing the GPU.
 
-        Rank 0's numbers go to the run folder and to trackers, as means over a second. `loss` is known to all ranks.
-        `top1` and `val_loss` are taken as an evaluation, of which each counts by itself.
+        The leader's values go to the run folder and the trackers, averaged over one second. `loss` is shared with all
+        ranks. `top1` and `val_loss` are recorded individually, as evaluation results.
         """
         self.metrics_logger.log(numbers)
 
-    # Who wants to hear of it
+    # Callbacks
 
-    def on_record(self, record: IntervalCallback) -> None:
-        """Calls record(kind, begin_s, end_s) for each `round` (communicator's thread) and `compute` step (this one)."""
-        self._parts.recorders.append(record)
+    def on_record(self, callback: IntervalCallback) -> None:
+        """Registers `callback(kind, begin_s, end_s)`, which any thread calls for each interval of the timeline."""
+        self._context.interval_callbacks.append(callback)
 
     def on_bucket(self, wait: Callable[[], None]) -> None:
-        """With DDP: calls `wait()` when a bucket of gradients is full, before its all-reduce begins; else nothing."""
-        self._parts.passes.before_bucket = wait
+        """Registers a callback that runs before the all-reduce of each DDP gradient bucket."""
+        if self._runtime.ddp is not None:
+            self._runtime.ddp.before_bucket = wait
 
-    def on_replica(self, deliver: Callable[[MeanSnapshot], None]) -> None:
-        """Calls deliver(own) at the step boundary after each of `evaluations` parts of the budget, on the training
-        thread: this rank's own replica then, a copy."""
-        self._deliver_replica = deliver
+    def on_replica(self, callback: Callable[[MeanSnapshot], None]) -> None:
+        """Registers a callback that gets a copy of the local model on the training thread when an evaluation is due."""
+        self._replica_callback = callback
 
-    def on_evaluation(self, deliver: Callable[..., None]) -> None:
-        """Calls deliver(MeanSnapshot) on the communicator's thread after each of `evaluations` parts of the budget."""
-        self._parts.means.deliver_evaluations(deliver)
+    def on_evaluation(self, callback: Callable[..., None]) -> None:
+        """Registers a callback that gets a MeanSnapshot on the communicator thread when an evaluation is due."""
+        self._context.means.deliver_evaluations(callback)
 
-    def on_recovery(self, forget: Callable[[], None]) -> None:
-        """Calls forget() at the step boundary at which this rank has taken the others' mean, because its own model held
-        NaN or Inf or had run away."""
-        self._forgetters.append(forget)
+    def on_recovery(self, callback: Callable[[], None]) -> None:
+        """Registers a callback that runs after this rank has diverged and been reset to the mean of the others."""
+        self._recovery_callbacks.append(callback)
 
-    # The loop
+    # Training loop
 
     def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
-        """Goes over the loader again and again until the agreed end; then this rank's model is the last exact average.
+        """Yields batches, restarting the loader as needed, until the run finishes. Then applies the final average.
 
             for x, y in averaging.batches(loader):
                 ...                                # an ordinary training step
 
-        `loader` is whatever can be gone over many times. Before each pass, `set_epoch` of the loader, its samplers and
-        its data set is called with a new number, where they have it. Within `epochs` the batches end with the epoch,
-        and the next epoch goes on in the same pass.
+        Before each pass, `set_epoch` is called on the loader, its samplers and its dataset if they define it. Inside
+        `epochs`, iteration stops at the end of the epoch and continues from there in the next one.
 
-        Raises ConfigurationError for a loader without batches, or one that has ended and cannot be begun again.
+        Raises ConfigurationError if the loader is empty or cannot be restarted.
         """
         return self._loop.batches(loader)
 
     def epochs(self, n: int) -> Iterator[int]:
-        """The numbers from 0 to n - 1, one for each of `n` equal parts of the budget; each comes once on every rank.
+        """Yields the epoch numbers 0 to n - 1 on every rank, for a budget of `n * len(dataset)` samples.
 
             for epoch in averaging.epochs(10):
                 for x, y in averaging.batches(loader):
                     ...
                 scheduler.step()
 
-        Parts are counted by what all ranks have done together, so a fast rank takes more steps in an epoch than a slow
-        one, which may find an epoch without batches. After `load_state_dict` the first number is that of the first
-        epoch that was not finished.
+        An epoch ends when all ranks together have used another 1/n of the budget. A fast rank therefore takes more
+        steps per epoch than a slow one, which may take none. A resumed run starts at the first unfinished epoch.
         """
-        if self._algorithm.communicate is None:  # a mean for evaluation has to be kept when a local step brings it
-            self._parts.means.keep()
+        if self.algorithm.communicate is None:  # a mean for evaluation has to be kept when a local step brings it
+            self._context.means.keep()
         return self._loop.epochs(n)
 
     def start(self) -> None:
-        """Begins. The first batch or step does it too, and entering the `with` block.
-
-        Rounds begin with the first complete gradient.
-        """
-        self._lifecycle.move("start")
+        """Starts the clock and the background threads. The first batch, step or `with` block does so implicitly."""
+        self._runtime.start()
         self._error_at_start = sys.exception()
-        self._steps.start()
-        self.first_step_s = time.monotonic()
-        self.counters.start_clock(self.first_step_s)
-        for part in self._parts.all:
-            part.start()
-        if self.min_ranks_guard is not None and not self.group.is_joining:
-            self.min_ranks_guard.set_members(self.group.members)
 
     def wait_joined(self, timeout_s: float) -> None:
-        """Joins a run that goes on: returns when the model is the others' mean. `lasgd.attach` calls it on newcomers.
-
-        Raises PeerError if no round ends for `timeout_s`.
-        """
+        """Waits until this joining rank has received the model. Raises PeerError after `timeout_s` without progress."""
         self.replica.rejoin(self.replica.cycle_position, Health.JOINING)
         self.start()
-        self._parts.communicator.begin()
-        silence = IdleTimer(timeout_s, self.run_state.round)
+        self._runtime.communicator.begin()
+        idle_timer = IdleTimer(timeout_s, self.run_state.round)
         while self.replica.is_recovering:
             self._lifecycle.raise_failure()
-            if silence.has_expired(self.run_state.round):
-                raise PeerError(
-                    f"{self._lifecycle.where}: no part of the others' model has arrived for {timeout_s:g} s"
-                )
+            if idle_timer.has_expired(self.run_state.round):
+                raise PeerError(f"{self._lifecycle.where}: no fragment of the model has arrived for {timeout_s:g} s")
             time.sleep(0.01)
         self.replica.merge()
         self.has_joined = True
@@ -311,61 +267,60 @@ class Averaging:
         self.counters.start_clock(time.monotonic())
 
     def step_boundary(self) -> None:
-        """Marks a step boundary by hand, where no hook does: a CUDA-graphed step, a hand-written update.
+        """Marks the end of an optimizer step that runs no hooks, such as a CUDA graph replay or a manual update.
 
-        Like the hooks, does nothing once closed.
+        Such steps need `adapt_steps=False`. This method does nothing after `close`.
         """
         if self._lifecycle.phase is not Phase.CLOSED:
             self._hooks.boundary()
 
     def stop(self) -> None:
-        """Asks all ranks to end early, in the same round. `finished` becomes true when they have agreed."""
+        """Asks all ranks to stop early, in the same round. `finished` becomes true when they have agreed."""
         self.counters.wants_stop = True
-        self._parts.communicator.begin()
+        self._runtime.communicator.begin()
 
     def leave(self) -> None:
-        """Asks this rank alone to go, in an elastic run: say, when its machine is about to be taken away.
+        """Makes this rank leave an elastic run, for example before a preemption. Safe to call in a signal handler.
 
-        `finished` becomes true at once. `finish()`, and the end of `batches` and of the `with` block, then wait until
-        the others have what this rank has learnt, which takes one quick cycle of fragments. A signal handler may call
-        this. Raises ConfigurationError in a run whose ranks cannot change.
+        `finished` becomes true immediately. Finishing then waits for one cycle of rounds, so that the other ranks
+        receive this rank's progress. Raises ConfigurationError in a static run.
         """
         message = "only a rank of an elastic run can leave alone; stop() ends the run for all ranks"
         self.group.policy.require(MembershipPolicy.CONTINUE, message)
         self.counters.is_leaving = True
-        self._parts.communicator.begin()
+        self._runtime.communicator.begin()
 
-    def _begin(self) -> None:
+    def _ensure_started(self) -> None:
         if self._lifecycle.phase is Phase.READY:
             self.start()
 
-    def _batch_is_there(self, batch: Any) -> None:
+    def _on_batch(self, batch: Any) -> None:
         if self._lifecycle.phase is Phase.CLOSED:
-            raise ConfigurationError(CLOSED)
-        self._lifecycle.raise_failure()  # loops that pass over errors of single steps would go on alone for ever
+            raise ConfigurationError(CLOSED_MESSAGE)
+        self._lifecycle.raise_failure()  # or a loop that catches errors of optimizer.step() would never end
         self._first_batch.observe(batch)
-        self._begin()
+        self._ensure_started()
 
-    def _gradient_is_there(self) -> None:
+    def _before_step(self) -> None:
         if os.getpid() != self._pid:
             return  # a forked worker inherits the hooks, not the averaging
-        self._begin()
-        self._steps.gradient_done()
+        self._ensure_started()
+        self._runtime.steps.gradient_done()
 
-    def _step_is_done(self, skipped: int) -> None:
+    def _after_step(self, skipped: int) -> None:
         if os.getpid() != self._pid:
             return
         self._lifecycle.raise_failure()
-        self._steps.step_done(time.monotonic(), skipped)
+        self._runtime.steps.step_done(time.monotonic(), skipped)
         self._mean.undo_late_step()
-        self._first_batch.compare(self._parts.peer_stats.latest)
-        if self._deliver_replica is not None and self.run_state.evaluation > self._replicas_delivered:
+        self._first_batch.compare(self._context.peer_stats.latest)
+        if self._replica_callback is not None and self.run_state.evaluation > self._replicas_delivered:
             self._replicas_delivered = self.run_state.evaluation
-            own = MeanSnapshot(
+            snapshot = MeanSnapshot(
                 self.replica.parameters(), self.run_state.samples, time.monotonic(), self.run_state.evaluation
             )
-            self._deliver_replica(own)
-        if self.min_ranks_guard is not None and (waited_s := self.min_ranks_guard.wait(self._is_over)):
+            self._replica_callback(snapshot)
+        if waited_s := self._runtime.min_ranks.wait(self._is_over):
             self.counters.waited_s += waited_s
             self.counters.start_clock(time.monotonic())
 
@@ -374,26 +329,26 @@ class Averaging:
         return self.finished
 
     @torch.no_grad()
-    def _forget_optimizer_state(self) -> None:
-        for optimizer in self._optimizers:
-            if isinstance(optimizer, torch.optim.Adagrad):  # makes its state once, at birth; the others when they step
+    def _reset_optimizers(self) -> None:
+        for optimizer in self._runtime.optimizers:
+            if isinstance(optimizer, torch.optim.Adagrad):  # the only one that does not create its state lazily
                 _restart_adagrad(optimizer)
             else:
                 optimizer.state.clear()
-        for forget in self._forgetters:
-            forget()
+        for callback in self._recovery_callbacks:
+            callback()
 
-    # The end
+    # Finishing
 
     def __enter__(self) -> Averaging:
-        """Starts, unless `start` has been called. Raises ConfigurationError once closed."""
+        """Starts the averaging if necessary. Raises ConfigurationError if it is closed."""
         if self._lifecycle.phase is Phase.CLOSED:
-            raise ConfigurationError(CLOSED)
-        self._begin()
+            raise ConfigurationError(CLOSED_MESSAGE)
+        self._ensure_started()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
-        """Waits for the agreed end and shows the last exact average; after an error, or `close`, leaves at once."""
+        """Waits for the final average and closes. After an exception, closes without waiting."""
         try:
             if error is None and self._lifecycle.phase is not Phase.CLOSED:
                 self.wait_end()
@@ -403,135 +358,122 @@ class Averaging:
         self.close(None if error is None else f"{type(error).__name__}: {error}")
 
     def finish(self) -> None:
-        """Waits for the agreed end, shows the last exact average and closes, as the end of a `with` block does.
+        """Waits until all ranks have finished, applies the final average and closes. Idempotent.
 
-        May be called twice. After an error, or while one is on its way (in a `finally`), it leaves at once.
+        After a failure, or while an exception propagates through a `finally` block, it closes without waiting.
         """
         if self._lifecycle.phase is Phase.CLOSED:
             return
-        self._begin()
+        self._ensure_started()
         error = sys.exception()
-        if error is self._error_at_start:  # the whole run is within an `except`
+        if error is self._error_at_start:  # the whole run is inside an `except` block
             error = self._lifecycle.raised_failure
         self.__exit__(type(error) if error else None, error, None)
 
     def wait_end(self) -> None:
-        """Takes no more local steps, answers the others until the agreed end, and shows the last exact average.
+        """Waits until all ranks have finished and applies the final average, without closing.
 
-        Ends because rounds do: a round that is not finished within timeout_s becomes the PeerError raised here.
-        Afterwards every replica is identical, if the end was not an early one (`stop`) and the algorithm averages.
-        Warns if the loops have ended before the budget was used.
+        All replicas are then identical, unless the run was stopped early. Raises PeerError if a round times out, and
+        warns if all loops ended before the budget was used.
         """
-        self._end.wait()
+        self._runtime.wait_finished()
         restore_common_seed(self)
 
     def wait_identical(self, timeout_s: float) -> bool:
-        """Compares the SHA-256 of what is averaged over all ranks; after `wait_end`, on all ranks."""
+        """Returns whether the averaged tensors have the same SHA-256 on all ranks. Collective; call after `wait_end`."""
         digest = self.replica.layout.content_digest().encode()
         self._digests += 1
         return len(set(self.group.wait_exchange(f"digest/{self._digests}", digest, timeout_s))) == 1
 
     def close(self, reason: str | None = None) -> None:
-        """Leaves at once and gives everything back; may be called twice. The others are told the `reason`."""
+        """Leaves the run immediately and removes all hooks. Errors on other ranks quote `reason`. Idempotent."""
         if self._lifecycle.phase is Phase.CLOSED or os.getpid() != self._pid:
             return
-        if reason is None and self._lifecycle.phase is not Phase.READY and not self._parts.communicator.ended.is_set():
-            reason = "its averaging was closed before the agreed end"
+        if (
+            reason is None
+            and self._lifecycle.phase is not Phase.READY
+            and not self._runtime.communicator.ended.is_set()
+        ):
+            reason = "its averaging was closed before the run finished"
         self.close_reason = reason
         atexit.unregister(self._at_exit)
         self._hooks.remove()
         self._first_batch.close()
         restore_common_seed(self)
-        for part in self._parts.all:
-            part.close()
-        self._lifecycle.move("close")
-        self._steps.close()
-        self.group.leave(reason)  # a collective on its way fails by it, so that the communicator ends soon
-        for part in self._parts.all:
-            part.wait_closed(CLOSE_S)
+        self._runtime.close(reason)
 
     # Weights and state
 
-    def mean_weights(self) -> dict[str, Tensor]:
-        """A state dict of the mean of the replicas, a copy, for evaluation; what is not averaged is this rank's.
+    def mean_weights(self, *, copy_frozen: bool = True) -> dict[str, Tensor]:
+        """Returns a state dict with the latest mean of all replicas. Tensors that are not averaged are this rank's.
 
-        The mean is that of the latest cycle of rounds, and after the agreed end the last exact average. The first call,
-        unless `keep_mean=True`, waits for one cycle and counts as waiting; none after it does. It gives up if no round
-        ends for timeout_s.
+        Unless `keep_mean` is set, the first call waits for one cycle of rounds. The tensors are copies, except that
+        with `copy_frozen=False` frozen parameters share the model's memory.
         """
-        return self._mean.weights(copies_frozen=True)
-
-    def lent_mean_weights(self) -> dict[str, Tensor]:
-        """The same, but frozen parameters are the model's own: read them at once, and change nothing in them."""
-        return self._mean.weights(copies_frozen=False)
+        return self._mean.weights(copy_frozen)
 
     def mean_model(self) -> nn.Module:
-        """The same mean in a copy of the model, in eval mode and without gradients.
-
-        Every call returns the same copy, with the latest mean in it.
-        """
+        """Returns a copy of the model, in eval mode, that holds the latest mean. Each call updates the same copy."""
         return self._mean.model()
 
     def other_weights(self) -> contextlib.AbstractContextManager[None]:
-        """Within this `with` block the model may hold other weights, such as their moving average, to evaluate them.
+        """Returns a context manager in which the model may temporarily hold other weights, such as an EMA.
 
-        Put its own weights back before the block ends, and take no local step in it. The others get a copy of the own
-        weights meanwhile. Without the block they would take the other weights for something that this rank has learnt.
+        The averaging uses a copy of the trained weights meanwhile. Restore them before the block ends, and do not step
+        the optimizer inside it.
         """
         return self.replica.swapped_weights()
 
     def state_dict(self) -> dict[str, Any]:
-        """This rank's averaging, to be stored beside its model's and optimizers' state, at a step boundary.
+        """Returns a copy of this rank's averaging state, to be saved with the model and the optimizer.
 
-        Every rank stores its own, because replicas differ: after each of `epochs`, or when `checkpoint_due` has
-        changed, so that the parts belong together. The tensors are copies.
+        Every rank saves its own state, either after an epoch or when `checkpoint_due` changes.
         """
-        return self._saved.taken()
+        return self._state.taken()
 
     def reshard_checkpoint(self, saved: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
-        """What this rank loads where more or fewer ranks go on than there were: a dict of state dicts, like theirs.
+        """Converts the checkpoints of all ranks of an earlier run into this rank's, for any new world size.
 
-        `saved` has the dicts of all old ranks in their order, with `model`, `averaging` and whatever else they stored.
-        lasgd.runtime.resharding says what becomes of them. With as many ranks as before it is this rank's own dict.
+        `saved` yields one dict per earlier rank, in rank order, with the state dicts `model` and `averaging` and any
+        others. The result has the same keys.
         """
         return self._reshard(saved)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Goes on where `state_dict` was taken; on all ranks, each with its own, before the first local step.
+        """Restores the state that `state_dict` returned. Collective; call it before the first optimizer step.
 
-        Load the model's and the optimizers' state yourself, after `attach`, which has broadcast rank 0's values.
-        Raises the same ConfigurationError on all ranks if a state is of another world size, rank, model or version, or
-        if the ranks' states were saved at different moments; and on a rank that has joined a run that goes on.
+        Load the model and the optimizer after `attach`, which broadcasts rank 0's weights. Raises ConfigurationError on
+        all ranks if the states do not match this run or each other, and on a rank that has joined a run in progress.
         """
         if self.has_joined:
             raise ConfigurationError(
-                f"rank {self.rank} has joined a run that goes on, and has the others' model already. Load the "
-                "checkpoint, the model's part too, only `if not averaging.has_joined`"
+                f"rank {self.rank} has joined a run in progress and has its model already. Load the "
+                "checkpoint, including the model, only `if not averaging.has_joined`"
             )
         if self.counters.local_steps or self._lifecycle.phase not in (Phase.READY, Phase.RUNNING):
             raise ConfigurationError("load_state_dict comes before the first local step")
-        self._saved.wait_loaded(state)
-        if isinstance(self._parts.agreed, NodeRunState):
-            self._parts.agreed.resume_from(self.run_state)
+        self._state.wait_loaded(state)
+        if isinstance(self._runtime.loop_state, NodeRunState):
+            self._runtime.loop_state.resume_from(self.run_state)
         self._skip_evaluations()
 
     def _skip_evaluations(self) -> None:
-        """Those that were due before this rank came, or before the run was interrupted."""
+        """Skips the evaluations that were due before this rank joined or resumed."""
         self._replicas_delivered = self.run_state.evaluation
-        self._parts.means.resume_from(self.run_state.evaluation)
+        self._context.means.resume_from(self.run_state.evaluation)
 
 
 def _close_at_exit(reference: weakref.ref[Averaging]) -> None:
     averaging = reference()
     if averaging is None:
         return
-    # Set where an error that nobody caught is printed, so in an interactive session too, which then goes on.
+    # sys.last_value holds the uncaught exception. In an interactive session it may be an old one.
     error = None if hasattr(sys, "ps1") else getattr(sys, "last_value", None)
     reason = "its process ended without closing the averaging"
     if error is not None:
         averaging.close(f"{reason}, after {type(error).__name__}: {error}")
     else:
-        averaging._end.warn_if_missed()
+        averaging._runtime.warn_if_unfinished()
         averaging.close(None if averaging.end_agreed_s is not None else reason)
 
 

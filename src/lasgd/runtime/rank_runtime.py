@@ -1,187 +1,213 @@
-"""What a rank's averaging is made of: its connections to the others, and the parts that work over them."""
+"""Creates the components of one rank, and starts, finishes and closes them together."""
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+import time
+import warnings
+from collections.abc import Sequence
 
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
 
-from lasgd.algorithms.registry import Algorithm
-from lasgd.core.codec import Codec
-from lasgd.core.counters import IntervalCallback, StepTimer
-from lasgd.core.mean_collector import MeanCollector
-from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
-from lasgd.rendezvous.group import Group
+from lasgd.core.codec import wire as wire_named
+from lasgd.core.run_state import EndReason
+from lasgd.errors import ConfigurationError, ProtocolError
+from lasgd.rendezvous.policy import MembershipPolicy
 from lasgd.runtime.engine.averager import Averager, QuantizedAverager
 from lasgd.runtime.engine.communicator import Communicator
-from lasgd.runtime.engine.ddp import DDPModelWrapper, ModelWrapper
+from lasgd.runtime.engine.context import RankContext
+from lasgd.runtime.engine.ddp import DDPGradientSync
 from lasgd.runtime.engine.p2p_worker import P2PWorker
-from lasgd.runtime.engine.rounds import Rounds
+from lasgd.runtime.engine.rounds import RoundExecutor
 from lasgd.runtime.engine.step_driver import StepDriver
 from lasgd.runtime.lifecycle.component import Component
-from lasgd.runtime.lifecycle.phase import Lifecycle
+from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
+from lasgd.runtime.lifecycle.phase import Phase
 from lasgd.runtime.membership.initial_sync import not_averaged
-from lasgd.runtime.membership.intra_node_sync import IntraNodeSync, NodeRunState
+from lasgd.runtime.membership.intra_node_sync import IntraNodeSync
 from lasgd.runtime.membership.manager import MembershipManager
+from lasgd.runtime.membership.min_ranks import MinRanksGuard
 from lasgd.runtime.monitoring.metrics_logger import MetricsLogger
+from lasgd.runtime.monitoring.model_changes import AddedParameterCheck, WeightLoadingMonitor
 from lasgd.runtime.monitoring.parent_watchdog import ParentWatchdog
-from lasgd.runtime.monitoring.stats import PeerStats, Stats, stats
-from lasgd.runtime.monitoring.usage_checks import AddedParameterCheck, WeightLoadingMonitor
-from lasgd.transport.base import GradientGroup, P2PTransport
+from lasgd.runtime.monitoring.stats import Stats, stats
+
+POLL_INTERVAL_S = 0.05
+JOIN_TIMEOUT_S = 2.0
+"""The maximum time that `close` waits for each background thread."""
+WARN_AFTER_IDLE_STEPS = 10
+"""A rank warns if its loop has ended and it has waited for the other ranks for this many step durations."""
+LOOP_ADVICE = (
+    "Loop over your data with `for batch in averaging.batches(loader)`, which ends when the budget is used, and set no "
+    "limit of your own"
+)
 
 
-@dataclass(frozen=True)
-class Connections:
-    """A rank's ways to the others, and how long it waits on them."""
+class RankRuntime:
+    """Owns the background threads, hooks and monitors of one rank. Only the training thread calls its methods."""
 
-    group: Group
-    timeout_s: float
-    start_timeout_s: float
-    gradient_group: GradientGroup | None = None
-    """For gradients that are averaged during the backward pass."""
-    p2p: P2PTransport | None = None
-    """For algorithms whose ranks write to each other."""
+    def __init__(
+        self,
+        context: RankContext,
+        model: nn.Module,
+        optimizers: Sequence[Optimizer],
+        node_sync: IntraNodeSync | None,
+        adapts_steps: bool,
+    ):
+        """Creates the components and opens the connections that the algorithm needs. Collective."""
+        algorithm, config, group = context.algorithm, context.config, context.group
+        replica, run_state, peer_stats = context.replica, context.run_state, context.peer_stats
+        if config.wait_for_ranks and group.world_size < config.min_ranks:
+            group.policy.require(MembershipPolicy.CONTINUE, "wait_for_ranks: ranks can only join an elastic run")
+        self.context, self.model, self.optimizers, self.node_sync = context, model, optimizers, node_sync
+        self.loop_state = run_state if node_sync is None else node_sync.agreed
+        """The run's progress as the training loop sees it, which is equal on all ranks of a node."""
+        self.has_finished = self.has_warned_of_idling = False
 
-    @classmethod
-    def wait_opened(
-        cls, group: Group, algorithm: Algorithm, ddp: bool, timeout_s: float, start_timeout_s: float
-    ) -> Connections:
-        """Opens what the algorithm needs; on all ranks. Raises ConfigurationError where the group does not have it."""
-        gradient_group = p2p = None
-        if ddp:
-            gradient_group = group.transport.wait_gradient_group(start_timeout_s)
-        if algorithm.uses_p2p:
-            p2p = group.transport.wait_p2p(start_timeout_s)
-        return cls(group, timeout_s, start_timeout_s, gradient_group, p2p)
-
-    @property
-    def bytes_sent(self) -> int:
-        """Payload bytes that this rank has put on the wire."""
-        return self.group.bytes_sent + (0 if self.p2p is None else self.p2p.bytes_sent)
-
-
-MembershipCallback = Callable[[Sequence[int]], None]
-
-
-@dataclass(frozen=True)
-class Components:
-    """The parts of one rank's averaging."""
-
-    lifecycle: Lifecycle
-    steps: StepDriver
-    communicator: Communicator
-    averager: Averager
-    passes: ModelWrapper
-    means: MeanCollector
-    recorders: list[IntervalCallback]
-    """Who wants to hear what the rank does when."""
-    peer_stats: PeerStats
-    agreed: RunState | NodeRunState
-    """What the loop goes by: what all ranks agree on, as far as all ranks of this node have heard of it."""
-    complete: Callable[[nn.Module, dict[str, Tensor]], None]
-    """Takes from the other ranks of this node what each has of the mean, in a state dict of the model."""
-    stats: Callable[[], Stats]
-    metrics_logger: MetricsLogger
-    membership_callbacks: list[MembershipCallback]
-    """Who wants to hear which ranks take part, before the first round in which they do."""
-    all: list[Component]
-
-
-def assemble(
-    model: nn.Module,
-    optimizers: Sequence[Optimizer],
-    algorithm: Algorithm,
-    replica: Replica,
-    run_state: RunState,
-    connections: Connections,
-    wire: Codec | None,
-    intra_node_sync: IntraNodeSync | None = None,
-) -> Components:
-    """Puts the parts together; whoever adds a capability adds its part here.
-
-    `intra_node_sync` is there where a node has several ranks. Raises ConfigurationError where the group cannot do what the
-    wire format needs.
-    """
-    group, gradient_group, p2p = connections.group, connections.gradient_group, connections.p2p
-    timeouts_s = (connections.start_timeout_s, connections.timeout_s)
-    recorders: list[IntervalCallback] = []
-
-    def record(kind: str, begin_s: float, end_s: float) -> None:
-        for each in recorders:
-            each(kind, begin_s, end_s)
-
-    lifecycle, means = Lifecycle(group.rank, run_state), MeanCollector(replica.layout.size, replica.layout.dtype)
-    averager = Averager(group, replica) if wire is None else QuantizedAverager(wire, group, replica, run_state)
-    stopwatch = StepTimer(replica.counters, record)
-    peer_stats = PeerStats(run_state.members)
-    others = not_averaged(model, replica.layout)
-    members = MembershipManager(group, replica, run_state, others, connections.start_timeout_s)
-    membership_callbacks = members.callbacks
-    membership_callbacks += [averager.set_members, peer_stats.set_members]
-    communicator = Communicator(
-        algorithm.communicate(replica, run_state) if algorithm.communicate else None,
-        Rounds(
-            group,
-            averager,
-            replica,
-            run_state=run_state,
-            lifecycle=lifecycle,
-            means=means,
-            peer_stats=peer_stats,
-            record=record,
-            late_parameters=AddedParameterCheck(model, optimizers, replica, lifecycle),
-            timeout_s=timeouts_s,
-            members=members,
-        ),
-        run_state,
-        lifecycle,
-        stopwatch,
-        serves_after=algorithm.uses_p2p,
-        check_peers=None if gradient_group is None else gradient_group.check_peers,
-    )
-    passes = ModelWrapper(model)
-    if gradient_group is not None:
-        passes = DDPModelWrapper(
-            model,
-            gradient_group,
-            communicator,
-            lifecycle=lifecycle,
-            stopwatch=stopwatch,
-            record=record,
-            world_size=group.world_size,
-            timeout_s=timeouts_s,
+        codec = wire_named(config.wire)
+        self.averager = (
+            Averager(group, replica) if codec is None else QuantizedAverager(codec, group, replica, run_state)
         )
-    parts: list[Component] = [passes, communicator, ParentWatchdog(replica.counters, group.rank)]
-    if algorithm.communicate is not None:
-        parts.append(WeightLoadingMonitor(model, replica))
-    if intra_node_sync is not None:
-        parts.append(intra_node_sync)
-    if p2p is not None:
-        exchange = algorithm.exchange(replica, run_state) if algorithm.exchange else None
-        size = replica.layout.size
-        parts.append(P2PWorker(exchange, p2p, size, run_state, lifecycle, stopwatch, record, connections.timeout_s))
-    steps = StepDriver(algorithm.compute(replica, run_state), parts, replica, run_state, lifecycle, stopwatch, means)
-    tell = functools.partial(stats, group.rank, replica, run_state, peer_stats, per_node=intra_node_sync is not None)
-    metrics_logger = MetricsLogger(replica.counters, tell, samples=lambda: run_state.samples)
-    for watch in (peer_stats.stall_detector, peer_stats.checksum_verifier):
-        watch.tell(group.rank, lambda text: metrics_logger.warn(text))
-    return Components(
-        lifecycle,
-        steps,
-        communicator,
-        averager=averager,
-        passes=passes,
-        means=means,
-        recorders=recorders,
-        peer_stats=peer_stats,
-        agreed=run_state if intra_node_sync is None else intra_node_sync.agreed,
-        complete=intra_node_sync.complete if intra_node_sync else lambda model, state: None,
-        stats=tell,
-        metrics_logger=metrics_logger,
-        membership_callbacks=membership_callbacks,
-        all=[*parts, metrics_logger],  # it has nothing to do at a step boundary
-    )
+        frozen = not_averaged(model, replica.layout)
+        membership = MembershipManager(group, replica, run_state, frozen, config.start_timeout_s)
+        check_model = AddedParameterCheck(model, optimizers, replica, context.lifecycle).check
+        self.rounds = RoundExecutor(context, self.averager, membership, check_model)
+        self.communicator = Communicator(context, self.rounds)
+        self.ddp = DDPGradientSync(context, model, self.communicator) if config.ddp else None
+        self.p2p = group.transport.wait_p2p(config.start_timeout_s) if algorithm.uses_p2p else None
+        per_step = [
+            self.ddp,
+            self.communicator,
+            ParentWatchdog(replica.counters, group.rank),
+            WeightLoadingMonitor(model, replica) if algorithm.communicate else None,
+            node_sync,
+            P2PWorker(context, self.p2p) if self.p2p else None,
+        ]
+        self.components: list[Component] = [component for component in per_step if component is not None]
+        self.steps = StepDriver(context, tuple(self.components))  # later components do nothing at step boundaries
+
+        self.metrics_logger = MetricsLogger(replica.counters, self.stats, samples=lambda: run_state.samples)
+        self.components.append(self.metrics_logger)
+        for monitor in (peer_stats.stall_detector, peer_stats.checksum_verifier):
+            monitor.set_logger(group.rank, self._warn)
+        self.min_ranks = MinRanksGuard(config.min_ranks, config.wait_for_ranks, self._warn)
+        membership.callbacks += [self.averager.set_members, peer_stats.set_members, self.min_ranks.set_members]
+        self.override: HyperparameterOverride | None = None
+        if adapts_steps:  # its hooks must precede those of Averaging, which may raise an error after a step
+            self.override = HyperparameterOverride(
+                optimizers, group.world_size, algorithm.outer_momentum, algorithm.boost
+            )
+            self.components.append(self.override)
+            membership.callbacks.append(self.override.set_members)
+        if config.keep_mean:
+            context.means.keep()
+
+    def stats(self) -> Stats:
+        """Returns the current statistics of the run and of all ranks. Thread-safe."""
+        context, per_node = self.context, self.node_sync is not None
+        return stats(context.group.rank, context.replica, context.run_state, context.peer_stats, per_node)
+
+    def start(self) -> None:
+        """Starts the algorithm, the run's clock and the background threads."""
+        self.context.lifecycle.move("start")
+        self.steps.start()
+        self.context.replica.counters.start_clock(time.monotonic())
+        for component in self.components:
+            component.start()
+        if not self.context.group.is_joining:
+            self.min_ranks.set_members(self.context.group.members)
+
+    def wait_finished(self) -> None:
+        """Keeps averaging without local steps until all ranks finish, then applies the final average. Idempotent."""
+        algorithm, lifecycle, run_state = self.context.algorithm, self.context.lifecycle, self.context.run_state
+        if self.has_finished:
+            return
+        if lifecycle.phase in (Phase.READY, Phase.CLOSED):
+            raise ConfigurationError(
+                f"call wait_end between start and close; this averaging is {lifecycle.phase.value}"
+            )
+        counters = self.context.replica.counters
+        counters.has_left = True
+        if not algorithm.shares_run_state:
+            run_state.update_locally(counters)
+        for component in self.components:
+            component.begin()
+        if algorithm.communicate is None or algorithm.uses_p2p:
+            self._run_compute_to_end()
+        begin_s = time.monotonic()
+        self._wait_communicator(begin_s + max(1.0, WARN_AFTER_IDLE_STEPS * counters.step_s))
+        lifecycle.raise_failure()
+        if run_state.end in (EndReason.SAMPLES, EndReason.LEFT):
+            self.context.replica.apply_final_average()
+            if self.ddp is not None:
+                self.ddp.wait_equal_buffers()
+        self.has_finished = True
+        counters.waited_s += max(0.0, (self.communicator.end_agreed_s or begin_s) - begin_s)
+        if run_state.end is not EndReason.DEPARTED:
+            for component in self.components:
+                component.wait_recorded()
+        if (self.loop_state.end or run_state.end) is EndReason.LEFT:
+            self._warn_of_unused_budget()
+
+    def close(self, reason: str | None) -> None:
+        """Stops all components and leaves the group without waiting for the other ranks."""
+        for component in self.components:
+            component.close()
+        self.context.lifecycle.move("close")
+        self.steps.close()
+        self.context.group.leave(reason)  # this fails a pending collective, so that the communicator can exit
+        for component in self.components:
+            component.wait_closed(JOIN_TIMEOUT_S)
+
+    def warn_if_unfinished(self) -> None:
+        """Warns if the process exits after training without having waited for the final average."""
+        if not self.has_finished and self.context.replica.counters.local_steps:
+            warnings.warn(
+                f"{self.context.lifecycle.where}: the script ended without averaging.finish(), at "
+                f"{self.context.run_state.progress:.1%} of the budget. The final average is missing, so the ranks' "
+                f"models differ. {LOOP_ADVICE}",
+                stacklevel=2,
+            )
+
+    def _warn(self, message: str) -> None:
+        self.metrics_logger.warn(message)  # looked up on each call, because a recorder replaces it
+
+    def _run_compute_to_end(self) -> None:
+        """Runs the `compute` coroutine without gradients, because other ranks depend on its communication."""
+        algorithm, lifecycle = self.context.algorithm, self.context.lifecycle
+        if not self.steps.has_ended and not algorithm.supports_uneven_steps:
+            raise ConfigurationError(
+                f"{lifecycle.where}: its loop has ended after {self.context.replica.counters.samples:,} samples, but "
+                f"{algorithm.name} needs every rank in every step until the run finishes. {LOOP_ADVICE}"
+            )
+        if not algorithm.must_run_after_leaving:
+            while self.context.run_state.end is None and not self.communicator.ended.wait(POLL_INTERVAL_S):
+                lifecycle.raise_failure()
+        while not self.steps.has_ended:
+            lifecycle.raise_failure()
+            self.steps.advance()
+
+    def _wait_communicator(self, warn_at_s: float) -> None:
+        while not self.communicator.ended.wait(1.0):
+            where = self.context.lifecycle.where
+            if not self.communicator.is_alive and not self.communicator.ended.is_set():
+                raise ProtocolError(f"{where}: the communicator's thread is gone")
+            if self.loop_state.end is None and not self.has_warned_of_idling and time.monotonic() > warn_at_s:
+                self.has_warned_of_idling = True
+                warnings.warn(
+                    f"{where}: its loop has ended at {self.context.run_state.progress:.1%} of the budget, so it is "
+                    f"idle until the other ranks finish. {LOOP_ADVICE}",
+                    stacklevel=4,
+                )
+
+    def _warn_of_unused_budget(self) -> None:
+        state = self.context.run_state
+        if state.budget is None:
+            used = f"{state.elapsed_s:,.0f} of {state.budget_s:,.0f} seconds"
+        else:
+            used = f"{state.samples:,} of {state.budget:,} samples"
+        warnings.warn(
+            f"the run has ended after {used} ({state.progress:.1%} of the budget), because every rank's loop had "
+            f"ended. {LOOP_ADVICE}",
+            stacklevel=4,
+        )

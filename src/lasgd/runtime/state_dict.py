@@ -5,13 +5,11 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.data_iterator import BatchIterator
 from lasgd.runtime.engine.averager import Averager
+from lasgd.runtime.engine.context import RankContext
 from lasgd.runtime.membership.broadcast import wait_broadcast
-from lasgd.runtime.rank_runtime import Connections
 from lasgd.runtime.resharding import check_saved_together, is_outlier
 
 VERSION = 1
@@ -20,16 +18,14 @@ VERSION = 1
 class AveragingState:
     """One rank's part of checkpoints. Used by the training thread."""
 
-    def __init__(
-        self, replica: Replica, run_state: RunState, loop: BatchIterator, averager: Averager, connections: Connections
-    ):
-        self._replica, self._run_state, self._loop = replica, run_state, loop
-        self._averager, self._connections = averager, connections
+    def __init__(self, context: RankContext, loop: BatchIterator, averager: Averager):
+        self._context, self._replica, self._run_state = context, context.replica, context.run_state
+        self._loop, self._averager = loop, averager
         self._loads = 0
 
     def taken(self) -> dict[str, Any]:
         """See `Averaging.state_dict`."""
-        counters, run_state, rank = self._replica.counters, self._run_state, self._connections.group.rank
+        counters, run_state, rank = self._replica.counters, self._run_state, self._context.group.rank
         # Where members come and go, their numbers have gaps. The first one answers for the samples of those who went.
         members = run_state.members
         place = members.index(rank) if rank in members else rank
@@ -46,7 +42,7 @@ class AveragingState:
             "evaluation": run_state.evaluation,
             **self._loop.state(),
             "layout": self._replica.layout.digest(),
-            **self._replica.wait_state(self._connections.timeout_s),
+            **self._replica.wait_state(self._context.timeout_s),
             **self._averager.state(),
         }
 
@@ -57,7 +53,7 @@ class AveragingState:
         agreed = {key: max(word[key] for word in words) for key in words[0]}
         if "latest_mean" in state:
             state = state | {"latest_mean": state["latest_mean"].clone()}
-            wait_broadcast(self._connections.group, [state["latest_mean"]], self._connections.start_timeout_s)
+            wait_broadcast(self._context.group, [state["latest_mean"]], self._context.config.start_timeout_s)
             if is_outlier(self._replica.parameters(), state["latest_mean"], self._replica.layout):
                 state = state | {"is_recovering": True}  # so that it takes the others' mean
         self._averager.load_state(state)
@@ -74,10 +70,10 @@ class AveragingState:
         state = self._loop.state() | state
         numbers = {key: value for key, value in state.items() if isinstance(value, int | float)}
         self._loads += 1  # a topic can be used once
-        texts = self._connections.group.wait_exchange(
+        texts = self._context.group.wait_exchange(
             f"loaded state {self._loads}",
             json.dumps([trouble, numbers]).encode(),
-            self._connections.start_timeout_s,
+            self._context.config.start_timeout_s,
         )
         answers = [json.loads(text) for text in texts]
         if troubles := [trouble for trouble, _ in answers if trouble]:
@@ -87,7 +83,7 @@ class AveragingState:
         return words
 
     def _trouble(self, state: dict[str, Any]) -> str:
-        group = self._connections.group
+        group = self._context.group
         for key, now in (
             ("version", VERSION),
             ("world_size", group.world_size),

@@ -1,181 +1,142 @@
-"""The background thread: runs an algorithm's `communicate`, and carries out the rounds that its `compute` asks for.
+"""The background thread that runs an algorithm's `communicate` coroutine and all-reduces for the training thread.
 
-It owns the group, the round's flat buffer and the agreement (`RunState`).
+It owns the group, the round's flat buffer and the run state.
 """
 
 from __future__ import annotations
 
 import queue
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from typing import Any
 
-from lasgd.core.counters import StepTimer
-from lasgd.core.requests import (
-    AllReduceMean,
-    Answer,
-    Failure,
-    Mean,
-    NextRound,
-    Request,
-    StartAllReduce,
-    Stop,
-    WaitAllReduce,
-)
-from lasgd.core.run_state import EndReason, RunState
+from lasgd.core.requests import AllReduceMean, Answer, Failure, Mean, NextRound, StartAllReduce, Stop, WaitAllReduce
+from lasgd.core.run_state import EndReason
 from lasgd.errors import DivergenceError, PeerError, ProtocolError
-from lasgd.runtime.engine.rounds import Rounds
+from lasgd.runtime.engine.context import RankContext
+from lasgd.runtime.engine.rounds import RoundExecutor
 from lasgd.runtime.lifecycle.component import BackgroundComponent, RequestHandlers
-from lasgd.runtime.lifecycle.phase import Lifecycle
 
 POLL_INTERVAL_S = 1.0
-"""While one of the two threads waits for the other, how often it looks whether that one, and the peers, are there."""
+"""How often a thread that waits on a queue checks whether the other thread or a peer has failed."""
 
 
 class Communicator(BackgroundComponent):
-    """One rank's communicator."""
+    """The background thread that performs all averaging rounds of one rank."""
 
-    def __init__(
-        self,
-        text: Generator[Request, Answer, None] | None,
-        rounds: Rounds,
-        run_state: RunState,
-        lifecycle: Lifecycle,
-        stopwatch: StepTimer,
-        *,
-        serves_after: bool,
-        check_peers: Callable[[], None] | None = None,
-    ):
-        """`text`: the algorithm's `communicate`, where it has one. `stopwatch` is the training thread's.
-
-        `serves_after`: when that has ended, `compute` still has something to ask for.
-        `check_peers`: raises PeerError if another rank is in trouble, while nobody asks for a round that would tell.
-        """
-        super().__init__("communicator", text, lifecycle)
+    def __init__(self, context: RankContext, rounds: RoundExecutor):
+        communicate, self._run_state = context.algorithm.communicate, context.run_state
+        coroutine = communicate(context.replica, context.run_state) if communicate else None
+        super().__init__("communicator", coroutine, context.lifecycle)
         self.end_agreed_s: float | None = None
-        """time.monotonic() of the round in which the end was agreed."""
-        self._rounds, self._run_state, self._stopwatch = rounds, run_state, stopwatch
-        self._serves_after, self._check_peers = serves_after, check_peers
+        """The `time.monotonic()` of the round in which the ranks agreed to finish."""
+        self.check_peers: Callable[[], None] = lambda: None
+        """Called periodically while no round is requested. It raises PeerError if another rank has failed."""
+        self._context, self._rounds = context, rounds
         self._is_awake = False
-        self._asked: queue.SimpleQueue[tuple[AllReduceMean, bool] | None] = queue.SimpleQueue()
-        self._answers: queue.SimpleQueue[Mean | Failure] = queue.SimpleQueue()
+        self._requests: queue.SimpleQueue[tuple[AllReduceMean, bool] | None] = queue.SimpleQueue()
+        self._results: queue.SimpleQueue[Mean | Failure] = queue.SimpleQueue()
 
-    # The training thread's side
-
-    @property
-    def arrived_s(self) -> float | None:
-        """time.monotonic() when the latest mean arrived."""
-        return self._rounds.arrived_s
+    # Called on the training thread
 
     def answers(self) -> RequestHandlers:
-        """Rounds, waited for or begun."""
+        """Returns the handlers for blocking and asynchronous all-reduce requests."""
         return {
             AllReduceMean: self.wait_mean,
-            StartAllReduce: lambda request: self.ask(request.request, keeps_mean=True),
-            WaitAllReduce: lambda request: self.wait_answer(),
+            StartAllReduce: lambda request: self.submit(request.request, keeps_mean=True),
+            WaitAllReduce: lambda request: self.wait_result(),
         }
 
     def finish(self) -> None:
-        """Nothing more is asked for."""
-        self._asked.put(None)
+        """Signals that the training thread will submit no more requests."""
+        self._requests.put(None)
 
     def close(self) -> None:
-        """Leaves at the next opportunity."""
+        """Asks the thread to exit as soon as possible."""
         super().close()
         self.finish()
 
     def wait_mean(self, request: AllReduceMean) -> Mean | Failure:
-        """Has one round carried out."""
-        self.ask(request)
-        return self.wait_answer()
+        """Submits an all-reduce to the background thread and waits for its result."""
+        self.submit(request)
+        return self.wait_result()
 
-    def ask(self, request: AllReduceMean, keeps_mean: bool = False) -> None:
-        """Has one round begun; one at a time. `keeps_mean`: see `Rounds.wait_mean`."""
-        self._asked.put((request, keeps_mean))
+    def submit(self, request: AllReduceMean, keeps_mean: bool = False) -> None:
+        """Queues an all-reduce; only one may be pending. With `keeps_mean`, its mean is collected for evaluation."""
+        self._requests.put((request, keeps_mean))
 
-    def wait_answer(self) -> Mean | Failure:
-        """What came of the round that was asked for; counts as waiting where it is not there yet.
-
-        Ends because rounds do, each within its time-out, and because the thread never dies without an answer.
-        """
-        if not self._answers.empty():
-            return self._answers.get()
-        begin_s, counts = time.monotonic(), self._run_state.end is None  # after the end there is nothing left to do
+    def wait_result(self) -> Mean | Failure:
+        """Waits for the result of the submitted all-reduce. The wait is bounded, because every round has a timeout."""
+        if not self._results.empty():
+            return self._results.get()
+        lifecycle, begin_s, is_training = self._lifecycle, time.monotonic(), self._run_state.end is None
         while True:
             try:
-                answer = self._answers.get(timeout=POLL_INTERVAL_S)
+                result = self._results.get(timeout=POLL_INTERVAL_S)
                 break
             except queue.Empty:
-                if self.ended.is_set() and self._answers.empty():
-                    return Failure(
-                        self._lifecycle.failure or ProtocolError(f"{self._lifecycle.where}: the communicator has ended")
-                    )
-        if counts and self._lifecycle.failure is None:
-            self._stopwatch.record_wait(begin_s, time.monotonic())
-        return answer
+                if self.ended.is_set() and self._results.empty():
+                    return Failure(lifecycle.failure or ProtocolError(f"{lifecycle.where}: the communicator has ended"))
+        if is_training and lifecycle.failure is None:
+            self._context.step_timer.record_wait(begin_s, time.monotonic())
+        return result
 
-    # The thread
+    # Called on the background thread
 
     def _run(self) -> None:
-        if self._text is not None:
-            self._drive(self._text, self._answer)
-        if self._text is None or self._serves_after:
-            self._note_end()
-            self._serve()
+        if self._coroutine is not None:
+            self._drive(self._coroutine, self._handle)
+        if self._coroutine is None or self._context.algorithm.uses_p2p:  # `compute` requests the final average
+            self._check_end()
+            while (request := self._wait_request()) is not None:
+                if self._is_active():
+                    self._check_end()
+                self._results.put(self._rounds.wait_mean(*request))
         if self._is_active():
-            self._note_end()
+            self._check_end()
             self._raise_if_diverged()
-            self._rounds.wait_all_done()
+            self._rounds.wait_final_confirmed()
             self._lifecycle.move("average")
 
-    def _answer(self, request: Any) -> Answer:
-        self._note_end()
+    def _handle(self, request: Any) -> Answer:
+        self._check_end()
         if isinstance(request, NextRound):
             return self._wait_due(request.not_before_s)
         if isinstance(request, AllReduceMean):
             return self._rounds.wait_mean(request, keeps_mean=True)
         raise ProtocolError(f"{self._lifecycle.where}: the communicator cannot answer {type(request).__name__}")
 
-    def _wait_due(self, not_before_s: float) -> Stop | None:
+    def _wait_due(self, delay_s: float) -> Stop | None:
         if not self._is_awake:
             self._wait_begun()
             self._is_awake = True
         if self._lifecycle.failure is None:
-            self._closing.wait(max(0.0, self._rounds.due_s(not_before_s) - time.monotonic()))
+            self._closing.wait(max(0.0, self._rounds.schedule(delay_s) - time.monotonic()))
         if self._is_active():
-            self._rounds.wait_members()
-            self._note_end()
+            self._rounds.membership.wait_between_rounds()
+            self._check_end()
         return None if self._is_active() else Stop()
 
-    def _serve(self) -> None:
-        """Carries out what the training thread asks for, until it has nothing more."""
-        while (asked := self._wait_asked()) is not None:
-            if self._is_active():
-                self._note_end()
-            self._answers.put(self._rounds.wait_mean(*asked))
-
-    def _wait_asked(self) -> tuple[AllReduceMean, bool] | None:
+    def _wait_request(self) -> tuple[AllReduceMean, bool] | None:
         while True:
             try:
-                return self._asked.get(timeout=POLL_INTERVAL_S)
+                return self._requests.get(timeout=POLL_INTERVAL_S)
             except queue.Empty:
-                if self._check_peers is not None and self._lifecycle.failure is None:
-                    try:
-                        self._check_peers()
-                    except PeerError as error:
-                        self._lifecycle.fail_by_peer(error)
+                try:
+                    if self._lifecycle.failure is None:
+                        self.check_peers()
+                except PeerError as error:
+                    self._lifecycle.fail_by_peer(error)
 
-    def _note_end(self) -> None:
-        if self._run_state.end is None or self.end_agreed_s is not None:
-            return
-        self.end_agreed_s = time.monotonic()
-        self._lifecycle.move("agree_end")
-        self._raise_if_diverged()
+    def _check_end(self) -> None:
+        if self._run_state.end is not None and self.end_agreed_s is None:
+            self.end_agreed_s = time.monotonic()
+            self._lifecycle.move("agree_end")
+            self._raise_if_diverged()
 
     def _raise_if_diverged(self) -> None:
         if self._run_state.end is EndReason.DIVERGED:
             raise DivergenceError(
                 f"{self._lifecycle.where}: every rank holds NaN or Inf, so no mean is left to recover from. "
-                "Lower the learning rate, lengthen the warm-up or clip gradients; a checkpoint is of use only if it "
-                "was saved before that"
+                "Lower the learning rate, lengthen the warm-up or clip gradients, and resume from an earlier checkpoint"
             )

@@ -1,18 +1,11 @@
-"""Gradients that are averaged during the backward pass, by torch's DistributedDataParallel (DDP).
+"""Synchronous SGD with DistributedDataParallel (DDP), which all-reduces gradient buckets during the backward pass.
 
-DDP puts the gradients into buckets and hands each over as soon as it is full, while the backward pass goes on:
-
-    training thread   forward | backward ...  bucket 0 ....  bucket 1 |  waits  | gradients = mean | optimizer
-                                              starts         starts             ^
-    reducer                                     ~~~ all-reduce ~~~  ~~~~~~~~~~~~~ settles the last
-
- 1. The hook, on the thread of the backward pass, starts the bucket's all-reduce over the group's lane and returns a
-    future. Hooks run in the order of the buckets, the same on all ranks.
- 2. The reducer, a thread of its own, waits for the all-reduces in that order and settles the futures. The communicator
-    could not do it in time, because its headers may queue behind a bucket.
- 3. DDP ends the backward pass when all futures are settled, so whatever the reducer wrote before can be read then.
- 4. If an all-reduce fails, the reducer notes the failure and settles the future all the same. The backward pass ends
-    with gradients that mean nothing, and the optimizer's hook raises the failure before anybody uses them.
+1. The communication hook starts a bucket's all-reduce and returns a future. Hooks run in the same order on all ranks.
+2. A separate thread waits for the all-reduces in that order and completes the futures. The communicator cannot do
+   this, because its own collectives may queue behind a bucket.
+3. DDP ends the backward pass when all futures are complete, so the training thread then sees that thread's writes.
+4. If an all-reduce fails, the failure is recorded and the future is completed anyway. The optimizer's hook raises the
+   failure before the invalid gradients are used.
 """
 
 from __future__ import annotations
@@ -29,13 +22,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from lasgd.core.counters import IntervalCallback, StepTimer
+from lasgd.core.counters import IntervalCallback
 from lasgd.core.layout import Section
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Contribution, Failure, Mean
 from lasgd.errors import ConfigurationError, PeerError
-from lasgd.rendezvous.group import Group
 from lasgd.runtime.engine.communicator import Communicator
+from lasgd.runtime.engine.context import RankContext
 from lasgd.runtime.lifecycle.component import Component, RequestHandlers
 from lasgd.runtime.lifecycle.optimizer_hooks import ModelHook
 from lasgd.runtime.lifecycle.phase import Lifecycle
@@ -45,81 +38,81 @@ from lasgd.transport.gloo_process_group import release_process_group
 
 
 class DDPReplica(Replica):
-    """A replica whose gradients are the mean of all ranks' gradients as soon as its backward pass has ended."""
+    """A replica whose gradients DistributedDataParallel has already averaged during the backward pass."""
 
     @torch.no_grad()
     def gradient(self) -> Contribution:
-        """Contributes only its weight, which is 0 if a gradient is NaN or Inf; then it is so on every rank."""
+        """Returns an empty contribution, whose weight is 0 if any gradient is NaN or Inf."""
         parameters = [slot.tensor() for slot in self.layout.slots if slot.section is not Section.BUFFER]
         gradients = [parameter.grad for parameter in parameters if parameter.grad is not None and parameter.numel()]
-        return Contribution(_NOTHING, weight=float(_is_finite(gradients)), is_gradient=True)
+        return Contribution(_EMPTY, weight=float(_is_finite(gradients)), is_gradient=True)
 
     def set_gradient(self, outcome: Mean | Failure) -> None:
-        """Has nothing to do: the mean is there, and DDP broadcasts rank 0's buffers at the next forward pass."""
+        """Does nothing, because DDP has averaged the gradients and broadcasts buffers in the next forward pass."""
 
 
-_NOTHING = torch.empty(0)
+_EMPTY = torch.empty(0)
 
 
 def _is_finite(tensors: list[Tensor]) -> bool:
-    """Whether no element is NaN or Inf. One pass over the memory, because plain DDP does not ask at all."""
+    """Returns whether no element is NaN or Inf, reading each tensor only once."""
     if all(tensor.is_cuda for tensor in tensors):
         extremes = torch._foreach_norm(tensors, math.inf)  # few kernels; on a CPU it is slow
     else:
-        extremes = [extreme for tensor in tensors for extreme in torch.aminmax(tensor)]  # NaN where anything is
+        extremes = [extreme for tensor in tensors for extreme in torch.aminmax(tensor)]  # propagates NaN
     return bool(torch.stack([extreme.double() for extreme in extremes]).isfinite().all())
 
 
 @dataclass
-class Bucket:
-    """One bucket of gradients on its way."""
+class PendingBucket:
+    """A DDP gradient bucket whose all-reduce is in flight."""
 
-    tensor: Tensor  # flat, DDP's own; the sum when settled
+    tensor: Tensor  # DDP's flat buffer, which is reduced in place
     future: torch.futures.Future[Tensor]
-    started: Any  # what the lane waits for, or the PeerError for which it could not start
+    handle: Any  # the all-reduce's handle, or the PeerError that prevented its start
     ready_s: float
-    on_settled: Callable[[Bucket], None]
+    on_complete: Callable[[PendingBucket], None]
 
-    def settle(self) -> None:
-        """Lets the backward pass continue. The reducer calls it once."""
-        self.on_settled(self)
+    def complete(self) -> None:
+        """Completes the bucket's future, so that the backward pass can continue."""
+        self.on_complete(self)
         self.future.set_result(self.tensor)
 
 
-class Reducer(threading.Thread):
-    """The thread that waits for the buckets' all-reduces, in their order. It starts with the first bucket."""
+class BucketWaiter(threading.Thread):
+    """The thread that waits for gradient all-reduces in order and completes their futures."""
 
     def __init__(self, gradient_group: GradientGroup, lifecycle: Lifecycle, record: IntervalCallback):
         super().__init__(name="lasgd-reducer", daemon=True)
         self._gradient_group, self._lifecycle, self._record = gradient_group, lifecycle, record
-        self._handed: queue.SimpleQueue[Bucket | None] = queue.SimpleQueue()
+        self._queue: queue.SimpleQueue[PendingBucket | None] = queue.SimpleQueue()
         self._ended = threading.Event()
 
-    def hand_over(self, bucket: Bucket) -> None:
-        """Takes a bucket from the backward pass; it will be settled in any case."""
-        self._handed.put(bucket)
+    def submit(self, bucket: PendingBucket) -> None:
+        """Queues a bucket, starting the thread if necessary. The bucket's future is completed even after an error."""
+        self._queue.put(bucket)
         if self.ident is None:
             self.start()
-        if self._ended.is_set():  # either `run` has seen the bucket, or this does
-            self._settle_rest()
+        if self._ended.is_set():  # the thread may have exited without seeing this bucket
+            self._complete_queued()
 
     def finish(self) -> None:
-        """Ends the thread after the buckets that it has. May be called twice."""
-        self._handed.put(None)
+        """Stops the thread after the queued buckets. Idempotent."""
+        self._queue.put(None)
 
     def run(self) -> None:
-        """The thread's body."""
-        while (bucket := self._handed.get()) is not None:
+        """Completes queued buckets until `finish` is called."""
+        while (bucket := self._queue.get()) is not None:
             begin_s = time.monotonic()
             if self._lifecycle.failure is None:
                 self._guard(lambda bucket=bucket: self._wait_reduced(bucket))
-            bucket.settle()
+            bucket.complete()
             self._guard(lambda begin_s=begin_s: self._record("round", begin_s, time.monotonic()))
         self._ended.set()
-        self._settle_rest()
+        self._complete_queued()
 
     def _guard(self, action: Callable[[], None]) -> None:
-        """Runs `action`. Its error becomes the failure of this rank, and later buckets are settled all the same."""
+        """Calls `action` and records any exception as this rank's failure."""
         try:
             action()
         except PeerError as error:
@@ -127,139 +120,115 @@ class Reducer(threading.Thread):
         except BaseException as error:
             self._lifecycle.fail(error, "the reducer")
 
-    def _wait_reduced(self, bucket: Bucket) -> None:
-        if isinstance(bucket.started, PeerError):
-            raise bucket.started
-        self._gradient_group.wait_all_reduce(bucket.started)
+    def _wait_reduced(self, bucket: PendingBucket) -> None:
+        if isinstance(bucket.handle, PeerError):
+            raise bucket.handle
+        self._gradient_group.wait_all_reduce(bucket.handle)
 
-    def _settle_rest(self) -> None:
+    def _complete_queued(self) -> None:
         while True:
             try:
-                bucket = self._handed.get_nowait()
+                bucket = self._queue.get_nowait()
             except queue.Empty:
                 return
             if bucket is not None:
-                bucket.settle()
+                bucket.complete()
 
 
-class ModelWrapper(Component):
-    """The forward and backward passes of a model that is not wrapped."""
+class DDPGradientSync(Component):
+    """Wraps the model in DistributedDataParallel, measures its communication time and converts its errors."""
 
-    def __init__(self, model: nn.Module):
-        self.module: nn.Module = model
-        """What the loop calls."""
+    def __init__(self, context: RankContext, model: nn.Module, communicator: Communicator):
+        """Opens a process group for the gradients. Collective."""
         self.before_bucket: Callable[[], None] = lambda: None
-        """Called when a bucket of gradients is full, before its all-reduce starts; may sleep."""
+        """Called when a gradient bucket is ready, before its all-reduce starts. It may sleep."""
         self.waited_s = 0.0
-        """Seconds in which the training thread has stood still for the network, within forward and backward passes."""
-
-    def wait_equal_buffers(self, group: Group, timeout_s: float) -> None:
-        """Makes those buffers equal that averaging leaves unequal. Called at the end, on all ranks."""
-
-
-class DDPModelWrapper(ModelWrapper):
-    """The passes of a model within DDP. Used by the training thread, except for `Bucket.settle`."""
-
-    def __init__(
-        self,
-        model: nn.Module,
-        gradient_group: GradientGroup,
-        communicator: Communicator,
-        lifecycle: Lifecycle,
-        stopwatch: StepTimer,
-        record: IntervalCallback,
-        world_size: int,
-        timeout_s: tuple[float, float],
-    ):
-        """To be made on all ranks, with equal models. `timeout_s`: for the first local step, and for all others."""
-        super().__init__(model)
-        self._model, self._gradient_group, self._communicator = model, gradient_group, communicator
-        self._lifecycle, self._stopwatch = lifecycle, stopwatch
-        self._reducer = Reducer(gradient_group, lifecycle, record)
-        lifecycle.on_failure = gradient_group.leave  # whoever waits for its collectives hears of it
-        self._late: AllReduceMean | None = None  # what the ranks say of themselves, which goes out after the update
-        self._world_size = world_size
-        self._present_timeout_s, self._timeout_s = timeout_s
+        """The total time for which forward and backward passes have blocked on the network."""
+        self._context, self._lifecycle, self._model, self._communicator = (
+            context,
+            context.lifecycle,
+            model,
+            communicator,
+        )
+        self._timeout_s = context.config.start_timeout_s  # until the first step is complete
+        self._gradient_group = gradient_group = context.group.transport.wait_gradient_group(self._timeout_s)
+        self._waiter = BucketWaiter(gradient_group, context.lifecycle, context.record_interval)
+        context.lifecycle.on_failure, communicator.check_peers = gradient_group.leave, gradient_group.check_peers
+        self._header_request: AllReduceMean | None = None  # submitted again after each optimizer step
         self._waits: list[tuple[float, float]] = []  # since the latest local step
         self._is_reduced = False
-        self._forward_begin_s: float | None = None  # while DDP is at work before the model's own forward pass
+        self._forward_begin_s: float | None = None  # set while DDP prepares the forward pass
         self._is_closed = False
-        self.module = self._ddp = _Ddp(model, gradient_group, self._forward)
+        self.module = self._ddp = _ReleasableDDP(model, gradient_group, self._forward)
         # The method carries no annotations because DDP compares them with classes, and here they would be strings.
         self._ddp.register_comm_hook(None, self._reduce)
         first = next(parameter for parameter in model.parameters() if parameter.requires_grad)
         self._handles = [
             # Ahead of the model's own hooks, whose errors would be taken for those of DDP.
-            model.register_forward_pre_hook(ModelHook(self._model_begins), prepend=True),
-            # One parameter stands for all, for a hook on each would cost time; DDP's comes after this one. So what a
-            # rank adds by itself is missed where its loss leaves out just this parameter.
-            first.register_post_accumulate_grad_hook(ModelHook(self._gradient_grows)),
+            model.register_forward_pre_hook(ModelHook(self._on_forward), prepend=True),
+            # Detects local gradient accumulation after the all-reduce. For speed, only one parameter is watched.
+            first.register_post_accumulate_grad_hook(ModelHook(self._on_accumulate)),
         ]
 
     def answers(self) -> RequestHandlers:
-        """Rounds carry the header alone, because the mean of the gradients is there already.
+        """Returns a handler that all-reduces only the header, because DDP has averaged the gradients.
 
-        The header leaves after the update and is read at the next gradient, so that nobody waits for it. It says what
-        it would say at that gradient, since it counts complete steps.
+        The header is sent after an optimizer step and read at the next gradient, so it overlaps with computation.
         """
-        return {AllReduceMean: self._wait_said}
+        return {AllReduceMean: self._wait_header}
 
-    def _wait_said(self, request: AllReduceMean) -> Mean | Failure:
-        if self._late is None:
-            self._communicator.ask(request)
-        self._late = request
-        return self._communicator.wait_answer()
+    def _wait_header(self, request: AllReduceMean) -> Mean | Failure:
+        if self._header_request is None:
+            self._communicator.submit(request)
+        self._header_request = request
+        return self._communicator.wait_result()
 
     def step_done(self) -> None:
-        """Sends the next header, while the next step computes."""
-        if self._late is not None:
-            self._communicator.ask(self._late)
+        """Starts the all-reduce of the next header, which overlaps with the next forward pass."""
+        if self._header_request is not None:
+            self._communicator.submit(self._header_request)
 
     def gradient_done(self) -> None:
-        """Counts how long the passes have waited for the network.
-
-        Raises ConfigurationError if the gradient is not the ranks' mean.
-        """
-        self._lifecycle.raise_failure()  # the gradients mean nothing then
+        """Records the time spent waiting for DDP. Raises ConfigurationError if the gradients were not all-reduced."""
+        self._lifecycle.raise_failure()  # the gradients are invalid after a failure
         if not self._is_reduced:
             raise ConfigurationError(
                 "this local step's gradients have not been averaged. With ddp=True call averaging.model(x) instead of "
                 "model(x), outside of no_sync() for the last micro-batch, and let every trainable parameter take part "
-                "in the loss (requires_grad_(False) before lasgd.attach takes the others out)"
+                "in the loss (requires_grad_(False) before lasgd.attach excludes a parameter)"
             )
-        if self._present_timeout_s != self._timeout_s:
-            self._present_timeout_s = self._timeout_s
+        if self._timeout_s != self._context.timeout_s:
+            self._timeout_s = self._context.timeout_s
             self._gradient_group.set_timeout(self._timeout_s)
         *earlier, last = self._waits  # the last is that of the backward pass
         for begin_s, end_s in earlier:
-            self._stopwatch.record_wait(begin_s, end_s, before="update")
-        self._stopwatch.record_wait(*last, before="compute")
+            self._context.step_timer.record_wait(begin_s, end_s, before="update")
+        self._context.step_timer.record_wait(*last, before="compute")
         self._waits, self._is_reduced = [], False
 
-    def wait_equal_buffers(self, group: Group, timeout_s: float) -> None:
-        """Gives all ranks rank 0's buffers: each forward pass has changed them since DDP's latest broadcast."""
-        wait_broadcast(group, self._model.buffers(), timeout_s)
+    def wait_equal_buffers(self) -> None:
+        """Broadcasts rank 0's buffers after training, because the last forward pass has changed them on each rank."""
+        wait_broadcast(self._context.group, self._model.buffers(), self._context.timeout_s)
 
     def finish(self) -> None:
-        """Stops averaging gradients, as there is no local step left to take."""
-        self._reducer.finish()
+        """Stops the thread that waits for gradient all-reduces."""
+        self._waiter.finish()
 
     def close(self) -> None:
-        """Turns the module into the plain model."""
+        """Releases the process group. Afterwards the wrapper calls the plain model."""
         if self._is_closed:
             return
         self._is_closed = True
         self.finish()
         for handle in self._handles:
             handle.remove()
-        # Gloo's connections close, and the other ranks hear of it, with the last reference to the process group. To
-        # give it up may take until a collective has ended that is on its way; so a thread does.
-        release_process_group(self._ddp.given_up())
+        # The connections close with the last reference to the process group, which notifies the other ranks.
+        release_process_group(self._ddp.pop_references())
 
     def wait_closed(self, timeout_s: float) -> None:
-        """Waits until the reducer has ended."""
-        if self._reducer.ident is not None:
-            self._reducer.join(timeout_s)
+        """Joins the thread that waits for gradient all-reduces."""
+        if self._waiter.ident is not None:
+            self._waiter.join(timeout_s)
 
     def _forward(self, ddp_forward: Callable[..., Any], *inputs: Any, **kwargs: Any) -> Any:
         if self._is_closed:
@@ -269,57 +238,57 @@ class DDPModelWrapper(ModelWrapper):
             return ddp_forward(*inputs, **kwargs)
         except RuntimeError as error:
             if self._forward_begin_s is None or "Expected to have finished reduction" in str(error):
-                raise  # the model's own, or DDP's about the model
+                raise  # an error in the model, not in the network
             if self._lifecycle.failure is not None:
                 raise self._lifecycle.failure from error
             failure = self._gradient_group.failure(error, "DDP's broadcast", time.monotonic() - begin_s)
             raise PeerError(f"{self._lifecycle.where}: {failure}") from error
 
-    def _model_begins(self, *_: Any) -> None:
+    def _on_forward(self, *_: Any) -> None:
         begin_s, self._forward_begin_s = self._forward_begin_s, None
         if begin_s is None or not self._ddp.will_sync_module_buffers():
             return
         self._gradient_group.wait_emulated_broadcast(sum(buffer.nbytes for buffer in self._ddp.modules_buffers))
-        self._note_wait(begin_s, time.monotonic())
+        self._record_wait(begin_s, time.monotonic())
 
-    def _gradient_grows(self, _: Tensor) -> None:
+    def _on_accumulate(self, _: Tensor) -> None:
         self._is_reduced = False
 
     def _reduce(self, state, bucket):
         self.before_bucket()
-        tensor = bucket.buffer().div_(self._world_size)
+        tensor = bucket.buffer().div_(self._context.group.world_size)
         future = torch.futures.Future(devices=[tensor.device] if tensor.is_cuda else [])
         ready_s = time.monotonic()
         try:
-            started = self._gradient_group.start_all_reduce(tensor, self._present_timeout_s)
+            handle = self._gradient_group.start_all_reduce(tensor, self._timeout_s)
         except PeerError as error:
-            started = error
+            handle = error
         is_last = bucket.is_last()
         self._is_reduced = is_last
-        on_settled = self._note_settled if is_last else lambda bucket: None
-        self._reducer.hand_over(Bucket(tensor, future, started, ready_s, on_settled))
+        on_complete = self._on_last_bucket if is_last else lambda bucket: None
+        self._waiter.submit(PendingBucket(tensor, future, handle, ready_s, on_complete))
         return future
 
-    def _note_settled(self, last: Bucket) -> None:
-        self._note_wait(last.ready_s, time.monotonic())
+    def _on_last_bucket(self, last: PendingBucket) -> None:
+        self._record_wait(last.ready_s, time.monotonic())
 
-    def _note_wait(self, begin_s: float, end_s: float) -> None:
+    def _record_wait(self, begin_s: float, end_s: float) -> None:
         self._waits.append((begin_s, end_s))
         self.waited_s += end_s - begin_s
 
 
-class _Ddp(DistributedDataParallel):
-    """PyTorch's DDP over a lane; `forward` is called around every forward pass."""
+class _ReleasableDDP(DistributedDataParallel):
+    """A DistributedDataParallel whose forward pass goes through a callback and whose process group can be released."""
 
     def __init__(self, model: nn.Module, gradient_group: GradientGroup, forward: Callable[..., Any]):
         super().__init__(
             model, process_group=gradient_group.process_group, init_sync=False
         )  # attach has broadcast the model
-        self._look_after, self._backend = forward, gradient_group.backend
+        self._around_forward, self._backend = forward, gradient_group.backend
 
-    def given_up(self) -> list[Any]:
-        """Gives back all references to the process group, for `release_process_group`. The wrapper never calls DDP again."""
+    def pop_references(self) -> list[Any]:
+        """Removes and returns all references that this wrapper holds to its process group."""
         return [vars(self).pop(name, None) for name in ("_backend", "process_group", "logger", "reducer")]
 
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
-        return self._look_after(super().forward, *inputs, **kwargs)
+        return self._around_forward(super().forward, *inputs, **kwargs)

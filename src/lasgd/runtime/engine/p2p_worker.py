@@ -1,166 +1,125 @@
-"""What ranks write to each other: for `compute` on the training thread, and for `exchange` on a thread of its own.
+"""Handles point-to-point messages for gossip and parameter-server algorithms.
 
-The second background thread runs an algorithm's `exchange` and owns the box for exchanges.
+An algorithm's `compute` coroutine sends and receives on the training thread. Its `exchange` coroutine, if it has one,
+runs on a second background thread. Each of the two reads its own channel.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Generator
 from typing import Any
 
-from lasgd.core.counters import IntervalCallback, StepTimer
-from lasgd.core.requests import Answer, Channel, Message, NextExchange, Receive, Request, Send, Stop, WaitExchangeEnd
-from lasgd.core.run_state import RunState
+from lasgd.core.requests import Answer, Channel, Message, NextExchange, Receive, Send, Stop, WaitExchangeEnd
 from lasgd.errors import PeerError, ProtocolError
+from lasgd.runtime.engine.context import RankContext
 from lasgd.runtime.lifecycle.component import BackgroundComponent, RequestHandlers
-from lasgd.runtime.lifecycle.phase import Lifecycle, Phase
+from lasgd.runtime.lifecycle.phase import Phase
 from lasgd.transport.base import P2PTransport
+
+POLL_INTERVAL_S = 0.05
+"""How often a thread that waits for a message checks whether the run has ended or failed."""
 
 
 class P2PWorker(BackgroundComponent):
-    """One rank's mail."""
+    """Executes an algorithm's send and receive requests, and runs its background `exchange` coroutine."""
 
-    def __init__(
-        self,
-        text: Generator[Request, Answer, None] | None,
-        p2p: P2PTransport,
-        size: int,
-        run_state: RunState,
-        lifecycle: Lifecycle,
-        stopwatch: StepTimer,
-        record: IntervalCallback,
-        timeout_s: float,
-    ):
-        """Takes over `p2p`, whose letters have no values or `size` of them.
-
-        `text`: the algorithm's `exchange`, if it has one; `stopwatch`: the training thread's.
-        """
-        super().__init__("exchanger", text, lifecycle)
-        self._p2p, self._run_state, self._stopwatch, self._record = p2p, run_state, stopwatch, record
-        self._of_compute, self._of_exchange = (
-            P2PEndpoint(p2p, box, size, run_state, self._is_over, timeout_s, lambda: lifecycle.where) for box in Channel
-        )
+    def __init__(self, context: RankContext, p2p: P2PTransport):
+        """Takes ownership of `p2p`."""
+        exchange, self._run_state = context.algorithm.exchange, context.run_state
+        coroutine = exchange(context.replica, context.run_state) if exchange else None
+        super().__init__("p2p-worker", coroutine, context.lifecycle)
+        self._context, self._p2p = context, p2p
         self._due_s: float | None = None
 
-    # The training thread's side
-
     def answers(self) -> RequestHandlers:
-        """Messages to and from `compute`."""
-        return {Send: self._of_compute.send, Receive: self._wait_message, WaitExchangeEnd: self._wait_ended}
+        """Returns the handlers for the training thread's point-to-point requests."""
+        return {Send: self._send, Receive: self._wait_compute_message, WaitExchangeEnd: self._wait_ended}
 
     def start(self) -> None:
-        """Starts the thread, if there is anything for it to do."""
-        if self._text is None:
+        """Starts the background thread if the algorithm has an `exchange` coroutine."""
+        if self._coroutine is None:
             self.ended.set()
         else:
             super().start()
 
     def wait_closed(self, timeout_s: float) -> None:
-        """Gives the mail up when nobody reads it any more."""
+        """Waits for the background thread to exit, and then closes the channels."""
         super().wait_closed(timeout_s)
         if not self.is_alive:
             self._p2p.leave()
 
-    def _wait_message(self, request: Receive) -> Message | Stop:
-        begin_s, counts = time.monotonic(), self._run_state.end is None
+    def wait_receive(self, request: Receive, channel: Channel = Channel.COMPUTE) -> Message | Stop:
+        """Waits for a message. Raises PeerError if it has the wrong size, or if a specific peer times out.
+
+        Receiving from any rank has no timeout, because the communicator's rounds detect lost ranks.
+        """
+        begin_s, timeout_s, size = time.monotonic(), self._context.timeout_s, self._context.replica.layout.size
+        while True:
+            is_last_poll = self._is_aborted() or (request.until_end and self._run_state.end is not None)
+            message = self._p2p.wait_receive(channel, request.peer, 0.0 if is_last_poll else POLL_INTERVAL_S)
+            if message is not None:
+                if message.values is not None and message.values.shape != (size,):
+                    raise PeerError(
+                        f"{self._lifecycle.where}: rank {message.source} has sent {message.values.numel():,} values, "
+                        f"and the model has {size:,}"
+                    )
+                return Message(message.source, message.values, message.weight, message.note)
+            if is_last_poll:
+                return Stop()
+            if request.peer is not None and time.monotonic() - begin_s > timeout_s:
+                raise PeerError(
+                    f"{self._lifecycle.where}: no message from rank {request.peer} within {timeout_s:g} s, although it "
+                    "is alive. Raise timeout_s if it is that slow; see docs/how-to/troubleshooting.md#silent-rank"
+                )
+
+    def _send(self, request: Send) -> None:
+        self._p2p.send(request.peer, request.to, request.values, request.weight, request.note)
+
+    def _wait_compute_message(self, request: Receive) -> Message | Stop:
+        begin_s, is_training = time.monotonic(), self._run_state.end is None
         try:
-            answer = self._of_compute.wait_receive(request)
+            message = self.wait_receive(request)
         except PeerError as error:
             self._lifecycle.fail(error, "the training thread")
             raise
-        if counts and self._lifecycle.failure is None:
-            self._stopwatch.record_wait(begin_s, time.monotonic())
-        return answer
+        if is_training and self._lifecycle.failure is None:
+            self._context.step_timer.record_wait(begin_s, time.monotonic())
+        return message
 
     def _wait_ended(self, request: WaitExchangeEnd) -> None:
-        """Ends because the end is agreed, at which exchanges end, each within its time-out."""
+        """Waits for the background thread to exit, which it does within a timeout once the run has finished."""
         while not self.ended.wait(POLL_INTERVAL_S):
             self._lifecycle.raise_failure()
 
-    def _is_over(self) -> bool:
+    def _is_aborted(self) -> bool:
         return self._lifecycle.failure is not None or self._lifecycle.phase is Phase.CLOSED
 
-    # The thread
+    # Called on the background thread
 
     def _run(self) -> None:
-        assert self._text is not None
+        assert self._coroutine is not None
         self._wait_begun()
         if not self._closing.is_set():
-            self._drive(self._text, self._answer)
+            self._drive(self._coroutine, self._handle)
 
-    def _answer(self, request: Any) -> Answer:
+    def _handle(self, request: Any) -> Answer:
         if isinstance(request, Send):
-            return self._of_exchange.send(request)
+            return self._send(request)
         if isinstance(request, Receive):
             begin_s = time.monotonic()
-            answer = self._of_exchange.wait_receive(request)
-            if not isinstance(answer, Stop) and answer.values is not None:
-                self._record("exchange", begin_s, time.monotonic())
-            return answer
+            message = self.wait_receive(request, Channel.EXCHANGE)
+            if isinstance(message, Message) and message.values is not None:
+                self._context.record_interval("exchange", begin_s, time.monotonic())
+            return message
         if isinstance(request, NextExchange):
             return self._wait_due(request.not_before_s)
-        raise ProtocolError(f"{self._lifecycle.where}: the exchanger cannot answer {type(request).__name__}")
+        raise ProtocolError(f"{self._lifecycle.where}: the p2p-worker cannot answer {type(request).__name__}")
 
-    def _wait_due(self, not_before_s: float) -> Stop | None:
+    def _wait_due(self, interval_s: float) -> Stop | None:
         now_s = time.monotonic()
-        self._due_s = now_s if self._due_s is None else max(now_s, self._due_s + not_before_s)
-        while self._run_state.end is None and not self._is_over() and not self._closing.is_set():
-            left_s = self._due_s - time.monotonic()
-            if left_s <= 0:
+        self._due_s = now_s if self._due_s is None else max(now_s, self._due_s + interval_s)
+        while self._run_state.end is None and self._is_active():
+            if (remaining_s := self._due_s - time.monotonic()) <= 0:
                 return None
-            self._closing.wait(min(left_s, POLL_INTERVAL_S))
+            self._closing.wait(min(remaining_s, POLL_INTERVAL_S))
         return Stop()
-
-
-POLL_INTERVAL_S = 0.05
-"""While it waits for a message, how often it looks whether there is still something to wait for."""
-
-
-class P2PEndpoint:
-    """Sends and receives messages for one of a rank's threads."""
-
-    def __init__(
-        self,
-        p2p: P2PTransport,
-        box: Channel,
-        size: int,
-        run_state: RunState,
-        is_over: Callable[[], bool],
-        timeout_s: float,
-        where: Callable[[], str],
-    ):
-        """`size`: how many values a message has, if it has any. `is_over` says whether this rank has failed or is
-        closed; `where` gives rank and round for messages.
-        """
-        self._p2p, self._box, self._size, self._run_state = p2p, box, size, run_state
-        self._is_over, self._timeout_s, self._where = is_over, timeout_s, where
-
-    def send(self, request: Send) -> None:
-        """Hands a message to the network."""
-        self._p2p.send(request.peer, request.to, request.values, request.weight, request.note)
-
-    def wait_receive(self, request: Receive) -> Message | Stop:
-        """Waits for a message. Raises PeerError if the named peer has been silent for `timeout_s`, or sends nonsense.
-
-        A message from any rank may take longer: whether the others are alive shows in their rounds.
-        """
-        begin_s = time.monotonic()
-        while True:
-            is_last_look = self._is_over() or (request.until_end and self._run_state.end is not None)
-            letter = self._p2p.wait_receive(self._box, request.peer, 0.0 if is_last_look else POLL_INTERVAL_S)
-            if letter is not None:
-                if letter.values is not None and letter.values.shape != (self._size,):
-                    raise PeerError(
-                        f"{self._where()}: rank {letter.source} has sent {letter.values.numel():,} values, and the "
-                        f"model has {self._size:,}"
-                    )
-                return Message(letter.source, letter.values, letter.weight, letter.note)
-            if is_last_look:
-                return Stop()
-            if request.peer is not None and time.monotonic() - begin_s > self._timeout_s:
-                raise PeerError(
-                    f"{self._where()}: no message from rank {request.peer} within {self._timeout_s:g} s, whose process "
-                    "still answers in rounds. Raise timeout_s if its local steps or its link are so slow; see "
-                    "docs/how-to/troubleshooting.md#silent-rank"
-                )

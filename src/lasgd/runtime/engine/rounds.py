@@ -1,117 +1,83 @@
-"""One rank's share in the rounds: its header and its contribution go out, the mean of all ranks comes back."""
+"""Executes averaging rounds: sends this rank's header and contribution, and returns the mean of all ranks."""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from functools import partial
 
-from lasgd.core.counters import IntervalCallback
 from lasgd.core.health import Health
-from lasgd.core.mean_collector import MeanCollector
-from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Failure, Mean
-from lasgd.core.run_state import EndReason, RunState
+from lasgd.core.run_state import EndReason
 from lasgd.core.timeouts import AdaptiveTimeout
-from lasgd.errors import ConfigurationError, PeerError
-from lasgd.rendezvous.group import Group
+from lasgd.errors import PeerError
 from lasgd.runtime.engine.averager import Averager
-from lasgd.runtime.lifecycle.phase import Lifecycle
+from lasgd.runtime.engine.context import RankContext
 from lasgd.runtime.membership.manager import MembershipManager
-from lasgd.runtime.monitoring.stats import PeerStats
 from lasgd.runtime.monitoring.usage_checks import AddedParameterCheck
 
 
-class Rounds:
-    """One rank's rounds. Used by the communicator."""
+class RoundExecutor:
+    """Runs and times the all-reduce of each round on the communicator thread."""
 
     def __init__(
-        self,
-        group: Group,
-        averager: Averager,
-        replica: Replica,
-        run_state: RunState,
-        lifecycle: Lifecycle,
-        means: MeanCollector,
-        peer_stats: PeerStats,
-        record: IntervalCallback,
-        late_parameters: AddedParameterCheck,
-        timeout_s: tuple[float, float],
-        members: MembershipManager,
+        self, context: RankContext, averager: Averager, membership: MembershipManager, check_model: Callable[[], None]
     ):
-        """`timeout_s` holds for the first round, which waits for all ranks to start, and for all others.
-
-        `members` is there where they come and go; else the first round that fails ends the run.
-        """
-        self._members, self._patience = members, AdaptiveTimeout(timeout_s[1])
-        self._group, self._averager, self._replica, self._run_state = group, averager, replica, run_state
-        self._lifecycle, self._means, self._peer_stats, self._record = lifecycle, means, peer_stats, record
-        self._late_parameters = late_parameters
-        self._first_timeout_s, self._timeout_s = timeout_s
+        """`check_model` is called before each round and raises an error if the trainable parameters have changed."""
+        self.membership = membership
         self.arrived_s: float | None = None
-        """time.monotonic() when the latest mean arrived."""
+        """The `time.monotonic()` at which the latest mean arrived."""
+        self._context, self._averager, self._check_model = context, averager, check_model
+        self._timeout = AdaptiveTimeout(context.timeout_s)
         self._due_s: float | None = None
-        self._round_s, self._round_parts = 0.0, 0
+        self._round_s, self._round_fragments = 0.0, 0
 
-    def due_s(self, not_before_s: float) -> float:
-        """When the next round is due, by time.monotonic(): `not_before_s` after the latest one's end, or after now."""
-        self._due_s = (self.arrived_s or time.monotonic()) + not_before_s
+    def schedule(self, delay_s: float) -> float:
+        """Schedules the next round `delay_s` after the end of the previous one, and returns that `time.monotonic()`."""
+        self._due_s = (self.arrived_s or time.monotonic()) + delay_s
         return self._due_s
 
     def wait_mean(self, request: AllReduceMean, keeps_mean: bool) -> Mean | Failure:
-        """Takes part in one round. `keeps_mean`: keeps its mean for evaluation, as no training thread holds it."""
-        if self._lifecycle.failure is not None:
-            return Failure(self._lifecycle.failure)
-        if any(parameter.requires_grad for parameter in self._replica.layout.frozen):
-            raise ConfigurationError(
-                f"{self._lifecycle.where}: a parameter that was frozen when lasgd.attach was called is trainable now, and "
-                "would not be averaged. End this averaging and attach anew after unfreezing"
-            )
-        self._late_parameters.check()
+        """Runs one round and returns its result. With `keeps_mean`, the mean is also collected for evaluation."""
+        lifecycle = self._context.lifecycle
+        if lifecycle.failure is not None:
+            return Failure(lifecycle.failure)
+        self._check_model()
         try:
-            with self._replica.fences.side_stream():
-                return self._members.wait_mean(request, partial(self._carry_out, keeps_mean=keeps_mean))
+            with self._context.replica.fences.side_stream():
+                return self.membership.wait_mean(request, partial(self._run_round, keeps_mean=keeps_mean))
         except PeerError as error:
-            self._lifecycle.fail_by_peer(error)
+            lifecycle.fail_by_peer(error)
             return Failure(error)
 
-    def wait_members(self) -> None:
-        """Lets members come and go, if any do. Raises PeerError where the run cannot go on."""
-        self._members.wait_between_rounds()
+    def wait_final_confirmed(self) -> None:
+        """Waits until all members have the final average, if the run ends with one."""
+        if self._context.run_state.end in (EndReason.SAMPLES, EndReason.LEFT):
+            self.membership.wait_final_confirmed(partial(self._run_round, keeps_mean=False))
 
-    def wait_all_done(self) -> None:
-        """After the last exact average, where members may have been lost in the middle of it."""
-        if self._run_state.end in (EndReason.SAMPLES, EndReason.LEFT):
-            self._members.wait_final_confirmed(partial(self._carry_out, keeps_mean=False))
-
-    def _carry_out(self, request: AllReduceMean, keeps_mean: bool) -> Mean:
-        replica, sent = self._replica, request.sent
-        header = self._run_state.header(
-            self._group.rank,
-            replica.counters,
-            weight=sent.weight,
-            health=replica.health if sent.weight else replica.health or Health.NOT_FINITE,
-            round_s=self._round_s,
-            parts=self._round_parts,
+    def _run_round(self, request: AllReduceMean, keeps_mean: bool) -> Mean:
+        context, sent = self._context, request.sent
+        group, replica, run_state = context.group, context.replica, context.run_state
+        health = replica.health if sent.weight else replica.health or Health.NOT_FINITE
+        header = run_state.header(
+            group.rank, replica.counters, sent.weight, health, self._round_s, self._round_fragments
         )
-        begin_s = time.monotonic()
-        timeout_s = self._first_timeout_s if self.arrived_s is None else self._timeout_s
-        kind = (len(replica.fragments), self._run_state.wire, request.exact)
-        timeout_s = self._group.policy.round_timeout_s(timeout_s, self._patience.limit_s(kind))
-        self._peer_stats.round_limit_s = timeout_s
+        begin_s, kind = time.monotonic(), (len(replica.fragments), run_state.wire, request.exact)
+        configured_s = context.config.start_timeout_s if self.arrived_s is None else context.timeout_s
+        timeout_s = group.policy.round_timeout_s(configured_s, self._timeout.limit_s(kind))
+        context.peer_stats.round_limit_s = timeout_s
         try:
             mean, arrived_s = self._averager.wait_mean(request, header, timeout_s)
         except PeerError:
-            self._patience.reset()
+            self._timeout.reset()
             raise
-        self._patience.record(kind, arrived_s - begin_s)
-        self._peer_stats.update(header)
-        if sent.values.numel():  # else there is nothing but the header
-            self._record("round", begin_s, arrived_s)
+        self._timeout.record(kind, arrived_s - begin_s)
+        context.peer_stats.update(header)
+        if sent.values.numel():  # otherwise only the header was sent
+            context.record_interval("round", begin_s, arrived_s)
             if keeps_mean and not request.exact and mean.values is not None:
-                self._means.take(sent.begin, mean.values, self._run_state)
-        # From when it was due, where a pace was kept: what it takes to wake up and to make the snapshot is part of a
-        # round, or rounds would come later than agreed by just that.
+                context.means.take(sent.begin, mean.values, run_state)
+        # The duration includes waking up and taking the snapshot. Otherwise every round would start late by that time.
         self.arrived_s, self._round_s = arrived_s, arrived_s - (self._due_s or begin_s)
-        self._due_s = None
-        self._round_parts = len(replica.fragments)
+        self._due_s, self._round_fragments = None, len(replica.fragments)
         return mean

@@ -55,7 +55,7 @@ class BackgroundComponent(Component):
 
     def __init__(self, name: str, coroutine: Generator[Request, Answer, None] | None, lifecycle: Lifecycle):
         self.ended = threading.Event()
-        self._name, self._text, self._lifecycle = name, coroutine, lifecycle
+        self._name, self._coroutine, self._lifecycle = name, coroutine, lifecycle
         self._thread = threading.Thread(target=self._run_guarded, name=f"lasgd-{name}", daemon=True)
         # A signal handler may call `begin` during another `begin`. SimpleQueue.put is reentrant, whereas
         # Event.set would deadlock on a lock held by the interrupted thread.
@@ -95,8 +95,8 @@ class BackgroundComponent(Component):
         except BaseException as error:
             self._lifecycle.fail(error, f"the {self._name}")
         finally:
-            if self._text is not None:
-                self._text.close()
+            if self._coroutine is not None:
+                self._coroutine.close()
             self.ended.set()
 
     def _run(self) -> None:

@@ -119,7 +119,7 @@ class IntraNodeSync(Component):
     def __init__(self, node: Node, group: Transport, replica: Replica, run_state: RunState, timeout_s: float):
         """Takes ownership of `group`, the transport between the ranks of this node."""
         self.agreed = NodeRunState()
-        self._node, self._group, self._replica, self._run_state = node, group, replica, run_state
+        self.node, self._group, self._replica, self._run_state = node, group, replica, run_state
         self._timeout_s = timeout_s
         self._layouts = [Layout(shard) for shard in node.shards]
         self._status = torch.zeros(group.world_size, len(StatusColumn), dtype=torch.float64)
@@ -195,7 +195,7 @@ class IntraNodeSync(Component):
         if {END_REASONS[int(end)] for end in status[:, StatusColumn.END]} <= {EndReason.SAMPLES, EndReason.LEFT}:
             self._broadcast_changes([(0, layout.size) for layout in self._layouts])
             if len(self._layouts) == 1:  # with fully_shard, buffers differ between the ranks
-                self._broadcast(0, [buffer for buffer in self._node.module.buffers() if buffer.is_floating_point()])
+                self._broadcast(0, [buffer for buffer in self.node.module.buffers() if buffer.is_floating_point()])
 
     def close(self) -> None:
         """Closes the transport within the node."""
@@ -204,7 +204,7 @@ class IntraNodeSync(Component):
     def _wait_status(self, fields: dict[StatusColumn, float]):
         table = self._status.numpy()
         table.fill(0.0)
-        row = table[self._node.local_rank]
+        row = table[self.node.local_rank]
         row[StatusColumn.END] = END_REASONS.index(self._run_state.end)
         for column, value in fields.items():
             row[column] = value
@@ -221,7 +221,7 @@ class IntraNodeSync(Component):
 
     def _broadcast(self, source: int, tensors: list[Tensor]) -> None:
         if tensors:
-            dist._broadcast_coalesced(self._node.process_group, tensors, BUFFER_BYTES, source)
+            dist._broadcast_coalesced(self.node.process_group, tensors, BUFFER_BYTES, source)
 
     def _record_applied(self, fragment: Fragment) -> None:
         self._applied_begin = min(self._applied_begin, fragment.begin)

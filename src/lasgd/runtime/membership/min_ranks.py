@@ -1,4 +1,4 @@
-"""What an elastic run does when it has fewer ranks than its user wants."""
+"""Implements the options `min_ranks` and `wait_for_ranks`."""
 
 from __future__ import annotations
 
@@ -7,38 +7,29 @@ import time
 from collections.abc import Callable, Sequence
 
 POLL_INTERVAL_S = 0.5
-"""While a rank waits for others to join, how often it looks whether something has gone wrong."""
 
 
 class MinRanksGuard:
-    """Says so when ranks are too few, and holds the training up until they are not, if it is asked to."""
+    """Logs a warning when the run has fewer than `min_ranks` ranks, and optionally pauses training until more join."""
 
-    def __init__(self, least: int, waits: bool, say: Callable[[str], None]):
-        """`say` notes a line in the run's record."""
-        self._least, self._waits, self._say = least, waits, say
-        self._are_there = threading.Event()
-        self._are_there.set()
+    def __init__(self, min_ranks: int, pauses: bool, warn: Callable[[str], None]):
+        self._min_ranks, self._pauses, self._warn = min_ranks, pauses, warn
+        self._has_enough = threading.Event()
+        self._has_enough.set()
 
     def set_members(self, members: Sequence[int]) -> None:
-        """From now on these ranks take part. Called by the communicator."""
-        has_enough = len(members) >= self._least
-        if has_enough != self._are_there.is_set():
-            what = "goes on" if has_enough else "waits for others to join" if self._waits else "goes on with fewer"
-            self._say(f"{len(members)} of at least {self._least} ranks take part: the run {what}")
-        if has_enough:
-            self._are_there.set()
-        else:
-            self._are_there.clear()
+        """Compares the number of members with the minimum after a membership change."""
+        has_enough = len(members) >= self._min_ranks
+        if has_enough != self._has_enough.is_set():
+            action = "waits for others to join" if self._pauses and not has_enough else "continues"
+            self._warn(f"{len(members)} of at least {self._min_ranks} ranks take part: the run {action}")
+            (self._has_enough.set if has_enough else self._has_enough.clear)()
 
     def wait(self, is_over: Callable[[], bool]) -> float:
-        """Returns at once unless ranks are missing and the run waits for them; then when they are there.
-
-        Called by the training thread after a local step. Returns the seconds for which it has waited. `is_over` ends
-        the wait early, and may raise what has gone wrong.
-        """
-        if not self._waits or self._are_there.is_set():
+        """Blocks the training thread while the run is paused and `is_over()` is false. Returns the seconds waited."""
+        if not self._pauses or self._has_enough.is_set():
             return 0.0
         begin_s = time.monotonic()
-        while not (self._are_there.wait(POLL_INTERVAL_S) or is_over()):
+        while not (self._has_enough.wait(POLL_INTERVAL_S) or is_over()):
             pass
         return time.monotonic() - begin_s

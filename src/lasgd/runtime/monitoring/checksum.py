@@ -43,7 +43,7 @@ class ChecksumVerifier:
     def __init__(self) -> None:
         self._rank, self._warn = 0, lambda message: None
 
-    def tell(self, rank: int, warn: Callable[[str], None]) -> None:
+    def set_logger(self, rank: int, warn: Callable[[str], None]) -> None:
         """Sets the function that receives mismatch warnings, which only the leader and the affected ranks emit."""
         self._rank, self._warn = rank, warn
 

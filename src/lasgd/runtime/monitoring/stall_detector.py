@@ -46,7 +46,7 @@ class StallDetector:
         self._training_thread = threading.get_ident()
         self._members: Sequence[int] = ()
 
-    def tell(self, rank: int, warn: Callable[[str], None]) -> None:
+    def set_logger(self, rank: int, warn: Callable[[str], None]) -> None:
         """Sets the function that receives stall reports, which only the leader and the affected rank emit."""
         self._rank, self._warn = rank, warn
 

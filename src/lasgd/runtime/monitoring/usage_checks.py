@@ -21,7 +21,7 @@ from lasgd.runtime.lifecycle.phase import Lifecycle
 
 
 class AddedParameterCheck:
-    """Detects parameters that were added to an optimizer after `attach` and would therefore not be averaged."""
+    """Detects parameters that were unfrozen or added to an optimizer after `attach`, and would not be averaged."""
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], replica: Replica, lifecycle: Lifecycle):
         self._model, self._optimizers, self._replica, self._lifecycle = model, optimizers, replica, lifecycle
@@ -29,6 +29,11 @@ class AddedParameterCheck:
 
     def check(self) -> None:
         """Raises ConfigurationError if an optimizer has gained a trainable parameter. Cheap enough for every round."""
+        if any(parameter.requires_grad for parameter in self._replica.layout.frozen):
+            raise ConfigurationError(
+                f"{self._lifecycle.where}: a parameter that was frozen when lasgd.attach was called is trainable now, "
+                "and would not be averaged. Close this averaging, and attach again after unfreezing"
+            )
         count = sum(len(group["params"]) for optimizer in self._optimizers for group in optimizer.param_groups)
         if count == len(self._known):
             return

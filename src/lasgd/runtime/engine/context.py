@@ -1,0 +1,39 @@
+"""The state and settings that all components of one rank share."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from lasgd.algorithms.registry import Algorithm
+from lasgd.config import AveragingConfig
+from lasgd.core.counters import IntervalCallback, StepTimer
+from lasgd.core.mean_collector import MeanCollector
+from lasgd.core.replica import Replica
+from lasgd.core.run_state import RunState
+from lasgd.rendezvous.group import Group
+from lasgd.runtime.lifecycle.phase import Lifecycle
+from lasgd.runtime.monitoring.stats import PeerStats
+
+
+@dataclass(eq=False)
+class RankContext:
+    """The objects that the components of one rank share. docs/explanation/concurrency.md lists their owning threads."""
+
+    algorithm: Algorithm
+    config: AveragingConfig
+    timeout_s: float
+    group: Group
+    replica: Replica
+    run_state: RunState
+
+    def __post_init__(self) -> None:
+        self.lifecycle = Lifecycle(self.group.rank, self.run_state)
+        self.step_timer = StepTimer(self.replica.counters, self.record_interval)
+        self.means = MeanCollector(self.replica.layout.size, self.replica.layout.dtype)
+        self.peer_stats = PeerStats(self.run_state.members)
+        self.interval_callbacks: list[IntervalCallback] = []
+
+    def record_interval(self, kind: str, begin_s: float, end_s: float) -> None:
+        """Passes a timeline interval, such as "compute" or "round", to the registered callbacks."""
+        for callback in self.interval_callbacks:
+            callback(kind, begin_s, end_s)
