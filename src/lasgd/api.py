@@ -29,7 +29,6 @@ from lasgd.rendezvous.torchrun import wait_transport
 from lasgd.runtime.averaging import Averaging, close_previous_runs
 from lasgd.runtime.engine.context import RankContext
 from lasgd.runtime.engine.ddp import DDPReplica
-from lasgd.runtime.lifecycle.optimizer_hooks import HyperparameterOverride
 from lasgd.runtime.membership.initial_sync import check_writable, wait_initial_sync
 from lasgd.runtime.membership.intra_node_sync import IntraNodeSync
 from lasgd.runtime.membership.node import Node

@@ -9,10 +9,11 @@ import torch
 from torch import nn
 
 import lasgd
-from helpers import alone, batch, raise_any, small_model, train_step, wait_all
+from helpers import alone, batch, raise_any, run_attached, small_model, train_step, wait_all
 from lasgd.config import attach_arguments
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError
+from lasgd.runtime.lifecycle.optimizer_hooks import MAX_BYPASSED_STEPS
 from lasgd.transport.scripted import ScriptedNetwork
 from scripted_driver import vector
 
@@ -424,3 +425,16 @@ def test_an_optimizer_may_have_no_learning_rate():
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     optimizer.param_groups[0]["lr"] = None  # as Adafactor of Transformers has it
     alone(model, optimizer).close()
+
+
+@pytest.mark.parametrize(("adapt_steps", "runs_hooks"), [(True, False), (True, True), (False, False)])
+def test_manual_steps_are_refused_only_if_they_bypass_adapted_hyperparameters(adapt_steps, runs_hooks):
+    def loop(rank, model, averaging, optimizer):
+        for step in range(MAX_BYPASSED_STEPS + 1):
+            if runs_hooks:
+                train_step(model, optimizer, seed=100 * rank + step)
+            averaging.step_boundary()
+
+    errors = [r for r in run_attached(2, "lasgd", loop, adapt_steps=adapt_steps) if isinstance(r, Exception)]
+    assert bool(errors) == (adapt_steps and not runs_hooks)
+    assert all("adapt_steps=False" in str(error) for error in errors)

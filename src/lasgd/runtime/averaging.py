@@ -272,6 +272,8 @@ class Averaging:
         Such steps need `adapt_steps=False`. This method does nothing after `close`.
         """
         if self._lifecycle.phase is not Phase.CLOSED:
+            if self._runtime.override is not None:
+                self._runtime.override.count_manual_step()
             self._hooks.boundary()
 
     def stop(self) -> None:

@@ -21,16 +21,16 @@ from lasgd.runtime.engine.p2p_worker import P2PWorker
 from lasgd.runtime.engine.rounds import RoundExecutor
 from lasgd.runtime.engine.step_driver import StepDriver
 from lasgd.runtime.lifecycle.component import Component
-from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
+from lasgd.runtime.lifecycle.optimizer_hooks import HyperparameterOverride
 from lasgd.runtime.lifecycle.phase import Phase
 from lasgd.runtime.membership.initial_sync import not_averaged
 from lasgd.runtime.membership.intra_node_sync import IntraNodeSync
 from lasgd.runtime.membership.manager import MembershipManager
 from lasgd.runtime.membership.min_ranks import MinRanksGuard
 from lasgd.runtime.monitoring.metrics_logger import MetricsLogger
-from lasgd.runtime.monitoring.model_changes import AddedParameterCheck, WeightLoadingMonitor
 from lasgd.runtime.monitoring.parent_watchdog import ParentWatchdog
 from lasgd.runtime.monitoring.stats import Stats, stats
+from lasgd.runtime.monitoring.usage_checks import AddedParameterCheck, WeightLoadingMonitor
 
 POLL_INTERVAL_S = 0.05
 JOIN_TIMEOUT_S = 2.0

@@ -14,7 +14,6 @@ from lasgd.errors import PeerError
 from lasgd.runtime.engine.averager import Averager
 from lasgd.runtime.engine.context import RankContext
 from lasgd.runtime.membership.manager import MembershipManager
-from lasgd.runtime.monitoring.usage_checks import AddedParameterCheck
 
 
 class RoundExecutor:

@@ -15,6 +15,8 @@ from lasgd.core.momentum import BoostStrength, Hyperparameters, local_hyperparam
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.lifecycle.component import Component
 
+MAX_BYPASSED_STEPS = 50
+"""How many consecutive steps may run without optimizer hooks. A GradScaler skips a few steps legitimately."""
 WARN_AFTER_STEPS = 100
 
 
@@ -190,6 +192,7 @@ class HyperparameterOverride(Component):
     def __init__(self, optimizers: Sequence[Optimizer], ranks: int, outer_momentum: float, boost: BoostStrength = 0.0):
         self._ranks, self._outer_momentum = ranks, outer_momentum
         self._boost: BoostStrength = boost
+        self._bypassed_steps = 0
         self._originals: dict[int, list[dict[str, Any]]] = {}
         self._handles = []
         for optimizer in optimizers:
@@ -209,7 +212,17 @@ class HyperparameterOverride(Component):
             handle.remove()
         self._handles = []
 
+    def count_manual_step(self) -> None:
+        """Raises ConfigurationError if steps keep bypassing the hooks, so that local and outer momentum compound."""
+        self._bypassed_steps += 1
+        if self._bypassed_steps > MAX_BYPASSED_STEPS:
+            raise ConfigurationError(
+                f"step_boundary() was called {MAX_BYPASSED_STEPS} times without optimizer.step(), so the learning rate "
+                "and momentum cannot be adapted. Pass adapt_steps=False to attach for CUDA graphs and manual updates"
+            )
+
     def _override(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        self._bypassed_steps = 0
         self._restore(optimizer)
         originals = self._originals[id(optimizer)] = []
         for group in optimizer.param_groups:
