@@ -537,7 +537,7 @@ def test_closing_within_the_with_block_leaves_it_quietly_and_tells_the_others():
     results = wait_all([leaves, lambda: train_to_the_end(1, models, attached)])
     assert results[0] is None
     assert isinstance(results[1], PeerError)
-    assert "Rank 0 left: its averaging was closed before the agreed end" in str(results[1])
+    assert "Rank 0 left: its averaging was closed before the run finished" in str(results[1])
 
 
 def test_closing_after_a_failure_and_while_a_collective_is_on_its_way_ends_the_thread(two):
@@ -575,7 +575,7 @@ def test_an_exception_in_the_loop_reaches_the_others_with_its_words():
 def test_the_first_step_starts_and_finish_ends():
     model = small_model()
     averaging, optimizer = attach(model, ScriptedNetwork(1, deliver_at_once=True).group(0), samples=3)
-    with pytest.raises(ConfigurationError, match="wait_end comes between start and close"):
+    with pytest.raises(ConfigurationError, match="call wait_end between start and close"):
         averaging.wait_end()
     while not averaging.finished:
         train_step(model, optimizer, 0)

@@ -117,7 +117,7 @@ def test_the_whole_budget_is_open_again_after_leaving_epochs():
 
 @pytest.mark.parametrize("n", [0, 2.5, True, None])
 def test_epochs_takes_a_whole_number(n):
-    with pytest.raises(ConfigurationError, match="epochs takes a whole number from 1 on, got"):
+    with pytest.raises(ConfigurationError, match="epochs takes an integer of at least 1, got"):
         next(Run().loop.epochs(n))
 
 
@@ -156,8 +156,8 @@ def test_every_pass_has_a_number_of_its_own_for_samplers_and_data_sets():
     [
         (lambda: [], "the list holds no batch. With drop_last=True"),
         (lambda: DataLoader(TensorDataset(torch.ones(3)), batch_size=4, drop_last=True), "the DataLoader holds no"),
-        (lambda: iter([1, 2]), "the data has ended, and a list_iterator cannot be begun again"),
-        (lambda: (number for number in range(2)), "a generator cannot be begun again"),
+        (lambda: iter([1, 2]), "the data has ended, and a list_iterator cannot be restarted"),
+        (lambda: (number for number in range(2)), "a generator cannot be restarted"),
     ],
 )
 def test_data_that_cannot_last_until_the_end_is_refused_with_words_that_help(loader, words):
@@ -293,8 +293,6 @@ def test_algorithms_that_wait_in_their_steps_have_a_mean_after_every_epoch(algor
 def test_a_mean_that_only_a_local_step_can_bring_is_not_waited_for():
     _, _, [averaging] = attached(1, algorithm="local_sgd")
     averaging._runtime.communicator.begin()
-    with pytest.raises(
-        ConfigurationError, match="local_sgd brings a mean with some local steps, and none while you wait"
-    ):
+    with pytest.raises(ConfigurationError, match="local_sgd averages only inside optimizer"):
         averaging.mean_weights()
     averaging.close()

@@ -57,7 +57,7 @@ def test_an_optimizer_whose_run_goes_on_is_refused_until_that_is_closed():
     with pytest.raises(ConfigurationError, match="closed"):
         never_begun.__enter__()
     train_step(model, optimizer, seed=0)
-    with pytest.raises(ConfigurationError, match="belongs to a run that goes on"):
+    with pytest.raises(ConfigurationError, match="belongs to a run that is in progress"):
         attached()
     running.close()
     attached().close()

@@ -38,7 +38,7 @@ def test_all_replicas_are_identical_at_the_agreed_end_and_no_thread_is_left(algo
         assert torch.equal(values(model), values(ended[0][0]))
         assert averaging.run_state.end is EndReason.SAMPLES
         assert averaging.counters.local_steps >= 1
-    assert not threads_named("lasgd-exchanger")
+    assert not threads_named("lasgd-p2p-worker")
 
 
 @pytest.mark.parametrize("algorithm", WRITING)
@@ -64,7 +64,7 @@ def test_an_early_end_leaves_every_rank_its_replica_and_no_thread(algorithm):
 
     ended = raise_any(run_attached(2, algorithm, loop, samples=10**6))
     assert [averaging.run_state.end for _, averaging in ended] == [EndReason.STOP] * 2
-    assert not threads_named("lasgd-exchanger")
+    assert not threads_named("lasgd-p2p-worker")
 
 
 @pytest.mark.parametrize("algorithm", WRITING)
@@ -114,7 +114,7 @@ def test_what_the_exchanger_stumbles_over_is_raised_at_the_next_step_boundary(mo
     )
     (error,) = run_attached(1, "osgp", until_finished, samples=10**6)
     assert isinstance(error, ProtocolError)
-    assert "the exchanger cannot answer str" in str(error)
+    assert "the p2p-worker cannot answer str" in str(error)
 
 
 @pytest.mark.parametrize("algorithm", NEVER_WAITING)
@@ -164,7 +164,7 @@ def test_every_rank_hands_its_own_replica_over_after_each_part_of_the_budget():
 def test_gossip_has_no_mean_before_the_end_and_says_so():
     def loop(r, model, averaging, optimizer):
         train_step(model, optimizer, seed=r)
-        with pytest.raises(ConfigurationError, match="ad_psgd has no mean of all replicas before the agreed end"):
+        with pytest.raises(ConfigurationError, match="ad_psgd has no mean of all replicas during training"):
             averaging.mean_weights()
         until_finished(r, model, averaging, optimizer)
         averaging.wait_end()

@@ -314,7 +314,7 @@ def test_a_local_step_after_the_end_is_refused_and_nobody_waits_for_it():
 
     _, error = run_ranks(loop)
     assert isinstance(error, ConfigurationError)
-    assert "a local step after the agreed end" in str(error)
+    assert "a local step after the run has finished" in str(error)
 
 
 def test_a_recorder_that_raises_on_the_reducers_thread_is_heard_of_and_nobody_waits_for_ever():
@@ -344,7 +344,7 @@ def test_only_algorithms_that_average_gradients_take_it():
 def test_a_group_without_a_lane_is_refused():
     model = small_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-    with pytest.raises(ConfigurationError, match="needs a group with a lane"):
+    with pytest.raises(ConfigurationError, match="needs a transport with a process group"):
         alone(model, optimizer, algorithm="sync_sgd", ddp=True)
 
 

@@ -107,7 +107,7 @@ def test_a_local_step_after_the_end_is_refused_because_it_could_not_be_taken_bac
 
     for error in run_attached(2, algorithm, loop):
         assert isinstance(error, ConfigurationError)
-        assert "a local step after the agreed end" in str(error)
+        assert "a local step after the run has finished" in str(error)
 
 
 @pytest.mark.parametrize("algorithm", WAITING)
@@ -140,19 +140,19 @@ def test_the_last_exact_average_comes_after_the_end_and_is_not_waited_for(algori
 
     def loop(r, model, averaging, optimizer):
         stands_still, communicator = threading.Event(), averaging._runtime.communicator
-        wait_answer, reduce = communicator.wait_answer, averaging.group.wait_all_reduce
+        wait_result, reduce = communicator.wait_result, averaging.group.wait_all_reduce
 
         def standing_still():
             if averaging.run_state.end is not None:
                 waited_s[r] = averaging.counters.waited_s
                 stands_still.set()
-            return wait_answer()
+            return wait_result()
 
         def late(*arguments):
             assert averaging.run_state.end is None or stands_still.wait(LIMIT_S)
             return reduce(*arguments)
 
-        communicator.wait_answer, averaging.group.wait_all_reduce = standing_still, late
+        communicator.wait_result, averaging.group.wait_all_reduce = standing_still, late
         until_finished(r, model, averaging, optimizer)
 
     ended = raise_any(run_attached(2, algorithm, loop, steps_per_round=2))
