@@ -38,12 +38,12 @@ class MailContract:
     def test_a_letter_arrives_as_it_was_when_it_was_sent(self, dtype):
         with self.mails(2) as (first, second):
             values = torch.arange(1001, dtype=dtype)
-            first.send(1, 1, values, weight=0.25, note=-7)
+            first.send(1, 1, values, weight=0.25, tag=-7)
             values.zero_()
             letter = second.wait_receive(1, 0, LIMIT_S)
         assert letter is not None and letter.values is not None
         assert torch.equal(letter.values, torch.arange(1001, dtype=dtype))
-        assert (letter.source, letter.weight, letter.note) == (0, 0.25, -7)
+        assert (letter.source, letter.weight, letter.tag) == (0, 0.25, -7)
 
     def test_a_long_letter_arrives_whole(self):
         with self.mails(2) as (first, second):
@@ -65,7 +65,7 @@ class MailContract:
             for number in range(20):
                 first.send(1, 0, torch.zeros(100_000 if number % 2 else 1), 1.0, number)
             letters = [second.wait_receive(0, None, LIMIT_S) for _ in range(20)]
-        assert [letter.note for letter in letters if letter] == list(range(20))
+        assert [letter.tag for letter in letters if letter] == list(range(20))
 
     def test_a_letter_of_another_peer_waits_until_somebody_asks_for_it(self):
         with self.mails(3) as (first, second, third):
@@ -73,14 +73,14 @@ class MailContract:
             second.send(2, 0, None, 1.0, 11)
             first.send(2, 0, None, 1.0, 12)
             asked = [third.wait_receive(0, peer, LIMIT_S) for peer in (1, 0, None)]
-        assert [letter.note for letter in asked if letter] == [11, 10, 12]
+        assert [letter.tag for letter in asked if letter] == [11, 10, 12]
 
     def test_boxes_are_apart(self):
         with self.mails(2) as (first, second):
             first.send(1, 0, None, 1.0, 5)
             assert second.wait_receive(1, None, SHORT_S) is None
             letter = second.wait_receive(0, None, LIMIT_S)
-            assert letter is not None and letter.note == 5
+            assert letter is not None and letter.tag == 5
 
     def test_no_letter_in_time_is_none(self):
         with self.mails(2) as (first, _):
@@ -94,7 +94,7 @@ class MailContract:
             waiting.start()
             first.send(1, 0, None, 1.0, 3)
             waiting.join(LIMIT_S)
-            assert [letter.note for letter in found] == [3]
+            assert [letter.tag for letter in found] == [3]
 
     def test_only_what_goes_to_others_counts_as_sent(self):
         with self.mails(2) as (first, _):

@@ -7,7 +7,7 @@ import importlib.metadata
 from dataclasses import dataclass
 from types import ModuleType
 
-from lasgd.errors import ConfigurationError, unknown
+from lasgd.errors import ConfigurationError, unknown_name_error
 
 
 @dataclass(frozen=True)
@@ -45,7 +45,7 @@ def installed_version(package: str) -> str | None:
 def unavailable_reason(name: str) -> str | None:
     """Returns why a peer cannot run here, or None if it can. Raises ConfigurationError for an unknown name."""
     if name not in PEERS:
-        raise unknown("peer", name, PEERS)
+        raise unknown_name_error("peer", name, PEERS)
     peer = PEERS[name]
     version = installed_version(peer.package)
     if peer.version is None or version == peer.version:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any, Literal
 
 from lasgd.core.codec import wire as wire_named
-from lasgd.errors import ConfigurationError, counted
+from lasgd.errors import ConfigurationError, format_count
 from lasgd.network.sockets import parse_address
 from lasgd.rendezvous.policy import MembershipPolicy
 from lasgd.transport.base import TransportFactory
@@ -115,6 +115,6 @@ def check_budget(subject: str, samples: int, world_size: int, batch_size: int) -
     minimum = world_size * batch_size
     if samples < minimum:
         raise ConfigurationError(
-            f"{subject} is less than one batch on every rank: {counted(world_size, 'rank')} times a batch of "
+            f"{subject} is less than one batch on every rank: {format_count(world_size, 'rank')} times a batch of "
             f"{batch_size} need at least {minimum:,}."
         )

@@ -43,7 +43,9 @@ class ProtocolError(LasgdError):
     """An event occurred in a state that does not allow it. This is a bug in lasgd: please report it."""
 
 
-def unknown(kind: str, name: object, known: Iterable[str], error: type[LasgdError] = ConfigurationError) -> LasgdError:
+def unknown_name_error(
+    kind: str, name: object, known: Iterable[str], error: type[LasgdError] = ConfigurationError
+) -> LasgdError:
     """Returns, without raising it, the error for a `name` that is not in `known`, suggesting the closest match."""
     known = sorted(known)
     nearest = difflib.get_close_matches(str(name), known, n=1, cutoff=0.5)
@@ -51,13 +53,13 @@ def unknown(kind: str, name: object, known: Iterable[str], error: type[LasgdErro
     return error(f"{kind} {name!r} is not known. Known: {', '.join(known)}.{hint}")
 
 
-def counted(n: int, noun: str) -> str:
+def format_count(n: int, noun: str) -> str:
     """Returns a count followed by a singular or plural noun, such as "1 rank" or "1,024 ranks"."""
     return f"{n:,} {noun}{'' if n == 1 else 's'}"
 
 
 def format_ranks(ranks: Sequence[int]) -> str:
-    """Formats a list of ranks for a message: "rank 1", "ranks 1, 2" or "nobody"."""
+    """Formats a list of ranks for a message: "rank 1", "ranks 1, 2" or "no ranks"."""
     if not ranks:
-        return "nobody"
+        return "no ranks"
     return ("rank " if len(ranks) == 1 else "ranks ") + ", ".join(map(str, ranks))

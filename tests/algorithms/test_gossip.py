@@ -146,7 +146,7 @@ def test_a_passive_rank_serves_who_has_not_seen_the_end_yet_after_another_one_ha
     assert isinstance(next(coroutine), Receive)
     assert isinstance(coroutine.send(Message(0, None, 1.0, ad_psgd.HandshakeTag.DONE)), Receive)
     answer = coroutine.send(Message(2, None, 1.0, ad_psgd.HandshakeTag.REQUEST))
-    assert isinstance(answer, Send) and (answer.peer, answer.note) == (2, ad_psgd.HandshakeTag.ACCEPT)
+    assert isinstance(answer, Send) and (answer.peer, answer.tag) == (2, ad_psgd.HandshakeTag.ACCEPT)
     sent = coroutine.send(None)
     assert isinstance(sent, Send) and sent.values is not None
     assert coroutine.send(None) == Receive(2)

@@ -29,12 +29,12 @@ def counters(samples=0, step_s=0.0, **flags) -> RankCounters:
 
 
 def agree(
-    run_states: list[RunState], tallies: list[RankCounters], weights=None, unhealthy=(), round_s=0.0, parts=1
+    run_states: list[RunState], tallies: list[RankCounters], weights=None, unhealthy=(), round_s=0.0, num_fragments=1
 ) -> None:
     """One round: the headers' sum reaches every rank."""
     weights = weights or [1.0] * len(run_states)
     headers = [
-        run_state.header(rank, tallies[rank], weights[rank], rank in unhealthy, round_s, parts).clone()
+        run_state.header(rank, tallies[rank], weights[rank], rank in unhealthy, round_s, num_fragments).clone()
         for rank, run_state in enumerate(run_states)
     ]
     total = torch.stack(headers).sum(0)
@@ -228,18 +228,18 @@ class SimulatedLink:
     def __init__(self, latency=0.0, bandwidth=0.0, noise=0.0, most_parts=1000, seed=0, least=1):
         self.latency, self.bandwidth, self.noise, self.most_parts = latency, bandwidth, noise, most_parts
         self.run_state = RunState(1, 10**9, fragments="auto", min_fragments=least)
-        self.parts, self.cycle_position, self.latest = 1, -1, (0.0, 0)
+        self.num_fragments, self.cycle_position, self.latest = 1, -1, (0.0, 0)
         self.random = random.Random(seed)
         self.asked: list[int] = []
 
     def run(self, rounds: int) -> int:
         for _ in range(rounds):
-            self.cycle_position = (self.cycle_position + 1) % self.parts
+            self.cycle_position = (self.cycle_position + 1) % self.num_fragments
             if self.cycle_position == 0:
-                self.parts = min(self.run_state.fragments, self.most_parts)
-            agree([self.run_state], [counters(step_s=0.5)], round_s=self.latest[0], parts=self.latest[1])
-            steps = (self.latency + self.bandwidth / self.parts) * self.random.lognormvariate(0, self.noise)
-            self.latest = (0.5 * steps, self.parts)
+                self.num_fragments = min(self.run_state.fragments, self.most_parts)
+            agree([self.run_state], [counters(step_s=0.5)], round_s=self.latest[0], num_fragments=self.latest[1])
+            steps = (self.latency + self.bandwidth / self.num_fragments) * self.random.lognormvariate(0, self.noise)
+            self.latest = (0.5 * steps, self.num_fragments)
             self.asked.append(self.run_state.fragments)
         return self.run_state.fragments
 
@@ -325,7 +325,7 @@ def test_rows_too_long_for_the_fragments_asked_for_end_in_a_stable_number():
 def test_it_is_the_same_on_all_ranks():
     ranks = run_states(3, fragments="auto")
     for round_ in range(30):
-        agree(ranks, [counters(step_s=s) for s in (0.1, 0.2, 0.7)], round_s=1.0 + 0.1 * (round_ % 3), parts=1)
+        agree(ranks, [counters(step_s=s) for s in (0.1, 0.2, 0.7)], round_s=1.0 + 0.1 * (round_ % 3), num_fragments=1)
         assert len({p.fragments for p in ranks}) == 1
     assert ranks[0].fragments > 1
 
@@ -333,7 +333,7 @@ def test_it_is_the_same_on_all_ranks():
 def test_a_given_number_of_fragments_is_never_changed():
     ranks = run_states(1, fragments=3)
     for _ in range(20):
-        agree(ranks, [counters(step_s=0.1)], round_s=5.0, parts=3)
+        agree(ranks, [counters(step_s=0.1)], round_s=5.0, num_fragments=3)
     assert ranks[0].fragments == 3
 
 
@@ -349,8 +349,8 @@ def test_it_begins_with_the_least_number_and_does_not_go_below(latency, bandwidt
 @given(st.lists(st.tuples(st.integers(1, 30), st.floats(1e-6, 1e6)), max_size=60))
 def test_whatever_is_measured_the_number_stays_within_its_bounds(samples):
     delay, asked = FragmentCountTuner(), 1
-    for parts, steps in samples:
-        asked = delay.fragments(asked, parts, steps)
+    for num_fragments, steps in samples:
+        asked = delay.fragments(asked, num_fragments, steps)
         assert 1 <= asked <= MAX_FRAGMENTS
 
 

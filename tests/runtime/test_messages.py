@@ -233,7 +233,7 @@ def test_after_the_end_only_what_is_there_is_received():
     worker, run_state = make_worker(network)
     run_state.end = EndReason.SAMPLES
     network.group(1).wait_p2p(LIMIT_S).send(0, Channel.COMPUTE, torch.ones(1), 1.0, 4)
-    assert worker.wait_receive(Receive(1, until_end=True)).note == 4
+    assert worker.wait_receive(Receive(1, until_end=True)).tag == 4
     assert isinstance(worker.wait_receive(Receive(1, until_end=True)), Stop)
 
 

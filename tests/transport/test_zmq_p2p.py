@@ -61,7 +61,7 @@ def test_messages_from_an_unauthenticated_client_are_dropped():
         assert second.wait_receive(0, None, 4 * SHORT_S) is None
         first.send(1, 0, None, 1.0, 1)
         received = second.wait_receive(0, None, LIMIT_S)
-        assert received is not None and received.note == 1
+        assert received is not None and received.tag == 1
     for p2p in (first, second):
         p2p.leave()
 
@@ -87,7 +87,7 @@ def test_a_malformed_message_is_dropped_also_if_it_comes_from_a_rank(frames):
     first._socket_to(1, 0).send_multipart(frames)
     first.send(1, 0, None, 1.0, 2)
     received = [second.wait_receive(0, None, LIMIT_S) for _ in range(2)]
-    assert [message.note for message in received if message] == [1, 2]
+    assert [message.tag for message in received if message] == [1, 2]
     for p2p in (first, second):
         p2p.leave()
 

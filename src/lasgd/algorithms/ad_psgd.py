@@ -74,12 +74,12 @@ def _initiate(replica: Replica, run_state: RunState, partners: tuple[int, ...]) 
     rng = random.Random(replica.counters.rank)
     while not isinstance((yield NextExchange(run_state.round_interval_s)), Stop):
         peer = rng.choice(partners)
-        yield Send(peer, Channel.EXCHANGE, note=HandshakeTag.REQUEST)
+        yield Send(peer, Channel.EXCHANGE, tag=HandshakeTag.REQUEST)
         if isinstance((yield Receive(peer)), Stop):
             return
         yield from _average_with(peer, replica)
     for peer in partners:
-        yield Send(peer, Channel.EXCHANGE, note=HandshakeTag.DONE)
+        yield Send(peer, Channel.EXCHANGE, tag=HandshakeTag.DONE)
 
 
 def _respond(replica: Replica, active_peers: set[int]) -> Requests:
@@ -87,10 +87,10 @@ def _respond(replica: Replica, active_peers: set[int]) -> Requests:
         request = yield Receive()
         if isinstance(request, Stop):
             return
-        if request.note == HandshakeTag.DONE:
+        if request.tag == HandshakeTag.DONE:
             active_peers.discard(request.source)
             continue
-        yield Send(request.source, Channel.EXCHANGE, note=HandshakeTag.ACCEPT)
+        yield Send(request.source, Channel.EXCHANGE, tag=HandshakeTag.ACCEPT)
         yield from _average_with(request.source, replica)
 
 

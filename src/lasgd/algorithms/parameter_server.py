@@ -50,13 +50,13 @@ def compute(replica: Replica, run_state: RunState, settings: Settings) -> Reques
     while run_state.end is None:
         yield from local_steps(steps)
         sent = replica.snapshot(fragment)
-        yield Send(SERVER, Channel.EXCHANGE, sent.values.sub_(server_model), sent.weight, note=version)
+        yield Send(SERVER, Channel.EXCHANGE, sent.values.sub_(server_model), sent.weight, tag=version)
         message = yield Receive(SERVER, until_end=True)
         if isinstance(message, Stop):
             break
-        replica.counters.staleness.add(message.note - version - 1)
+        replica.counters.staleness.add(message.tag - version - 1)
         replica.counters.exchanges += 1
-        server_model, version = message.values, message.note
+        server_model, version = message.values, message.tag
         replica.adopt(fragment, Mean(server_model))
         replica.apply_final_average()
         steps = run_state.local_steps_between_rounds
@@ -77,7 +77,7 @@ def exchange(replica: Replica, run_state: RunState, settings: Settings) -> Reque
         if isinstance(push, Stop):
             return
         if push.weight:
-            staleness = max(1, version - push.note) if settings.staleness_aware else 1
+            staleness = max(1, version - push.tag) if settings.staleness_aware else 1
             parameters.add_(push.values, alpha=push.weight / staleness)
         version += 1
-        yield Send(push.source, Channel.COMPUTE, parameters, note=version)
+        yield Send(push.source, Channel.COMPUTE, parameters, tag=version)

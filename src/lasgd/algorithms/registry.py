@@ -27,7 +27,7 @@ from lasgd.algorithms import (
 )
 from lasgd.core.momentum import MAX_LOCAL_MOMENTUM, MIN_FRAGMENTS, BoostStrength
 from lasgd.core.requests import Requests
-from lasgd.errors import ConfigurationError, unknown
+from lasgd.errors import ConfigurationError, unknown_name_error
 
 CoroutineFactory = Callable[..., Requests]
 """Creates one of an algorithm's coroutines from (replica, run_state). The algorithm's settings are already bound."""
@@ -209,7 +209,7 @@ def find(name: str, settings: Mapping[str, Any] | None = None) -> Algorithm:
     Raises ConfigurationError for unknown names, with the nearest known one, and for settings of other algorithms.
     """
     if not isinstance(name, str) or name not in _ALGORITHMS:
-        raise unknown("algorithm", name, _ALGORITHMS)
+        raise unknown_name_error("algorithm", name, _ALGORITHMS)
     algorithm, overrides = _ALGORITHMS[name], dict(settings or {})
     known = default_settings(name)
     for setting in overrides:
@@ -217,7 +217,7 @@ def find(name: str, settings: Mapping[str, Any] | None = None) -> Algorithm:
             supported = [other for other in _ALGORITHMS if setting in default_settings(other)]
             if not supported:
                 all_settings = {key for other in _ALGORITHMS for key in default_settings(other)}
-                raise unknown(f"setting of {name}", setting, all_settings)
+                raise unknown_name_error(f"setting of {name}", setting, all_settings)
             raise ConfigurationError(
                 f"{setting} is not a setting of {name}, but of {', '.join(supported)}; leave it out"
             )

@@ -66,7 +66,7 @@ def push_sum(
     targets = topology.targets(graph, rank, n, round)
     weight = w / (1 + len(targets))
     for peer in targets:
-        yield Send(peer, channel, sent.values, weight=weight * sent.weight, note=round)
+        yield Send(peer, channel, sent.values, weight=weight * sent.weight, tag=round)
     mixture = WeightedMean(sent, weight)
     for peer in topology.sources(graph, rank, n, round):
         message = yield Receive(peer, until_end=True)

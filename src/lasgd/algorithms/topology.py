@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from lasgd.errors import unknown
+from lasgd.errors import unknown_name_error
 
 NAMES = ("ring", "complete", "exponential")
 
@@ -22,7 +22,7 @@ NAMES = ("ring", "complete", "exponential")
 def check(name: str) -> None:
     """Raises ConfigurationError if `name` is not a known gossip topology."""
     if name not in NAMES:
-        raise unknown("topology", name, NAMES)
+        raise unknown_name_error("topology", name, NAMES)
 
 
 def neighbours(name: str, rank: int, world_size: int) -> tuple[int, ...]:

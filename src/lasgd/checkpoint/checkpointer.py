@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from lasgd.checkpoint.storage import ShardStorage
-from lasgd.errors import ConfigurationError, counted
+from lasgd.errors import ConfigurationError, format_count
 from lasgd.rendezvous.group import Group
 from lasgd.run_folder.background_writer import BackgroundWriter
 from lasgd.runtime.averaging import Averaging
@@ -201,7 +201,7 @@ class Checkpointer:
             problems = "; ".join(dict.fromkeys(problem for entries in problems_by_rank for problem in entries))
             resharded = []
             if num_shards != storage.num_shards:
-                resharded = [f"checkpoint {number} was saved by {counted(num_shards, 'rank')}"]
+                resharded = [f"checkpoint {number} was saved by {format_count(num_shards, 'rank')}"]
             if not problems:
                 return number, shard, warnings + resharded
             if fallback is None and all(readable) and any(healthy):

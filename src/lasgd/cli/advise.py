@@ -9,7 +9,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.text import Text
 
-from lasgd.errors import ConfigurationError, counted
+from lasgd.errors import ConfigurationError, format_count
 from lasgd.lab.cluster.spec import ClusterSpec
 from lasgd.lab.compare.advisor import advice_table, advise
 from lasgd.lab.compare.cluster_profile import ClusterProfile, read_cluster_profile
@@ -50,7 +50,7 @@ def _profile_from_settings(settings: SimulationSettings) -> ClusterProfile:
     compute, network = recipe_setup.build_cluster_models(settings, workload.default_step_s)
     origin = "as given" if workload.data is None else f"{settings.model} on {Path(settings.data).name}"
     notes = [
-        f"{counted(settings.world_size, 'rank')}, batch size {settings.batch_size} per rank",
+        f"{format_count(settings.world_size, 'rank')}, batch size {settings.batch_size} per rank",
         f"model: {workload.vector.nbytes / 1e6:.3g} MB, {origin}",
         f"cluster: {describe_cluster(settings)}",
     ]

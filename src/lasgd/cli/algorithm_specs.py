@@ -16,7 +16,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from lasgd.cli.config import check_keys, format_validation_error
-from lasgd.errors import ConfigurationError, unknown
+from lasgd.errors import ConfigurationError, unknown_name_error
 from lasgd.lab.compare.plan import ComparisonEntry
 from lasgd.recipe.settings import Settings
 
@@ -60,7 +60,7 @@ def _parse_entry(spec: str, shared: Settings, label_counts: Counter[str]) -> Com
         values[key] = value
         if key.replace("-", "_") not in Settings.model_fields:
             allowed = (field.replace("_", "-") for field in Settings.model_fields.keys() - SHARED_FIELDS)
-            raise unknown(f"{context}: setting", key, allowed)
+            raise unknown_name_error(f"{context}: setting", key, allowed)
     values = check_keys(values, f"{context}: setting")
     for field in values:
         if field in SHARED_FIELDS:

@@ -13,7 +13,7 @@ from lasgd.cli.checks import check_data_and_model, check_settings
 from lasgd.cli.config import resolve_settings
 from lasgd.cli.nodes import reject_nodes
 from lasgd.cli.option_groups import FLATTEN, CommonPath, ConfigFile
-from lasgd.errors import ConfigurationError, counted, unknown
+from lasgd.errors import ConfigurationError, format_count, unknown_name_error
 from lasgd.lab.cluster.faults import KINDS, FaultKind, FaultPlan
 from lasgd.lab.cluster.random_faults import draw_fault_plan
 from lasgd.lab.cluster.spec import parse_condition
@@ -84,8 +84,8 @@ def chaos(
         raise ConfigurationError(f"--out: {out} is not empty. Choose another folder or remove it.")
     prepare_output_folder(out)
     print_line(
-        f"{counted(len(resolved.faults.planned), 'fault')} in {resolved.seconds:g} s of {resolved.model} on "
-        f"{counted(resolved.world_size, 'rank')}, then a baseline run; results go to {out}"
+        f"{format_count(len(resolved.faults.planned), 'fault')} in {resolved.seconds:g} s of {resolved.model} on "
+        f"{format_count(resolved.world_size, 'rank')}, then a baseline run; results go to {out}"
     )
     for fault in resolved.faults.planned:
         print_line(f"  {fault}")
@@ -110,7 +110,7 @@ def _draw_faults(settings: Settings, number: int, kinds: str) -> FaultPlan:
     kind_names = [kind.strip() for kind in kinds.split(",")]
     for kind in kind_names:
         if kind not in KINDS:
-            raise unknown("--kinds:", kind, KINDS)
+            raise unknown_name_error("--kinds:", kind, KINDS)
     seconds = settings.seconds or 0.0
     settle_s, duration_s = min(2.0, seconds / 30), (min(2.0, seconds / 60), min(8.0, seconds / 12))
     return draw_fault_plan(

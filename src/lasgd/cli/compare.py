@@ -21,7 +21,7 @@ from lasgd.cli.config import read_config, resolve_settings
 from lasgd.cli.nodes import reject_nodes
 from lasgd.cli.option_groups import FLATTEN, CommonPath, ConfigFile, PresetName
 from lasgd.cli.unexpected_errors import report_unexpected_errors
-from lasgd.errors import ConfigurationError, unknown
+from lasgd.errors import ConfigurationError, unknown_name_error
 from lasgd.lab.cluster.spec import ClusterSpec, parse_condition
 from lasgd.lab.compare.plan import (
     PLAN_FILE,
@@ -236,7 +236,7 @@ def _choose_reference(requested: str | None, entries: Sequence[ComparisonEntry],
     stored: Mapping[str, Any] = read_plan_file(out) if (out / PLAN_FILE).exists() else {}
     known = labels + [entry["label"] for call in stored.get("asked", ()) for entry in call["entries"]]
     if requested is not None and requested not in known:
-        raise unknown("--reference: entry", requested, known)
+        raise unknown_name_error("--reference: entry", requested, known)
     if requested is None and stored.get("reference") in known:
         return stored["reference"]
     return requested or (DEFAULT_REFERENCE if DEFAULT_REFERENCE in known else labels[0])

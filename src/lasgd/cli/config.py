@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from pydantic import ValidationError
 
-from lasgd.errors import ConfigurationError, unknown
+from lasgd.errors import ConfigurationError, unknown_name_error
 from lasgd.lab.cluster.faults import FaultPlan
 from lasgd.recipe import presets
 from lasgd.recipe.settings import MAY_DIFFER, Settings, option
@@ -39,7 +39,7 @@ def check_keys(values: Mapping[str, Any], context: str, schema: type[Settings] =
     for key, value in values.items():
         field = key.replace("-", "_")
         if field not in schema.model_fields:
-            raise unknown(context, key, (name.replace("_", "-") for name in schema.model_fields))
+            raise unknown_name_error(context, key, (name.replace("_", "-") for name in schema.model_fields))
         if field in settings:
             raise ConfigurationError(
                 f"{context} {field.replace('_', '-')!r} is given twice, with - and with _. Keep one."

@@ -8,7 +8,7 @@ import tempfile
 import time
 from collections.abc import Sequence
 
-from lasgd.errors import counted
+from lasgd.errors import format_count
 from lasgd.network.interfaces import configured_interface, local_address
 from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
@@ -71,5 +71,5 @@ def _wait_ended(service: MembershipService) -> None:
         if service.present != members:
             members = service.present
             names = ", ".join(map(str, members)) or "none"
-            print_line(f"{time.strftime('%H:%M:%S')}  {counted(len(members), 'rank')}: {names}")
+            print_line(f"{time.strftime('%H:%M:%S')}  {format_count(len(members), 'rank')}: {names}")
         time.sleep(POLL_INTERVAL_S)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from lasgd.errors import ConfigurationError, counted
+from lasgd.errors import ConfigurationError, format_count
 from lasgd.recipe.settings import Settings, SimulationSettings
 
 
@@ -73,8 +73,8 @@ def _check_divisible(settings: Settings, nodes: int) -> int:
     """Returns `nodes`. Raises ConfigurationError if the world size is not a multiple of it."""
     if settings.world_size % nodes:
         raise ConfigurationError(
-            f"--nodes {nodes}: {counted(settings.world_size, 'rank')} cannot be divided among them equally. Each rank "
-            "averages with the same local rank on other nodes, so start the same number on every node"
+            f"--nodes {nodes}: {format_count(settings.world_size, 'rank')} cannot be divided among them equally. Each "
+            "rank averages with the same local rank on other nodes, so start the same number on every node"
         )
     return nodes
 
@@ -100,7 +100,7 @@ def _count_torchrun_nodes(ranks: int, environment: Mapping[str, str]) -> int:
     local_ranks = int(environment.get("LOCAL_WORLD_SIZE") or ranks)
     if ranks % local_ranks:
         raise ConfigurationError(
-            f"--within-node sync: {counted(ranks, 'rank')}, of which {local_ranks} are on this node, so other nodes "
-            "have a different number. Start the same number on every node"
+            f"--within-node sync: {format_count(ranks, 'rank')}, of which {local_ranks} are on this node, so other "
+            "nodes have a different number. Start the same number on every node"
         )
     return ranks // local_ranks

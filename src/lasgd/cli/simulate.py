@@ -12,7 +12,7 @@ from lasgd.cli.config import resolve_settings
 from lasgd.cli.nodes import collapse_nodes
 from lasgd.cli.option_groups import CLUSTER, FLATTEN, CommonPath, ConfigFile
 from lasgd.cli.unexpected_errors import report_unexpected_errors
-from lasgd.errors import ConfigurationError, counted
+from lasgd.errors import ConfigurationError, format_count
 from lasgd.processes.console import EscapingConsole
 from lasgd.processes.output import fail_safe_output, print_error, print_line
 from lasgd.processes.rank_process import INTERRUPTED
@@ -61,7 +61,7 @@ def simulate(
     out = out or new_run_path(run_name(resolved))
     with prepare_run_folder(out, None):
         print_line(
-            f"simulating {resolved.algorithm} on {counted(resolved.world_size, 'virtual rank')}: "
+            f"simulating {resolved.algorithm} on {format_count(resolved.world_size, 'virtual rank')}: "
             f"{describe_cluster(resolved)}; results go to {out}"
         )
         with report_unexpected_errors(out), fail_safe_output():

@@ -15,7 +15,7 @@ from lasgd.cli.config import read_resumed_settings, resolve_settings
 from lasgd.cli.nodes import resolve_nodes
 from lasgd.cli.option_groups import ELASTIC, FLATTEN, OUTPUT, CommonPath, ConfigFile, PresetName
 from lasgd.cli.unexpected_errors import report_unexpected_errors
-from lasgd.errors import ConfigurationError, LasgdError, counted
+from lasgd.errors import ConfigurationError, LasgdError, format_count
 from lasgd.network.sockets import parse_address
 from lasgd.processes.output import fail_safe_output, print_error, print_line
 from lasgd.processes.rank_process import INTERRUPTED, record_error
@@ -78,10 +78,10 @@ def train(
     with contextlib.ExitStack() as stack:
         if rank in (None, 0):
             stack.enter_context(prepare_run_folder(out, resume, is_multi_host))
-            nodes = "" if settings.nodes is None else f" on {counted(settings.nodes, 'node')}"
+            nodes = "" if settings.nodes is None else f" on {format_count(settings.nodes, 'node')}"
             print_line(
                 f"training {settings.model} on {settings.data} with {settings.algorithm}: "
-                f"{counted(settings.world_size, 'rank')}{nodes}, condition {settings.condition}; "
+                f"{format_count(settings.world_size, 'rank')}{nodes}, condition {settings.condition}; "
                 f"results go to {out}"
             )
         stack.enter_context(report_unexpected_errors(out))

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from lasgd.core.autotune import AUTO_WIRE
-from lasgd.errors import unknown
+from lasgd.errors import unknown_name_error
 
 BLOCK = 256
 """The number of elements that share one int8 quantization scale."""
@@ -124,7 +124,7 @@ def wire(name: str) -> Codec | None:
     Raises ConfigurationError for an unknown name.
     """
     if name not in NAMES:
-        raise unknown("wire format", name, NAMES)
+        raise unknown_name_error("wire format", name, NAMES)
     return None if name == "fp32" else _CODECS[AUTO_WIRE if name == "auto" else name]()
 
 
@@ -218,7 +218,7 @@ class QuantizedAllReduce:
             chunk.add_(update)
         return latest
 
-    def note(self, mean: Tensor, begin: int) -> Tensor:
+    def store_mean(self, mean: Tensor, begin: int) -> Tensor:
         """Stores the `mean` of an unquantized round at offset `begin` of the reference mean and returns that view."""
         if self._codes.numel():
             self._free_buffers()

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from lasgd.core.layout import Fragment, RowRange, Section, TensorSlot
-from lasgd.errors import ConfigurationError, counted
+from lasgd.errors import ConfigurationError, format_count
 
 SavedWeights = Mapping[TensorSlot, Tensor]
 """Copies of the training weights to read while the model temporarily holds other weights; empty otherwise."""
@@ -106,6 +106,6 @@ def _check_shapes(group: ForeachGroup) -> None:
         if math.prod(shape) != size or shape[1:] != view.shape[1:]:
             raise ConfigurationError(
                 f"{rows.slot.name!r} has changed its shape since lasgd.attach was called, from "
-                f"{counted(size, 'element')} to {shape}, and cannot be averaged any more. Some layers, such as those "
-                "of quantization-aware training, set their shapes in the first forward pass: run one before attach"
+                f"{format_count(size, 'element')} to {shape}, and cannot be averaged any more. Some layers, as in "
+                "quantization-aware training, set their shapes in the first forward pass: run one before attach"
             )

@@ -46,14 +46,16 @@ HEADER_COLUMNS = len(Column) + len(StatsColumn)
 """The number of header columns that real ranks send, including the monitoring columns."""
 
 
-def header_row(counters: RankCounters, weight: float, health: Health, round_s: float, parts: int) -> tuple[float, ...]:
+def header_row(
+    counters: RankCounters, weight: float, health: Health, round_s: float, num_fragments: int
+) -> tuple[float, ...]:
     """Returns one rank's row of the round header, in the order of `Column`."""
     return (
         counters.samples,
         counters.local_steps,
         counters.step_s,
         round_s,
-        parts,
+        num_fragments,
         weight,
         health,
         counters.has_left,
@@ -65,7 +67,9 @@ def header_row(counters: RankCounters, weight: float, health: Health, round_s: f
     )
 
 
-def full_row(counters: RankCounters, weight: float, health: Health, round_s: float, parts: int) -> tuple[float, ...]:
+def full_row(
+    counters: RankCounters, weight: float, health: Health, round_s: float, num_fragments: int
+) -> tuple[float, ...]:
     """Returns one rank's row of the round header, followed by the monitoring columns (`StatsColumn`)."""
     stats = (counters.staleness.recent_steps, counters.waited_s, counters.loss, counters.first_batch, counters.checksum)
-    return header_row(counters, weight, health, round_s, parts) + stats
+    return header_row(counters, weight, health, round_s, num_fragments) + stats

@@ -193,7 +193,7 @@ class Layout:
 
     def describe(self) -> list[tuple[str, list[int], str]]:
         """Returns the name, shape and dtype of every averaged tensor, in order. It must be equal on all ranks."""
-        return [described(slot.name, slot.tensor()) for slot in self.slots]
+        return [describe_tensor(slot.name, slot.tensor()) for slot in self.slots]
 
     def digest(self) -> str:
         """Returns the SHA-256 of the names, shapes and dtypes of the averaged tensors."""
@@ -245,7 +245,7 @@ def _averaged_tensors(model: nn.Module):
     return [p for p in parameters if p[3].numel()], [b for b in buffers if b[3].numel()], frozen
 
 
-def described(name: str, tensor: Tensor) -> tuple[str, list[int], str]:
+def describe_tensor(name: str, tensor: Tensor) -> tuple[str, list[int], str]:
     """Returns the name, shape and dtype of a tensor, for comparison across ranks."""
     return name, list(tensor.shape), str(tensor.dtype).removeprefix("torch.")
 

@@ -100,7 +100,7 @@ class Send:
     to: Channel
     values: Tensor | None = None  # (d,) flat, copied by the driver
     weight: float = 1.0
-    note: int = 0  # an integer tag whose meaning the algorithm defines
+    tag: int = 0  # an integer tag whose meaning the algorithm defines
 
 
 @dataclass(frozen=True)
@@ -119,7 +119,7 @@ class Message:
     source: int
     values: Tensor | None  # (d,) flat, owned by the receiver
     weight: float
-    note: int
+    tag: int
 
 
 @dataclass(slots=True)

@@ -200,11 +200,11 @@ class RunState:
         return self.elapsed_s * intervals / self.budget_s
 
     def header(
-        self, rank: int, counters: RankCounters, weight: float, health: Health, round_s: float, parts: int
+        self, rank: int, counters: RankCounters, weight: float, health: Health, round_s: float, num_fragments: int
     ) -> Tensor:
         """Returns the header to all-reduce in the next round, with only this rank's row filled. The tensor is reused.
 
-        `round_s` and `parts` are the duration and the fragment count of the previous round.
+        `round_s` and `num_fragments` are the duration and the fragment count of the previous round.
         """
         if self._header is None:
             self._header = torch.zeros(self.world_size, HEADER_COLUMNS, dtype=torch.float64)
@@ -212,7 +212,7 @@ class RunState:
         # threads than cores the communicator would wait milliseconds to get it back.
         table = self._header.numpy()
         table.fill(0.0)
-        table[self.members.index(rank)] = full_row(counters, weight, health, round_s, parts)
+        table[self.members.index(rank)] = full_row(counters, weight, health, round_s, num_fragments)
         return self._header
 
     def agree(self, outcome: Mean | Failure) -> None:

@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 
 import lasgd
-from lasgd.errors import PeerError, counted
+from lasgd.errors import PeerError, format_count
 from lasgd.extras import EXTRAS
 from lasgd.network.interfaces import configured_interface, interfaces, is_loopback, local_address
 from lasgd.processes.cores import usable_cores
@@ -94,9 +94,8 @@ def _check_extras() -> CheckResult:
 
 def _check_memory() -> CheckResult:
     memory = psutil.virtual_memory()
-    detail = (
-        f"{counted(usable_cores(), 'core')}, {memory.available / 1e9:.1f} of {memory.total / 1e9:.1f} GB memory free"
-    )
+    cores = format_count(usable_cores(), "core")
+    detail = f"{cores}, {memory.available / 1e9:.1f} of {memory.total / 1e9:.1f} GB memory free"
     if memory.available < MIN_FREE_MEMORY_BYTES:
         return failure("CPUs", detail, "Close other programs: a rank needs at least 0.5 GB.")
     return CheckResult("CPUs", detail)

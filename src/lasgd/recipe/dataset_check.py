@@ -14,7 +14,7 @@ from itertools import zip_longest
 import numpy as np
 
 from lasgd import Group
-from lasgd.errors import ConfigurationError, counted
+from lasgd.errors import ConfigurationError, format_count
 from lasgd.recipe.data.dataset import ImageData
 from lasgd.recipe.data.images import ArrayImages, ImageFiles, Images
 
@@ -72,7 +72,7 @@ def _describe_split(images: Images, classes: Sequence[str]) -> tuple[list[str], 
     files, counts = images.files, np.bincount(images.files.labels, minlength=len(classes)).tolist()
     folders = [f"{files.split}/{name}" for name in classes]
     return (
-        [f"{counted(count, 'image')} in {folder}" for folder, count in zip(folders, counts, strict=True)],
+        [f"{format_count(count, 'image')} in {folder}" for folder, count in zip(folders, counts, strict=True)],
         [
             f"{files.name(index)} of {_describe_size(files, index)}"
             for index in _evenly_spaced(len(files), NUM_SIZE_PROBES)

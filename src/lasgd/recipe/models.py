@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from lasgd.errors import ConfigurationError, unknown
+from lasgd.errors import ConfigurationError, unknown_name_error
 
 NORM_GROUPS = 8
 EPSILON = 1e-4  # added to a filter's squared norm to avoid division by zero
@@ -36,12 +36,12 @@ def build_model(name: str, *, num_classes: int, channels: int, norm: str = "grou
     Raises ConfigurationError if the model is unknown or cannot be constructed.
     """
     if norm not in NORMS:
-        raise unknown("norm", norm, NORMS)
+        raise unknown_name_error("norm", norm, NORMS)
     if ":" in name:
         return _build_imported_model(name, num_classes)
     if name not in BUILT_IN:
         raise ConfigurationError(
-            f"{unknown('model', name, BUILT_IN)} Any other model: an import path package.module:callable, "
+            f"{unknown_name_error('model', name, BUILT_IN)} Any other model: an import path package.module:callable, "
             "such as torchvision:resnet50."
         )
     return BUILT_IN[name](num_classes, channels, NORMS[norm])

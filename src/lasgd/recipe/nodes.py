@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lasgd import Averaging, Group, MeanSnapshot
 from lasgd.core.layout import Layout
-from lasgd.errors import ConfigurationError, counted
+from lasgd.errors import ConfigurationError, format_count
 from lasgd.network.interfaces import interface_of
 from lasgd.recipe.settings import Settings
 
@@ -36,7 +36,9 @@ def wait_agreed_nodes(group: Group, settings: Settings) -> int | None:
     if other := next((rank for rank, theirs in enumerate(node_counts) if theirs != node_counts[0]), None):
         if set(modes) == {"auto"}:
             return None
-        ours, theirs = (counted(int(n), "node") if n != "0" else "none" for n in (node_counts[0], node_counts[other]))
+        ours, theirs = (
+            format_count(int(n), "node") if n != "0" else "none" for n in (node_counts[0], node_counts[other])
+        )
         raise ConfigurationError(
             f"ranks disagree on the number of nodes: rank 0 runs with {ours}, rank {other} with "
             f"{theirs}. Start as many ranks on every machine, or give --within-node async"
@@ -44,7 +46,7 @@ def wait_agreed_nodes(group: Group, settings: Settings) -> int | None:
     size = group.world_size // settings.nodes if settings.nodes else 1
     if (rank := next((rank for rank, ranks in enumerate(host_sizes) if int(ranks) % size), None)) is not None:
         raise ConfigurationError(
-            f"--nodes {settings.nodes}: {counted(group.world_size, 'rank')} make nodes of {size}, but the machine "
+            f"--nodes {settings.nodes}: {format_count(group.world_size, 'rank')} make nodes of {size}, but the machine "
             f"of rank {rank} has {host_sizes[rank]}. The ranks of a node wait for each other in every step, so "
             "they should be on one machine. Start as many on every machine"
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from lasgd.errors import ConfigurationError, unknown
+from lasgd.errors import ConfigurationError, unknown_name_error
 from lasgd.processes.cores import ranks_sharing_cores, usable_cores
 from lasgd.recipe.settings import DEFAULT_RANKS
 
@@ -46,7 +46,7 @@ def resolve_preset(
     `joins` an elastic run. Raises ConfigurationError for an unknown preset or a missing option.
     """
     if name not in PRESETS:
-        raise unknown("preset", name, PRESETS)
+        raise unknown_name_error("preset", name, PRESETS)
     if "data" not in overrides:
         raise ConfigurationError(f"--preset {name}: specify the dataset with --data DIR")
     if joins and "lr" not in overrides:

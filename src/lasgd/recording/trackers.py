@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
-from lasgd.errors import ConfigurationError, LasgdError, unknown
+from lasgd.errors import ConfigurationError, LasgdError, unknown_name_error
 from lasgd.extras import require
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.monitoring.metrics_logger import LogEntry
@@ -84,7 +84,7 @@ def check_trackers(trackers: Sequence[str | Tracker]) -> None:
     for tracker in trackers:
         if isinstance(tracker, str):
             if tracker not in BUILTIN_TRACKERS:
-                raise unknown("tracker", tracker, BUILTIN_TRACKERS)
+                raise unknown_name_error("tracker", tracker, BUILTIN_TRACKERS)
             require(tracker, f"the tracker {tracker!r}")
         elif not isinstance(tracker, Tracker):
             raise ConfigurationError(

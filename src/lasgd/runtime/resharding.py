@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.core.layout import Layout, Section
-from lasgd.errors import ConfigurationError, counted
+from lasgd.errors import ConfigurationError, format_count
 
 MAX_ROUNDS_APART = 20
 """Shards of one checkpoint are saved at most this many rounds apart, or three steps of the slowest rank if longer."""
@@ -129,7 +129,7 @@ def reshard(
     saved_world_size = counters[0]["world_size"] if counters else 0
     if not counters or len(counters) != saved_world_size:
         raise ConfigurationError(
-            f"got the shards of {counted(len(counters), 'rank')}, and the run had "
+            f"got the shards of {format_count(len(counters), 'rank')}, and the run had "
             f"{saved_world_size or 'a different number'}. Give those of all ranks, in the order of their ranks"
         )
     check_saved_together(counters)

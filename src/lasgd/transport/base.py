@@ -151,7 +151,7 @@ class P2PMessage:
     source: int
     values: Tensor | None  # (d,) on the CPU, owned by the receiver
     weight: float
-    note: int
+    tag: int
     due_s: float = 0.0
     """The `time.time()` at which the message leaves the sender's emulated link, or 0 without emulation."""
 
@@ -164,9 +164,7 @@ class P2PTransport(Protocol):
         """The message bytes that this rank has sent to other ranks, without protocol overhead."""
         ...
 
-    def send(
-        self, peer: int, channel: int, values: Tensor | None, weight: float, note: int, due_s: float = 0.0
-    ) -> None:
+    def send(self, peer: int, channel: int, values: Tensor | None, weight: float, tag: int, due_s: float = 0.0) -> None:
         """Queues a copy of `values` without blocking. Messages from one sender to one channel arrive in order."""
         ...
 

@@ -114,15 +114,13 @@ class ScriptedP2PTransport:
         self.bytes_sent = 0
         self._rank, self._queues, self._changed = rank, network._queues, network._changed
 
-    def send(
-        self, peer: int, channel: int, values: Tensor | None, weight: float, note: int, due_s: float = 0.0
-    ) -> None:
+    def send(self, peer: int, channel: int, values: Tensor | None, weight: float, tag: int, due_s: float = 0.0) -> None:
         """Appends a message with a copy of `values` to the queue of rank `peer`."""
         if peer != self._rank and values is not None:
             self.bytes_sent += values.nbytes
         copy = None if values is None else values.clone()
         with self._changed:
-            self._queues.setdefault((peer, channel), []).append(P2PMessage(self._rank, copy, weight, note, due_s))
+            self._queues.setdefault((peer, channel), []).append(P2PMessage(self._rank, copy, weight, tag, due_s))
             self._changed.notify_all()
 
     def wait_receive(self, channel: int, peer: int | None, timeout_s: float) -> P2PMessage | None:

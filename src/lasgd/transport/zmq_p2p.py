@@ -34,7 +34,7 @@ MAX_FRAME_BYTES = 2**20
 MAX_QUEUED_MESSAGES = 1000
 """Maximum number of messages queued for a channel. Algorithms wait for replies, so one or two are typical."""
 
-_HEADER = struct.Struct("<iidqdq")  # source, dtype, weight, note, due_s, bytes of the values
+_HEADER = struct.Struct("<iidqdq")  # source, dtype, weight, tag, due_s, bytes of the values
 _DTYPES = (None, torch.float32, torch.float64, torch.bfloat16, torch.float16)
 
 
@@ -96,13 +96,11 @@ class ZmqP2PTransport:
         socket.bind(f"inproc://channel-{channel}")  # for messages that this rank sends to itself
         return port
 
-    def send(
-        self, peer: int, channel: int, values: Tensor | None, weight: float, note: int, due_s: float = 0.0
-    ) -> None:
+    def send(self, peer: int, channel: int, values: Tensor | None, weight: float, tag: int, due_s: float = 0.0) -> None:
         """Queues a copy of `values` for rank `peer` without blocking. Raises PeerError if the send queue is full."""
         dtype_index = 0 if values is None else _DTYPES.index(values.dtype)
         content = memoryview(b"") if values is None else values.contiguous().view(torch.uint8).numpy().data
-        header = _HEADER.pack(self._rank, dtype_index, weight, note, due_s, len(content))
+        header = _HEADER.pack(self._rank, dtype_index, weight, tag, due_s, len(content))
         frames = [
             header,
             *(content[offset : offset + MAX_FRAME_BYTES] for offset in range(0, len(content), MAX_FRAME_BYTES)),
@@ -152,13 +150,13 @@ class ZmqP2PTransport:
         """Decodes a message from its ZeroMQ frames. Returns None if it is malformed."""
         if len(frames[0].buffer) != _HEADER.size:
             return None
-        source, dtype_index, weight, note, due_s, n_bytes = _HEADER.unpack(frames[0].buffer)
+        source, dtype_index, weight, tag, due_s, n_bytes = _HEADER.unpack(frames[0].buffer)
         is_valid = 0 <= source < len(self._endpoints) and 0 <= dtype_index < len(_DTYPES) and math.isfinite(weight)
         if not is_valid or sum(len(frame.buffer) for frame in frames[1:]) != n_bytes:
             return None
         dtype = _DTYPES[dtype_index]
         if dtype is None:
-            return None if n_bytes else P2PMessage(source, None, weight, note, due_s)
+            return None if n_bytes else P2PMessage(source, None, weight, tag, due_s)
         if n_bytes % dtype.itemsize:
             return None
         values = torch.empty(n_bytes, dtype=torch.uint8)
@@ -167,7 +165,7 @@ class ZmqP2PTransport:
         for frame in frames[1:]:
             buffer[offset : offset + len(frame.buffer)] = frame.buffer
             offset += len(frame.buffer)
-        return P2PMessage(source, values.view(dtype), weight, note, due_s)
+        return P2PMessage(source, values.view(dtype), weight, tag, due_s)
 
     def leave(self) -> None:
         """Closes all sockets; a second call does nothing."""

@@ -123,11 +123,11 @@ def test_a_receive_is_answered_by_sender_or_by_whoever_is_first():
         yield Gradient()
         yield Update()
         if rank:
-            yield Send(0, Channel.COMPUTE, note=rank)
-            yield Send(0, Channel.COMPUTE, note=rank + 10)
+            yield Send(0, Channel.COMPUTE, tag=rank)
+            yield Send(0, Channel.COMPUTE, tag=rank + 10)
         else:
             for peer in (2, None, None, None):
-                seen.append((yield Receive(peer)).note)
+                seen.append((yield Receive(peer)).tag)
         while run_state.end is None:
             yield Gradient()
             yield Update()

@@ -17,7 +17,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Literal, cast, get_args
 
-from lasgd.errors import ConfigurationError, counted
+from lasgd.errors import ConfigurationError, format_count
 from lasgd.lab.cluster.spec_syntax import DURATION, TermParser, partition, split_terms
 
 FaultKind = Literal["kill", "hang", "cut", "join", "nan"]
@@ -122,10 +122,10 @@ class FaultPlan:
         total = world_size + self.joining_ranks
         for fault in self.planned:
             if (rank := max(fault.ranks, default=0)) >= total:
-                joining = f" and {counted(self.joining_ranks, 'joining rank')}" if self.joining_ranks else ""
+                joining = f" and {format_count(self.joining_ranks, 'joining rank')}" if self.joining_ranks else ""
                 raise ConfigurationError(
-                    f"faults term '{fault}': there is no rank {rank} among {counted(world_size, 'rank')}{joining}. "
-                    f"Expected 0 to {total - 1}."
+                    f"faults term '{fault}': there is no rank {rank} among "
+                    f"{format_count(world_size, 'rank')}{joining}. Expected 0 to {total - 1}."
                 )
 
 

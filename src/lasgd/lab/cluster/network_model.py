@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
 
-from lasgd.errors import ConfigurationError, unknown
+from lasgd.errors import ConfigurationError, unknown_name_error
 from lasgd.lab.cluster import all_reduce_schedules
 from lasgd.lab.cluster.spec_syntax import check_value
 from lasgd.transport.cost import halving_doubling_all_reduce_s, ring_all_reduce_s, tree_all_reduce_s
@@ -174,7 +174,7 @@ class NetworkModel:
     def _schedule_cost(self, members: Sequence[int], method: str) -> tuple[float, float]:
         """Returns the latency and the seconds per byte of an all-reduce, summed over the steps of its schedule."""
         if method not in METHODS:
-            raise unknown("all-reduce method", method, METHODS)
+            raise unknown_name_error("all-reduce method", method, METHODS)
         if not members or len(set(members)) < len(members) or not 0 <= members[0] <= members[-1] < self.world_size:
             raise ValueError(f"members are {members}; expected distinct ranks among {self.world_size}")
         if method in _FLAT_METHODS:

@@ -6,7 +6,7 @@ import random
 from collections.abc import Sequence
 from typing import cast
 
-from lasgd.errors import ConfigurationError, counted
+from lasgd.errors import ConfigurationError, format_count
 from lasgd.lab.cluster.faults import Fault, FaultKind, FaultPlan, FaultTrigger
 
 
@@ -42,8 +42,8 @@ def draw_fault_plan(
                 break
         else:
             raise ConfigurationError(
-                f"no fault of the kinds {', '.join(kinds)} leaves {min_ranks} of {counted(ranks, 'rank')} available. "
-                "Allow `join` in addition to `kill`, or use more ranks."
+                f"no fault of the kinds {', '.join(kinds)} leaves {min_ranks} of {format_count(ranks, 'rank')} "
+                "available. Allow `join` in addition to `kill`, or use more ranks."
             )
         kind = cast(FaultKind, rng.choice(candidates))
         rank, sides = None, ()
@@ -59,7 +59,7 @@ def draw_fault_plan(
         settled_s = now_s + (length_s or 0.0) + settle_s
         if settled_s > seconds:
             raise ConfigurationError(
-                f"{counted(number, 'fault')} on {counted(ranks, 'rank')} do not fit into {seconds:g} s. Plan "
+                f"{format_count(number, 'fault')} on {format_count(ranks, 'rank')} do not fit into {seconds:g} s. Plan "
                 "fewer, or a longer run."
             )
         ready_s |= dict.fromkeys(affected, _round_time(settled_s))

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from decimal import Decimal
 from typing import NoReturn
 
-from lasgd.errors import ConfigurationError, unknown
+from lasgd.errors import ConfigurationError, unknown_name_error
 
 
 @dataclass(frozen=True)
@@ -66,7 +66,7 @@ class TermParser:
         if not self.text:
             self.fail("the term is empty")
         if self.name not in known:
-            raise unknown(f"{self.option} term", self.name, known)
+            raise unknown_name_error(f"{self.option} term", self.name, known)
         if not self.has_value:
             self.fail(f"`{self.name}` needs a value")
 
@@ -105,7 +105,7 @@ class TermParser:
                     self.fail(f"{name!r} is not an option")
                 name, value = "", name
             elif name not in known:
-                raise unknown(f"{self.option} term {self.text!r}: option", name, known)
+                raise unknown_name_error(f"{self.option} term {self.text!r}: option", name, known)
             if name in options:
                 self.fail(f"`{name}=` is given twice")
             options[name] = value

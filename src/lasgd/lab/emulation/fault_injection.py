@@ -17,7 +17,7 @@ import torch
 from torch import nn
 
 from lasgd.core.counters import RankCounters
-from lasgd.errors import ConfigurationError, LasgdError, counted
+from lasgd.errors import ConfigurationError, LasgdError, format_count
 from lasgd.lab.cluster.faults import Fault, FaultPlan
 from lasgd.lab.emulation.network_namespaces import ShapedNetwork
 from lasgd.processes.supervisor import Supervisor
@@ -50,7 +50,7 @@ def match_fault_records(faults: FaultPlan, records: Iterable[FaultRecord]) -> li
         by_fault.setdefault(record.fault, []).append(record)
     reason = "the run ended before it was due"
     if faults.keep:
-        reason += f", or before it would have left {counted(faults.keep, 'rank')}"
+        reason += f", or before it would have left {format_count(faults.keep, 'rank')}"
     return [
         by_fault[name].pop(0) if by_fault.get(name) else FaultRecord(fault=name, why_not=reason)
         for name in map(str, faults.planned)

@@ -226,16 +226,14 @@ class PaddedP2PTransport:
         """The message bytes that this rank has sent through the wrapped transport."""
         return self._p2p.bytes_sent
 
-    def send(
-        self, peer: int, channel: int, values: Tensor | None, weight: float, note: int, due_s: float = 0.0
-    ) -> None:
+    def send(self, peer: int, channel: int, values: Tensor | None, weight: float, tag: int, due_s: float = 0.0) -> None:
         """Sends a message immediately, stamped with the earliest time at which the receiver may deliver it."""
         if peer != self._rank:
             with self._send_lock:
                 begin_s = max(self._clock(), self._up_free_s)
                 self._up_free_s = begin_s + self._link.message_s(values)
                 due_s = self._up_free_s + self._link.latency_s
-        self._p2p.send(peer, channel, values, weight, note, due_s)
+        self._p2p.send(peer, channel, values, weight, tag, due_s)
 
     def wait_receive(self, channel: int, peer: int | None, timeout_s: float) -> P2PMessage | None:
         """Returns the next message on `channel` once its emulated arrival time has passed, or None on timeout."""

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from lasgd.errors import ConfigurationError, counted
+from lasgd.errors import ConfigurationError, format_count
 from lasgd.lab.compare.formatting import format_bytes, format_number, format_percent, format_seconds
 from lasgd.lab.compare.results import read_run_output, training_time_s
 from lasgd.lab.report.charts import plot_logs
@@ -34,7 +34,7 @@ def build_run_report(folder: Path) -> ReportDocument:
 
     dataset = f" on {Path(settings['data']).name}" if settings.get("data") else ""
     report = ReportDocument(f"{settings.get('model', 'a model')}{dataset}, {run['algorithm']}")
-    ranks, error = counted(run["world_size"], "rank"), f": {run['error']}" if run.get("error") else ""
+    ranks, error = format_count(run["world_size"], "rank"), f": {run['error']}" if run.get("error") else ""
     report.add("text", f"{run['status'].capitalize()}, with {ranks}, after {format_seconds(total_s)}{error}.")
     report.add("warnings", *run_warnings(run))
     report.add("tables", _results_table(run, samples, total_s))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from lasgd.errors import counted
+from lasgd.errors import format_count
 from lasgd.lab.compare.formatting import format_percent, format_seconds
 from lasgd.lab.compare.plan import BASELINE
 from lasgd.lab.report.comparison_data import ComparedRun, ComparisonData
@@ -23,9 +23,9 @@ def describe_setup(data: ComparisonData) -> str:
     unit = next((name for name in ("samples", "seconds", "epochs") if settings.get(name) is not None), None)
     budget = f"{settings[unit]:,.12g} {unit}" if unit else "the default budget"
     return (
-        f"{counted(len(data.entries), 'algorithm')} on {settings['data']}, model {settings['model']}, "
-        f"{counted(settings['ranks'], 'rank')}, batches of {settings['batch_size']}, {budget}; "
-        f"{counted(len(data.conditions), 'condition')}, {counted(len(seeds), 'seed')}."
+        f"{format_count(len(data.entries), 'algorithm')} on {settings['data']}, model {settings['model']}, "
+        f"{format_count(settings['ranks'], 'rank')}, batches of {settings['batch_size']}, {budget}; "
+        f"{format_count(len(data.conditions), 'condition')}, {format_count(len(seeds), 'seed')}."
     )
 
 
@@ -87,7 +87,7 @@ def _failure_warnings(data: ComparisonData) -> Iterator[str]:
             yield f"{run.label}, {run.condition}, seed {run.seed}: {status}: {error or 'no reason given'}"
     missing = sum(run.stats["status"] == "missing" and not run.stats["error"] for run in data.runs)
     if missing:
-        yield f"{counted(missing, 'run')} of {len(data.runs):,} not started: the same command continues with them."
+        yield f"{format_count(missing, 'run')} of {len(data.runs):,} not started: the same command continues with them."
 
 
 def _validity_warnings(data: ComparisonData) -> Iterator[str]:
@@ -95,19 +95,19 @@ def _validity_warnings(data: ComparisonData) -> Iterator[str]:
         name = f"{label}, {condition}"
         if overruns := _overruns(runs):
             yield (
-                f"{name}: in {len(overruns)} of {counted(len(runs), 'run')} up to {format_percent(max(overruns))} of "
-                f"the steps took longer than emulated (limit {format_percent(OVERRUN_LIMIT, 0)}): do not rely on the "
-                "rates and times."
+                f"{name}: in {len(overruns)} of {format_count(len(runs), 'run')} up to {format_percent(max(overruns))} "
+                f"of the steps took longer than emulated (limit {format_percent(OVERRUN_LIMIT, 0)}): do not rely on "
+                "the rates and times."
             )
         differing = [run for run in runs if run.stats["replicas_identical"] is False]
         if differing and data.entries[label]["algorithm"] != BASELINE.algorithm:
-            yield f"{name}: in {len(differing)} of {counted(len(runs), 'run')} the replicas differ at the end."
+            yield f"{name}: in {len(differing)} of {format_count(len(runs), 'run')} the replicas differ at the end."
         if recoveries := sum(run.stats.get("health") or 0 for run in runs):
-            yield f"{name}: in {counted(recoveries, 'case')} a rank held NaN or Inf or diverged, and was reset."
+            yield f"{name}: in {format_count(recoveries, 'case')} a rank held NaN or Inf or diverged, and was reset."
     for condition in data.conditions:
         if overruns := _overruns(run for run in data.baseline_runs if run.condition == condition):
             yield (
-                f"{condition}: in {counted(len(overruns), 'run')} without communication up to "
+                f"{condition}: in {format_count(len(overruns), 'run')} without communication up to "
                 f"{format_percent(max(overruns))} of the steps took longer than emulated, so retention is too high."
             )
     emulation = data.link_emulations - {"none"}

@@ -86,7 +86,7 @@ class P2PRequestHandler:
     def send(self, sender: RankCoroutine, request: Send) -> None:
         """Starts transmitting a copy of the request's tensor to the peer. The sender does not wait for the arrival."""
         values = None if request.values is None else request.values.clone()
-        message = Message(sender.index, values, request.weight, request.note)
+        message = Message(sender.index, values, request.weight, request.tag)
         n_bytes = MESSAGE_HEADER_BYTES + (0 if values is None else values.nbytes)
         if request.peer != sender.index:
             sender.rank.bytes_sent += n_bytes

@@ -59,7 +59,7 @@ class InMemoryAllReduce:
                 total.add_(sent.values, alpha=sent.weight)
         mean = total.div_(weight)
         for quantizer in self._quantizers if may_quantize else ():
-            quantizer.note(mean, first.sent.begin)
+            quantizer.store_mean(mean, first.sent.begin)
         return Mean(mean, header, shared={})
 
     def _quantized_mean(self, contributions: Sequence[Contribution], weight: float) -> Tensor | None:

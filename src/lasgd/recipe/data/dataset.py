@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lasgd.errors import DataError, unknown
+from lasgd.errors import DataError, unknown_name_error
 from lasgd.recipe.data import archive, augment, sample_order
 from lasgd.recipe.data.images import (
     ArrayImages,
@@ -124,7 +124,7 @@ def _not_found_error(name: str, path: Path) -> DataError:
     hint = f" The nearest name there is {nearest[0]!r}." if nearest else ""
     parent = path.parent.resolve()
     missing = f"no file or folder {path.name!r} in {parent}" if path.parent.is_dir() else f"no folder {str(parent)!r}"
-    return DataError(f"{unknown('dataset', name, BUILT_IN_DATASETS)} There is {missing} either.{hint}")
+    return DataError(f"{unknown_name_error('dataset', name, BUILT_IN_DATASETS)} There is {missing} either.{hint}")
 
 
 def _open_digits(image_size: int | None, augmentation: str) -> ImageData:

@@ -73,7 +73,7 @@ class QuantizedAverager(Averager):
         if request.exact or not values.numel() or self._run_state.wire == "fp32":
             mean, arrived_s = super().wait_mean(request, header, timeout_s)
             if mean.values is not None and not request.exact:
-                mean = Mean(self._all_reduce.note(mean.values, sent.begin), header)
+                mean = Mean(self._all_reduce.store_mean(mean.values, sent.begin), header)
             return mean, arrived_s
         self._buffer.release()  # only fp32 rounds use it
         deadline_s = time.monotonic() + timeout_s

@@ -39,7 +39,7 @@ class Communicator(BackgroundComponent):
 
     # Called on the training thread
 
-    def answers(self) -> RequestHandlers:
+    def request_handlers(self) -> RequestHandlers:
         """Returns the handlers for blocking and asynchronous all-reduce requests."""
         return {
             AllReduceMean: self.wait_mean,

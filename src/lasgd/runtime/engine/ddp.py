@@ -170,7 +170,7 @@ class DDPGradientSync(Component):
             first.register_post_accumulate_grad_hook(ModelHook(self._on_accumulate)),
         ]
 
-    def answers(self) -> RequestHandlers:
+    def request_handlers(self) -> RequestHandlers:
         """Returns a handler that all-reduces only the header, because DDP has averaged the gradients.
 
         The header is sent after an optimizer step and read at the next gradient, so it overlaps with computation.

@@ -31,7 +31,7 @@ class P2PWorker(BackgroundComponent):
         self._context, self._p2p = context, p2p
         self._due_s: float | None = None
 
-    def answers(self) -> RequestHandlers:
+    def request_handlers(self) -> RequestHandlers:
         """Returns the handlers for the training thread's point-to-point requests."""
         return {Send: self._send, Receive: self._wait_compute_message, WaitExchangeEnd: self._wait_ended}
 
@@ -63,7 +63,7 @@ class P2PWorker(BackgroundComponent):
                         f"{self._lifecycle.where}: rank {message.source} has sent {message.values.numel():,} values, "
                         f"and the model has {size:,}"
                     )
-                return Message(message.source, message.values, message.weight, message.note)
+                return Message(message.source, message.values, message.weight, message.tag)
             if is_last_poll:
                 return Stop()
             if request.peer is not None and time.monotonic() - begin_s > timeout_s:
@@ -73,7 +73,7 @@ class P2PWorker(BackgroundComponent):
                 )
 
     def _send(self, request: Send) -> None:
-        self._p2p.send(request.peer, request.to, request.values, request.weight, request.note)
+        self._p2p.send(request.peer, request.to, request.values, request.weight, request.tag)
 
     def _wait_compute_message(self, request: Receive) -> Message | Stop:
         begin_s, is_training = time.monotonic(), self._run_state.end is None

@@ -26,7 +26,9 @@ class StepDriver:
         self._replica, self._run_state, self._lifecycle = context.replica, context.run_state, context.lifecycle
         self._components, self._timer, self._means = components, context.step_timer, context.means
         self._coroutine = context.algorithm.compute(context.replica, context.run_state)
-        self._handlers = {kind: handler for each in reversed(components) for kind, handler in each.answers().items()}
+        self._handlers = {
+            kind: handler for each in reversed(components) for kind, handler in each.request_handlers().items()
+        }
         self._request: Any = None
         self._is_mean = False  # whether the replica equals the mean of all ranks
 

@@ -17,7 +17,7 @@ RequestHandlers = Mapping[type, Callable[[Any], Answer]]
 class Component:
     """Base class for runtime components. The training thread calls these lifecycle hooks, which default to no-ops."""
 
-    def answers(self) -> RequestHandlers:
+    def request_handlers(self) -> RequestHandlers:
         """Returns this component's handlers for the requests that the algorithm's `compute` coroutine yields."""
         return {}
 

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lasgd.core.layout import Layout, check_not_expanded, described, local_tensor, memory_key
+from lasgd.core.layout import Layout, check_not_expanded, describe_tensor, local_tensor, memory_key
 from lasgd.errors import ConfigurationError
 from lasgd.rendezvous.group import Group
 from lasgd.runtime.membership.broadcast import wait_broadcast
@@ -27,7 +27,7 @@ def wait_initial_sync(
     Raises the same ConfigurationError on all ranks if they disagree, and PeerError if one is missing.
     """
     state = _unique_state(model)
-    others = [described(name, tensor) for name, tensor in _named_not_averaged(model, layout).items()]
+    others = [describe_tensor(name, tensor) for name, tensor in _named_not_averaged(model, layout).items()]
 
     def synchronize() -> None:
         _wait_equal_settings(group, settings, timeout_s)
@@ -83,16 +83,16 @@ def _wait_equal_models(group: Group, averaged: ModelSignature, others: ModelSign
             continue
         if mismatched := [t for t in first_averaged if t in others] + [t for t in averaged if t in first_others]:
             raise ConfigurationError(
-                f"{mismatched[0][0]!r} is averaged on one of the ranks {first} and {rank}, but not on the other, where it "
-                "is frozen or holds infinity. All replicas need the same model"
+                f"{mismatched[0][0]!r} is averaged on one of the ranks {first} and {rank}, but not on the other, where "
+                "it is frozen or holds infinity. All replicas need the same model"
             )
         reference, model = first_averaged + first_others, averaged + others
         counts = [sum(torch.Size(shape).numel() for _, shape, _ in tensors) for tensors in (reference, model)]
         expected, actual = next(pair for pair in itertools.zip_longest(reference, model) if pair[0] != pair[1])
         raise ConfigurationError(
             f"ranks disagree on the model: rank {first} has {counts[0]:,} elements, rank {rank} has "
-            f"{counts[1]:,}. First difference: {_format_tensor(expected)} on rank {first}, {_format_tensor(actual)} on rank {rank}. "
-            "All replicas need the same model"
+            f"{counts[1]:,}. First difference: {_format_tensor(expected)} on rank {first}, {_format_tensor(actual)} on "
+            f"rank {rank}. All replicas need the same model"
         )
 
 

@@ -160,7 +160,9 @@ def stats(rank: int, replica: Replica, run_state: RunState, peer_stats: PeerStat
     rounds_s = [seconds for seconds in latest[:, Column.ROUND_S].tolist() if seconds]
     # This rank's own counters are newer than the latest round.
     if rank in members:
-        latest[members.index(rank)] = full_row(counters, weight=0.0, health=replica.health, round_s=0.0, parts=0)
+        latest[members.index(rank)] = full_row(
+            counters, weight=0.0, health=replica.health, round_s=0.0, num_fragments=0
+        )
     if run_state.end is not None:
         latest[:, Column.LEFT] = 1
     row_pairs = list(zip(earlier.tolist(), latest.tolist(), strict=True))
