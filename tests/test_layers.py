@@ -1,8 +1,9 @@
-"""Folders stand on each other, imports run one way, and importing starts nothing."""
+"""Imports run one way, the library stands alone, and importing it starts nothing."""
 
 from __future__ import annotations
 
 import ast
+import re
 import subprocess
 import sys
 from graphlib import TopologicalSorter
@@ -15,26 +16,15 @@ from lasgd.algorithms import registry
 
 ROOT = Path(lasgd.__file__).parent
 
-FLOORS = (
-    "errors",
-    "extras",
-    "core",
-    "processes",
-    "group",
-    "runs",
-    "hosts",
-    "data",
-    "algorithms",
-    "emulation",
-    "runtime",
-    "virtual",
-    "training",
-    "compare",
-    "report",
-    "integrations",
-    "cli",
+LIBRARY = (
+    *("errors", "extras", "core", "algorithms", "processes", "network", "transport", "rendezvous", "config"),
+    *("runtime", "run_folder", "recording", "checkpoint", "api", "integrations"),
 )
-"""From the ground up: each may import what stands before it, and itself."""
+LAYERS = (
+    *LIBRARY,
+    *("diagnostics", "lab.cluster", "lab.emulation", "recipe", "lab.simulator", "lab.compare", "lab.report", "cli"),
+)
+"""Each layer may import from itself and from the layers before it."""
 
 MODULES = {
     ".".join(path.relative_to(ROOT).with_suffix("").parts): path
@@ -57,10 +47,26 @@ def imports_of_lasgd(path: Path) -> set[str]:
     return {name.removeprefix("lasgd.") for name in found if name.split(".")[0] == "lasgd"}
 
 
+def layer_of(module: str) -> str:
+    return next(layer for layer in LAYERS if f"{module}.".startswith(f"{layer}."))
+
+
 @pytest.mark.parametrize("name", MODULES)
-def test_a_module_imports_only_what_stands_below_it(name):
-    below = FLOORS[: FLOORS.index(name.split(".")[0]) + 1]
-    assert {found for found in imports_of_lasgd(MODULES[name]) if found.split(".")[0] not in (*below, "lasgd")} == set()
+def test_a_module_imports_only_from_lower_layers(name):
+    allowed = LAYERS[: LAYERS.index(layer_of(name)) + 1]
+    assert {
+        module for module in imports_of_lasgd(MODULES[name]) - {"lasgd"} if layer_of(module) not in allowed
+    } == set()
+
+
+def test_the_recipe_reaches_the_runtime_only_through_the_public_api():
+    imported = set().union(*(imports_of_lasgd(path) for name, path in MODULES.items() if layer_of(name) == "recipe"))
+    assert {module for module in imported - {"lasgd"} if layer_of(module) in ("runtime", "checkpoint")} == set()
+
+
+def test_only_the_policy_compares_policies_and_no_module_tests_the_class_of_a_rendezvous_or_transport():
+    pattern = re.compile(r"(is|is not|==|!=) MembershipPolicy\.|isinstance\(.*(Rendezvous|Transport)\b")
+    assert [name for name, path in MODULES.items() if pattern.search(path.read_text())] == ["rendezvous.policy"]
 
 
 def test_no_two_modules_need_each_other():
@@ -68,15 +74,17 @@ def test_no_two_modules_need_each_other():
     TopologicalSorter({name: imports_of_lasgd(path) for name, path in MODULES.items()}).prepare()
 
 
-def test_every_floor_exists():
-    assert {name.split(".")[0] for name in MODULES} == set(FLOORS)
+def test_every_layer_exists():
+    assert set(map(layer_of, MODULES)) == set(LAYERS)
 
 
-def test_every_floor_is_a_package_because_the_wheel_leaves_out_what_is_none():
-    assert {path.parent for path in MODULES.values()} == {path.parent for path in ROOT.rglob("__init__.py")}
+def test_every_layer_is_a_package_because_the_wheel_omits_other_folders():
+    assert {path.parent for path in MODULES.values()} | {ROOT / "lab"} == {
+        path.parent for path in ROOT.rglob("__init__.py")
+    }
 
 
-@pytest.mark.parametrize("package", ["group", "runtime", "virtual"])
+@pytest.mark.parametrize("package", ["transport", "rendezvous", "runtime", "lab/simulator"])
 def test_drivers_know_no_algorithm_by_name(package):
     # attach's default value is an option like any other; no code may depend on it.
     names = set(registry.names())
@@ -98,9 +106,9 @@ def test_importing_lasgd_starts_no_thread_and_imports_nothing_it_may_not_need():
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.parametrize("name", ["compute_models", "step_times", "network_models", "schedules", "flows"])
-def test_models_of_virtual_time_need_no_torch(name):
-    assert "torch" not in (ROOT / "virtual" / f"{name}.py").read_text()
+def test_the_cluster_description_needs_no_torch():
+    for name, path in MODULES.items():
+        assert layer_of(name) != "lab.cluster" or not re.search(r"(import|from) torch", path.read_text()), name
 
 
 def test_public_names_exist():

@@ -889,7 +889,5 @@ def test_a_rank_whose_loop_ends_long_before_the_others_says_so(two):
         second.stop()
         second.wait_end()
 
-    with pytest.warns(
-        UserWarning, match=r"rank 0 of 2: .*its loop has ended at \d+\.\d% of the budget, while others go"
-    ):
+    with pytest.warns(UserWarning, match=r"rank 0 of 2: .*its loop has ended at \d+\.\d% of the budget, so it is idle"):
         raise_any(wait_all([first.wait_end, is_running, ranks.network.deliver]))
