@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from lasgd.algorithms import registry
-from lasgd.core.codec import wire as wire_named
+from lasgd.core.codec import find_codec
 from lasgd.core.counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
@@ -135,7 +135,7 @@ class Run:
                 lambda n_bytes, share: round_s * share,
                 self.models[0].x.nbytes,
                 network or NetworkModel(n, math.inf),
-                wire=wire_named(wire),
+                wire=find_codec(wire),
             ),
             lambda *event: self.trace.append(event),
             means=means,

@@ -10,7 +10,7 @@ NAMES = [
     "lasgd.recipe.rank",
     "lasgd.recipe.launcher.launch",
     "lasgd.network.authentication",
-    "lasgd.lab.simulator.stability_analysis",
+    "lasgd.core.stability_analysis",
     "torch._dynamo",
     "torch.profiler._cupti_monitor",
     "kornia.augmentation",

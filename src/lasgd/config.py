@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, Literal
 
-from lasgd.core.codec import wire as wire_named
+from lasgd.core.codec import find_codec
 from lasgd.errors import ConfigurationError, format_count
 from lasgd.network.sockets import parse_address
 from lasgd.rendezvous.policy import MembershipPolicy
@@ -63,7 +63,7 @@ class AveragingConfig:
         check_range(1e-9, 1e6, steps_per_round=self.steps_per_round)
         check_range(0, MAX_TIMEOUT_S, checkpoint_every_s=self.checkpoint_every_s)
         check_range(1e-3, MAX_TIMEOUT_S, start_timeout_s=self.start_timeout_s)
-        wire_named(self.wire)
+        find_codec(self.wire)
         is_count = type(self.fragments) is int and self.fragments >= 1
         self._check("fragments", is_count or self.fragments == "auto", "'auto' or an integer of at least 1")
         self._check("averages_on", self.averages_on in ("device", "host"), "'device' or 'host'")

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from lasgd.core.codec import BLOCK, QuantizedAllReduce, chunk_bytes, wire
+from lasgd.core.codec import BLOCK, QuantizedAllReduce, chunk_bytes, find_codec
 from lasgd.errors import ConfigurationError
 
 FORMATS = ("bf16", "int8")
@@ -33,7 +33,7 @@ def of_all(coded: list[QuantizedAllReduce], values: list[Tensor], weights: list[
 
 
 def parts(name: str, ranks: int, size: int, dtype=torch.float32) -> list[QuantizedAllReduce]:
-    found = wire(name)
+    found = find_codec(name)
     assert found is not None
     return [QuantizedAllReduce(found, k, ranks, torch.zeros(size, dtype=dtype)) for k in range(ranks)]
 
@@ -42,7 +42,7 @@ def parts(name: str, ranks: int, size: int, dtype=torch.float32) -> list[Quantiz
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_what_is_decoded_is_what_encoding_has_left_behind(name, size, dtype):
-    found = wire(name)
+    found = find_codec(name)
     assert found is not None
     values = randn(size, dtype=dtype)
     codes = torch.zeros(chunk_bytes(found, size, 1), dtype=torch.uint8)
@@ -55,7 +55,7 @@ def test_what_is_decoded_is_what_encoding_has_left_behind(name, size, dtype):
 
 
 def test_bf16_keeps_eight_bits():
-    found, values = wire("bf16"), randn(1000)
+    found, values = find_codec("bf16"), randn(1000)
     assert found is not None
     rounded = values.clone()
     found.encode(rounded, torch.zeros(found.n_bytes(1024), dtype=torch.uint8))
@@ -63,7 +63,7 @@ def test_bf16_keeps_eight_bits():
 
 
 def test_int8_is_off_by_half_a_unit_of_the_blocks_largest():
-    found, values = wire("int8"), randn(4 * BLOCK)
+    found, values = find_codec("int8"), randn(4 * BLOCK)
     values[BLOCK : 2 * BLOCK] *= 1e-6  # small numbers keep their precision beside large ones
     assert found is not None
     rounded = values.clone()
@@ -74,7 +74,7 @@ def test_int8_is_off_by_half_a_unit_of_the_blocks_largest():
 
 @pytest.mark.parametrize("name", FORMATS)
 def test_zeros_and_the_smallest_numbers_stay_finite(name):
-    found = wire(name)
+    found = find_codec(name)
     assert found is not None
     for value in (0.0, 1e-45, 1e-40, 1.2e-38):
         values = torch.full((BLOCK,), value)
@@ -84,14 +84,14 @@ def test_zeros_and_the_smallest_numbers_stay_finite(name):
 
 
 def test_int8_is_a_quarter_of_the_bytes():
-    found = wire("int8")
+    found = find_codec("int8")
     assert found is not None
     assert chunk_bytes(found, 400_000, 4) * 4 / (4 * 400_000) < 0.26
 
 
 def test_an_unknown_format_is_refused_with_the_nearest_name():
     with pytest.raises(ConfigurationError, match="int8"):
-        wire("int9")
+        find_codec("int9")
 
 
 @pytest.mark.parametrize("name", FORMATS)

@@ -20,7 +20,7 @@ from torch import nn
 import lasgd
 from fake_gpu import NONSENSE, FakeGpu
 from lasgd.core import replica as replica_module
-from lasgd.core.codec import wire as wire_named
+from lasgd.core.codec import find_codec
 from lasgd.core.counters import RankCounters
 from lasgd.core.fences import StreamFences, _CudaFences, _OffloadFences
 from lasgd.core.header import HEADER_COLUMNS, Column
@@ -307,7 +307,7 @@ def test_averages_in_a_wire_format_lose_no_step_wherever_they_are_quantized(kind
         header = gpu.host_zeros(HEADER_COLUMNS).view(1, -1)
         header[0, Column.WEIGHT] = 1.0
         run_state: Any = SimpleNamespace(wire=gpu.random.choice(("int8", "bf16")))
-        wire = wire_named(run_state.wire)
+        wire = find_codec(run_state.wire)
         assert wire is not None
         with gpu:
             one = Run(gpu, keeps_mean=True)

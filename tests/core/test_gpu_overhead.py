@@ -11,7 +11,7 @@ from torch import nn
 from fake_gpu import FakeGpu
 from lasgd.core import replica as replica_module
 from lasgd.core.boost import Boost
-from lasgd.core.codec import wire
+from lasgd.core.codec import find_codec
 from lasgd.core.counters import RankCounters
 from lasgd.core.fences import _CudaFences, _OffloadFences
 from lasgd.core.replica import Replica
@@ -80,7 +80,7 @@ def test_repartitioning_pins_no_memory_under_the_lock(gpu, monkeypatch, offload)
 
 def test_outer_momentum_and_quantization_allocate_one_latest_mean(allocations):
     replica = Replica(nn.Linear(10, 10, bias=False), RankCounters(1), fragments=2, keeps_mean=True)
-    QuantizedAverager(wire("int8"), SimpleNamespace(rank=0, members=(0,)), replica, RunState(1, 100))
+    QuantizedAverager(find_codec("int8"), SimpleNamespace(rank=0, members=(0,)), replica, RunState(1, 100))
     assert allocations.count(100) == 2, "the residual and the latest mean"
 
 

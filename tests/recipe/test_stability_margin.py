@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lasgd.lab.simulator.stability_analysis import MeanStabilityModel, ReplicaDriftModel
+from lasgd.core.stability_analysis import MeanStabilityModel, ReplicaDriftModel
 from lasgd.recipe.display.live import run_warnings
 from lasgd.recipe.stability_margin import MIN_STABILITY_MARGIN, run_stability_margin, stability_margin
 

@@ -118,7 +118,7 @@ NAMES = ("auto", "fp32", *_CODECS)
 """The valid values of the `wire` option."""
 
 
-def wire(name: str) -> Codec | None:
+def find_codec(name: str) -> Codec | None:
     """Returns the codec of a wire format: None for "fp32", and for "auto" the codec that a run may switch to.
 
     Raises ConfigurationError for an unknown name.

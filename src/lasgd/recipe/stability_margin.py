@@ -28,7 +28,7 @@ def stability_margin(
     momentum: float, outer_momentum: float, fragments: int, staleness: int, steps_per_round: float
 ) -> StabilityMargin:
     """Returns the stable learning rates relative to synchronous SGD, for averages that are `staleness` steps old."""
-    from lasgd.lab.simulator.stability_analysis import MeanStabilityModel, ReplicaDriftModel  # imports torch
+    from lasgd.core.stability_analysis import MeanStabilityModel, ReplicaDriftModel  # imports torch
 
     delay = max(1, staleness - 1)  # a mean is applied at the first step boundary after its arrival
     steps = max(delay, round(fragments * steps_per_round))

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from torch import nn
 from torch.optim import Optimizer
 
-from lasgd.core.codec import wire as wire_named
+from lasgd.core.codec import find_codec
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, ProtocolError
 from lasgd.rendezvous.policy import MembershipPolicy
@@ -64,7 +64,7 @@ class RankRuntime:
         """The run's progress as the training loop sees it, which is equal on all ranks of a node."""
         self.has_finished = self.has_warned_of_idling = False
 
-        codec = wire_named(config.wire)
+        codec = find_codec(config.wire)
         self.averager = (
             Averager(group, replica) if codec is None else QuantizedAverager(codec, group, replica, run_state)
         )

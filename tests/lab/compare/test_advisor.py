@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from lasgd.algorithms import registry
-from lasgd.core.codec import chunk_bytes, wire
+from lasgd.core.codec import chunk_bytes, find_codec
 from lasgd.core.header import Column
 from lasgd.core.momentum import MIN_FRAGMENTS
 from lasgd.errors import ConfigurationError
@@ -145,7 +145,9 @@ def test_stalls_hold_up_blocking_algorithms_the_less_the_more_steps_are_in_a_rou
 def test_averages_are_as_stale_as_a_round_takes():
     lasgd = select(run_advisor(), "lasgd")
     assert lasgd.fragments == 8 and "the whole vector as int8 takes 8 steps, one of 8 fragments" in lasgd.reason
-    coded_bytes = 8 * chunk_bytes(wire("int8"), MODEL.elements // 8, 8)  # the wire format that averages so late choose
+    coded_bytes = 8 * chunk_bytes(
+        find_codec("int8"), MODEL.elements // 8, 8
+    )  # the wire format that averages so late choose
     part_steps = 2 * 7 / 8 * (coded_bytes + HEADER_BYTES) / SLOW_LINK / 0.2
     assert part_steps < lasgd.staleness_steps < part_steps + 1  # shown at the next step boundary
     assert lasgd.steps_between_averages == pytest.approx(8 * part_steps, rel=0.05)

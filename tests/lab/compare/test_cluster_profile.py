@@ -13,7 +13,7 @@ import pytest
 import safetensors.torch
 import torch
 
-from lasgd.core.codec import chunk_bytes, wire
+from lasgd.core.codec import chunk_bytes, find_codec
 from lasgd.core.header import HEADER_COLUMNS
 from lasgd.errors import ConfigurationError, DataError
 from lasgd.lab.cluster.network_model import NetworkModel
@@ -154,7 +154,7 @@ def test_a_run_without_outer_momentum_began_with_the_whole_vector(folder):
 
 
 def test_a_run_that_chose_a_quantized_wire_format_began_in_fp32(folder):
-    quantized_bytes = RANKS * chunk_bytes(wire("int8"), ELEMENTS // 4, RANKS)
+    quantized_bytes = RANKS * chunk_bytes(find_codec("int8"), ELEMENTS // 4, RANKS)
     rounds = [round_s(4)] * 4 + [ring_all_reduce_s(quantized_bytes + HEADER_BYTES, RANKS, **LINK)] * 40
     profile = read_cluster_profile(folder.write(rounds=rounds, fragments=4, wire="int8", settings={"wire": "auto"}))
     assert links(profile) == pytest.approx((LINK["bandwidth_bytes_per_s"], LINK["latency_s"]), rel=1e-3)

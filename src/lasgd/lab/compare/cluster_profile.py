@@ -22,8 +22,7 @@ from safetensors import SafetensorError, safe_open
 
 from lasgd.algorithms import registry
 from lasgd.core.autotune import FragmentCountTuner
-from lasgd.core.codec import chunk_bytes
-from lasgd.core.codec import wire as wire_named
+from lasgd.core.codec import chunk_bytes, find_codec
 from lasgd.core.header import HEADER_COLUMNS
 from lasgd.core.momentum import MIN_FRAGMENTS
 from lasgd.errors import ConfigurationError, DataError
@@ -157,7 +156,7 @@ def _measure_model(run_folder: Path, run: RunRecord) -> tuple[VectorSize, str]:
         return _read_model_size(path), "the floating-point tensors of model.safetensors"
     rounds, sent = run.ranks[0].rounds if run.ranks else 0, run.ranks[0].bytes_sent if run.ranks else 0
     is_fragmented = run.fragments != 1 or run.settings.get("fragments") == "auto"
-    if not rounds or not sent or is_fragmented or wire_named(_final_wire(run)) is not None:
+    if not rounds or not sent or is_fragmented or find_codec(_final_wire(run)) is not None:
         raise ConfigurationError(
             f"{path} does not exist, and the model size cannot be derived from the bytes sent, because "
             "the model was fragmented, quantized or never sent."
@@ -205,7 +204,7 @@ def _final_wire(run: RunRecord) -> str:
 
 def fragment_bytes(vector: VectorSize, fragments: int, wire: str, ranks: int) -> float:
     """Returns the size of one model fragment in an all-reduce over `ranks` ranks, in the wire format `wire`."""
-    codec = wire_named(wire)
+    codec = find_codec(wire)
     if codec is None:
         return vector.nbytes / fragments
     return ranks * chunk_bytes(codec, vector.elements // fragments, ranks)

@@ -31,6 +31,7 @@ from torch import Tensor
 from lasgd.algorithms.registry import Algorithm, CoroutineFactory
 from lasgd.core import requests
 from lasgd.core.codec import Codec
+from lasgd.core.consensus import mean_replica
 from lasgd.core.counters import StepTimer
 from lasgd.core.header import Column, header_row
 from lasgd.core.mean_collector import MeanCollector
@@ -38,10 +39,10 @@ from lasgd.core.requests import AllReduceMean, Answer, Gradient, Mean, NextRound
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError, ProtocolError, format_ranks
 from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.lab.simulator.all_reduce import InMemoryAllReduce
 from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, GradientBuckets
 from lasgd.lab.simulator.point_to_point import P2PRequestHandler, limit_to_round_time
 from lasgd.lab.simulator.rank_state import PENDING, RankCoroutine, RunStateView, SimulatedRank, TimelineCallback
-from lasgd.lab.simulator.replica_means import InMemoryAllReduce, mean_replica
 from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
 from lasgd.run_folder.records import FaultRecord
 from lasgd.transport.cost import ring_bytes_sent

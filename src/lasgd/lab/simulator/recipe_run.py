@@ -17,6 +17,7 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
+from lasgd.core.consensus import consensus_distance
 from lasgd.core.counters import RankCounters
 from lasgd.core.mean_collector import MeanCollector, MeanSnapshot
 from lasgd.core.replica import Replica
@@ -29,7 +30,6 @@ from lasgd.lab.simulator.recipe_setup import (
     lacks_step_time,
     load_workload,
 )
-from lasgd.lab.simulator.replica_means import consensus_distance
 from lasgd.lab.simulator.simulation import SimulationResult, build_cluster, collect_result, make_timing_replicas
 from lasgd.processes.cores import usable_cores
 from lasgd.processes.rank_process import INTERRUPTED

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Literal
 
 from lasgd.algorithms.registry import Algorithm
-from lasgd.core.codec import wire as wire_named
+from lasgd.core.codec import find_codec
 from lasgd.core.counters import RankCounters
 from lasgd.core.mean_collector import MeanCollector
 from lasgd.core.run_state import RunState
@@ -155,7 +155,7 @@ def build_cluster(
         return network.all_reduce_s(n_bytes, run_states[0].members, simulation.all_reduce, fraction=fraction)
 
     buckets = GradientBuckets() if algorithm.averages_gradients else NO_OVERLAP
-    communication = CommunicationModel(all_reduce_s, simulation.vector.nbytes, network, buckets, wire_named(wire))
+    communication = CommunicationModel(all_reduce_s, simulation.vector.nbytes, network, buckets, find_codec(wire))
     # Fault injection adds membership checks to every rank's every round, which large simulations should not pay for.
     cluster_class = partial(ElasticCluster, faults=simulation.faults) if simulation.faults else SimulatedCluster
     return cluster_class(algorithm, ranks, run_states, communication, record, recorded_ranks, means), run_states

@@ -10,7 +10,7 @@ import torch
 from test_cluster import Run, points
 
 from lasgd.core.momentum import MIN_FRAGMENTS
-from lasgd.lab.simulator.stability_analysis import MAX_STABLE_GROWTH, MeanStabilityModel, ReplicaDriftModel
+from lasgd.core.stability_analysis import MAX_STABLE_GROWTH, MeanStabilityModel, ReplicaDriftModel
 
 CURVATURE, N = 1.6, 4
 

@@ -1,0 +1,38 @@
+"""The mean of several model replicas, and their distance from it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+
+def mean_replica(replicas: Sequence[Any]) -> Tensor:
+    """Returns the mean parameter vector of the replicas without NaN or Inf, or the first replica's if all have some."""
+    finite = _finite_replicas(replicas)
+    return _mean(finite) if finite else replicas[0].parameters()
+
+
+def consensus_distance(replicas: Sequence[Any]) -> float:
+    """Returns the RMS Euclidean distance of the finite replicas from their mean, or NaN if no replica is finite."""
+    finite = _finite_replicas(replicas)
+    if not finite:
+        return math.nan
+    mean = _mean(finite)
+    squares = [float((replica.parameters() - mean).double().square().sum()) for replica in finite]
+    return math.sqrt(math.fsum(squares) / len(squares))
+
+
+def _finite_replicas(replicas: Sequence[Any]) -> list[Any]:
+    return [replica for replica in replicas if torch.isfinite(replica.parameters()).all()]
+
+
+def _mean(replicas: Sequence[Any]) -> Tensor:
+    first = replicas[0].parameters()
+    total = first.to(torch.float64, copy=True)
+    for replica in replicas[1:]:  # one at a time, because `parameters` returns a copy
+        total.add_(replica.parameters())
+    return total.div_(len(replicas)).to(first.dtype)
