@@ -6,7 +6,7 @@ import json
 
 import pytest
 import torch
-from test_pace import agree, counters
+from test_run_state import agree, counters
 from torch import nn
 
 from lasgd.core.counters import RankCounters
