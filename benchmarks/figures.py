@@ -7,14 +7,14 @@ python benchmarks/figures.py accuracy    one figure, by name
 from __future__ import annotations
 
 import argparse
-import statistics
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from accuracy import many_ranks
-from shared.comparison_runs import group_runs, target_accuracy
-from shared.drawing import BLUE, GREEN, GREY, IMAGES, ORANGE, pyplot, save
+from shared.comparison_runs import DDP, EntryRuns, group_runs
+from shared.drawing import BLUE, GREEN, GREY, IMAGES, ORANGE, PURPLE, pyplot, save
+from shared.headline import BUDGET, CONDITION, read_headline
 from shared.reporting import Result, read_results
 from simulator import calibrate, clusters, scale
 
@@ -22,56 +22,58 @@ ACCURACY = IMAGES / "accuracy.svg"
 
 # Accuracy against seconds, for the README
 
-SLOW = ("slow", "200 seconds")
 LASGD, SYNCHRONOUS = "lasgd", "sync_sgd"
-SHOWN = {
-    "peer:torch_ddp": GREY,
-    SYNCHRONOUS: GREY,
-    "peer:torchft_diloco:outer-momentum=0.5": BLUE,
-    "osgp": BLUE,
-    LASGD: ORANGE,
-}
-"""The entries in the picture: synchronous SGD twice, the two that are at the target next, and `lasgd`."""
+PLAIN_DDP_BUDGET = "200 seconds"
+"""Uncompressed DDP is shown for context, from an earlier comparison under the same condition with this budget."""
+POWERSGD_COLORS = (GREEN, PURPLE, BLUE)
 
 
 def accuracy_data(result: Result) -> dict[str, Any]:
-    """The target, the seconds to it, and for each entry the curve of every seed: (seconds, top-1 in per cent)."""
-    found = group_runs(result["figures"]["runs"])[SLOW]
-    target = target_accuracy(found)
-    assert target is not None, "synchronous SGD sets the target, and its runs are stored"
+    """Returns the headline's target, times and accuracy curves. A curve lists (seconds, top-1 in percent)."""
+
+    def curves(entry: EntryRuns) -> list[list[list[float]]]:
+        return [[[point[0], 100 * point[2]] for point in run["curve"]] for run in entry.finished]
+
+    headline = read_headline(result)
     return {
-        "target": 100 * target,
-        "seconds": {label: found[label].seconds_to(target) for label in (LASGD, SYNCHRONOUS)},
-        "curves": {label: [[[p[0], 100 * p[2]] for p in run["curve"]] for run in found[label].runs] for label in SHOWN},
+        "target": 100 * headline.target,
+        "lasgd_s": headline.lasgd_s,
+        "powersgd_s": headline.powersgd_s,
+        "best_rank": headline.best_rank,
+        "lasgd": curves(headline.lasgd),
+        "powersgd": {rank: curves(entry) for rank, entry in headline.powersgd.items()},
+        "ddp": curves(group_runs(result["figures"]["runs"])[CONDITION, PLAIN_DDP_BUDGET][DDP]),
     }
 
 
-def draw_accuracy(shown: Mapping[str, Any]) -> None:
-    """A line for each seed, and when `lasgd` and synchronous SGD are at the target."""
+def draw_accuracy(data: Mapping[str, Any]) -> None:
+    """Plots accuracy against time, and marks when `lasgd` and the best PowerSGD entry reach the target."""
     figure, axes = pyplot().subplots(figsize=(8.4, 4.4), layout="constrained")
-    for label, curves in shown["curves"].items():
-        for curve in curves:
-            axes.plot(*zip(*curve, strict=True), color=SHOWN[label], linewidth=2.8 if label == LASGD else 1.6)
-    target, (ours_s, theirs_s) = shown["target"], shown["seconds"].values()
-    dashed = {"linewidth": 1.2, "linestyle": (0, (4, 3))}
-    axes.plot([0, theirs_s], [target, target], color=GREY, **dashed)
-    for seconds, colour in ((ours_s, ORANGE), (theirs_s, GREY)):
-        axes.plot([seconds, seconds], [0, target], color=colour, **dashed)
-        axes.plot(seconds, target, "o", color=colour, markersize=9)
-        axes.text(seconds + 2, 1.5, f"{seconds:.0f} s", color=colour, size=16, weight="bold")
-    ends = {ORANGE: "lasgd", BLUE: "next best:\ntorchft DiLoCo,\ngossip (OSGP)", GREY: "synchronous\nSGD (DDP)"}
-    for colour, text in ends.items():
-        last = [curve[-1][1] for label, curves in shown["curves"].items() if SHOWN[label] == colour for curve in curves]
-        axes.text(204, statistics.fmean(last), text, color=colour, size=13, weight="bold", va="center")
-    axes.set_title(
-        f"The same accuracy after {ours_s:.0f} seconds instead of {theirs_s:.0f}", loc="left", size=15, weight="bold"
-    )
-    axes.set(xlim=(0, 201), ylim=(0, 57))
-    axes.set_xlabel("seconds of training; four ranks, links of 20 Mbit/s", size=12)
+
+    def plot(curves: Sequence[Any], label: str, **style: Any) -> None:
+        for index, curve in enumerate(curves):
+            axes.plot(*zip(*curve, strict=True), label=None if index else label, **style)
+
+    colors = dict(zip(data["powersgd"], POWERSGD_COLORS, strict=True))
+    plot(data["lasgd"], "lasgd", color=ORANGE, linewidth=2.6, zorder=3)
+    for rank, curves in data["powersgd"].items():
+        width = 2.6 if rank == data["best_rank"] else 1.2
+        plot(curves, f"DDP + PowerSGD, matrix rank {rank}", color=colors[rank], linewidth=width)
+    axes.set(xlim=(0, axes.get_xlim()[1]), ylim=(10, 50))  # fixed before the longer curve of plain DDP is added
+    plot(data["ddp"], f"plain DDP (earlier run of {PLAIN_DDP_BUDGET})", color=GREY, linestyle=":")
+
+    target, lasgd_s, powersgd_s = data["target"], data["lasgd_s"], data["powersgd_s"]
+    axes.plot([0, max(lasgd_s, powersgd_s)], [target, target], color=GREY, linewidth=1, linestyle="--")
+    for seconds, color in ((lasgd_s, ORANGE), (powersgd_s, colors[data["best_rank"]])):
+        axes.plot([seconds, seconds], [target, 46], "o-", color=color, linewidth=1, markersize=9, markevery=[0])
+        axes.text(seconds, 46.5, f"{seconds:.0f} s", color=color, size=15, weight="bold", ha="center")
+    title = f"Time to {target:.0f}% accuracy: {lasgd_s:.0f} s with lasgd, {powersgd_s:.0f} s with DDP + PowerSGD"
+    axes.set_title(title, loc="left", size=13, weight="bold")
+    axes.set_xlabel(f"seconds of training (four ranks, 20 Mbit/s links, {BUDGET})", size=12)
     axes.set_ylabel("CIFAR-10 test accuracy, %", size=12)
     axes.tick_params(labelsize=12)
-    axes.grid(True, axis="y")
-    save(figure, ACCURACY, shown)
+    axes.legend(loc="lower right", frameon=False, labelcolor="linecolor", fontsize=11)
+    save(figure, ACCURACY, data)
 
 
 # Accuracy against seconds with more and more ranks, for docs/results/many_ranks.md

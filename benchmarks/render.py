@@ -15,13 +15,13 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from lasgd.lab.compare.results import is_at_edge
-from shared.comparison_runs import REFERENCE, EntryRuns, group_runs, target_accuracy
+from shared.comparison_runs import EntryRuns, baseline_labels, fastest_label, group_runs, target_accuracy
 from shared.examples import diff
 from shared.reporting import FOLDER, Result, format_value, read_results
 from shared.tables import TABLES
 
 DOCS = FOLDER.parent / "docs"
-PAGES = tuple(sorted(DOCS.rglob("*.md")))
+PAGES = (FOLDER.parent / "README.md", *sorted(DOCS.rglob("*.md")))
 LATEST_RUNS_NOTE = " This is the card of the latest runs."
 _BLOCK = re.compile(r"(<!-- begin: (\w+) -->\n).*?(<!-- end: \2 -->)", re.DOTALL)
 
@@ -124,8 +124,10 @@ def _comparison_row(entry: EntryRuns, entries: Mapping[str, EntryRuns], target: 
     seconds = [None if target is None else EntryRuns([run]).seconds_to(target) for run in entry.runs]
     samples = [None if target is None else EntryRuns([run]).samples_to(target) for run in entry.runs]
     reached = [value for value in seconds if value is not None]
-    reference = entries[REFERENCE].seconds_to(target) if target is not None and REFERENCE in entries else None
-    mean_s = entry.seconds_to(target) if target is not None else None
+    reference = mean_s = None
+    if target is not None:
+        reference = entries[fastest_label(entries, baseline_labels(entries), target)].seconds_to(target)
+        mean_s = entry.seconds_to(target)
     if len(reached) == len(entry.runs):
         time_to_target = _range(reached)
     elif target is None:

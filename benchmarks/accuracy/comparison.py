@@ -46,8 +46,10 @@ from shared.comparison_runs import (
     EntryRuns,
     algorithm_name,
     best_lasgd_label,
+    fastest_label,
     group_runs,
     is_lasgd,
+    is_powersgd,
     speedup,
     target_accuracy,
 )
@@ -58,6 +60,8 @@ GRID = (0.003125, 0.00625, 0.0125, 0.025, 0.05, 0.1)  # low enough for a paramet
 BLOCKING = ("sync_sgd", "local_sgd", "post_local_sgd", "diloco", "overlap_local_sgd", "cocod_sgd", "d_psgd", "sgp")
 MIN_SPEEDUP = {"slow": 4.0, "straggler": 2.5, "jitter": 1.2, "fast": 0.95}
 """The required speedup of `lasgd` over plain DDP in time to target, by condition."""
+MIN_PEER_SPEEDUP = 1.2
+"""The required speedup on a slow link over PowerSGD, the other peers and the blocking algorithms."""
 GOSSIP = ("d_psgd", "sgp", "osgp", "ad_psgd")
 ALL_ENTRIES = (
     "lasgd,lasgd:outer-momentum=0,sync_sgd,local_sgd:steps-per-round=10,post_local_sgd:steps-per-round=10,"
@@ -268,7 +272,8 @@ def time_bars(condition: str, budget: str, entries: Mapping[str, EntryRuns], tar
     """Returns the bars on the time to target of the best `lasgd` entry relative to the other entries."""
     lasgd_label = best_lasgd_label(entries)
     times = {label: speedup(entries, lasgd_label, label, target) for label in entries if not is_lasgd(label)}
-    min_speedup, title = MIN_SPEEDUP.get(condition), f"{condition}, {budget}"
+    min_speedup = MIN_SPEEDUP.get(condition) if REFERENCE in entries else None
+    title = f"{condition}, {budget}"
     results: list[Bar] = []
     if lasgd_label != "lasgd":
         title += f", {lasgd_label}"
@@ -281,9 +286,14 @@ def time_bars(condition: str, budget: str, entries: Mapping[str, EntryRuns], tar
         )
         if DDP in times:
             results.append(Bar(f"{title}: speedup over {DDP}", times.pop(DDP), at_least=min_speedup, unit="x"))
+    powersgd = {label: times.pop(label) for label in entries if is_powersgd(label)}
+    if powersgd and condition == "slow":
+        best = fastest_label(entries, powersgd, target)
+        what = f"{title}: speedup over the best PowerSGD entry, {best}"
+        results.append(Bar(what, powersgd[best], at_least=MIN_PEER_SPEEDUP, unit="x"))
     for label, value in times.items():
         if condition == "slow" and (algorithm_name(label) in BLOCKING or label.startswith("peer:")):
-            results.append(Bar(f"{title}: speedup over {label}", value, at_least=1.2, unit="x"))
+            results.append(Bar(f"{title}: speedup over {label}", value, at_least=MIN_PEER_SPEEDUP, unit="x"))
         elif condition == "slow" or (condition in ("straggler", "jitter") and algorithm_name(label) in GOSSIP):
             results.append(Bar(f"{title}: not 10 % later than {label}", value, at_least=1 / 1.1, unit="x"))
     return results

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -31,6 +31,10 @@ class EntryRuns:
         """Returns the final top-1 accuracy, averaged over seeds."""
         values = [run["final_top1"] for run in self.finished if run["final_top1"] is not None]
         return statistics.fmean(values) if values else None
+
+    def wall_s(self) -> float:
+        """Returns the training time of the finished runs, averaged over seeds."""
+        return statistics.fmean(run["wall_s"] for run in self.finished)
 
     def loss(self) -> float:
         """Returns the final loss, averaged over seeds, or infinity if a run failed."""
@@ -64,10 +68,25 @@ def group_runs(runs: Sequence[Mapping[str, Any]]) -> dict[tuple[str, str], dict[
     }
 
 
+def baseline_labels(entries: Mapping[str, EntryRuns]) -> list[str]:
+    """Returns the labels of the synchronous baselines: `sync_sgd` and every PowerSGD entry."""
+    return [label for label in entries if label == REFERENCE or is_powersgd(label)]
+
+
 def target_accuracy(entries: Mapping[str, EntryRuns]) -> float | None:
-    """Returns the target accuracy, 95 % of the reference's final top-1, or None without a reference run."""
-    top1 = entries[REFERENCE].top1() if REFERENCE in entries else None
-    return None if top1 is None else TARGET_FRACTION * top1
+    """Returns 95 % of the highest final top-1 of the synchronous baselines, or None if none has finished."""
+    values = [top1 for label in baseline_labels(entries) if (top1 := entries[label].top1()) is not None]
+    return TARGET_FRACTION * max(values) if values else None
+
+
+def fastest_label(entries: Mapping[str, EntryRuns], labels: Iterable[str], target: float) -> str:
+    """Returns the one of `labels` whose entry reaches the target accuracy first."""
+    return min(labels, key=lambda label: entries[label].seconds_to(target) or math.inf)
+
+
+def is_powersgd(label: str) -> bool:
+    """Returns whether a label denotes DDP with PowerSGD, at any matrix rank."""
+    return algorithm_name(label) == "torch_powersgd"
 
 
 def algorithm_name(label: str) -> str:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 from shared.comparison_runs import DDP, REFERENCE, EntryRuns, group_runs, is_lasgd, target_accuracy
+from shared.headline import BUDGET, read_headline
 from shared.reporting import Result
 
 LASGD = "lasgd"
@@ -37,6 +39,35 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Returns a Markdown table."""
     head, *lines = [f"| {' | '.join(row)} |\n" for row in (columns, *rows)]
     return "".join([head, "|---" * len(columns) + "|\n", *lines])
+
+
+def headline_text(results: Mapping[str, Result]) -> str:
+    """Returns the paragraph that compares `lasgd` with the best PowerSGD entry."""
+    headline = read_headline(results["comparison_cifar10"])
+    lasgd, best = headline.lasgd, headline.powersgd[headline.best_rank]
+    seeds = min(len(lasgd.runs), len(best.runs))
+    text = (
+        f"With four ranks on 20 Mbit/s links, `lasgd` reaches {headline.target:.0%} accuracy on CIFAR-10 "
+        f"**{headline.powersgd_s / headline.lasgd_s:.1f} times as fast as DDP with PowerSGD** gradient compression "
+        f"at its best matrix rank ({headline.lasgd_s:.0f} s against {headline.powersgd_s:.0f} s). "
+        f"After {BUDGET}, `lasgd` has {lasgd.top1():.1%} in {lasgd.wall_s():.0f} s and PowerSGD {best.top1():.1%} in "
+        f"{best.wall_s():.0f} s. These are short runs of a small CNN on one CPU machine with emulated links, with "
+        f"{'one seed' if seeds == 1 else f'{seeds} seeds'}."
+    )
+    return textwrap.fill(text, 120, break_on_hyphens=False) + "\n"
+
+
+def powersgd_table(results: Mapping[str, Result]) -> str:
+    """Tabulates the time and accuracy of `lasgd` and of every PowerSGD matrix rank at equal samples."""
+    headline = read_headline(results["comparison_cifar10"])
+    entries = {"`lasgd`": headline.lasgd}
+    entries |= {f"DDP with PowerSGD, matrix rank {rank}": entry for rank, entry in headline.powersgd.items()}
+    rows = []
+    for name, entry in entries.items():
+        seconds = entry.seconds_to(headline.target)
+        time = "not reached" if seconds is None else f"{seconds:.0f} s"
+        rows.append((name, time, f"{entry.wall_s():.0f} s", f"{entry.top1():.1%}", str(len(entry.runs))))
+    return table(("method", f"time to {headline.target:.1%}", f"time for {BUDGET}", "final top-1", "seeds"), rows)
 
 
 def time_to_target(results: Mapping[str, Result]) -> str:
@@ -118,6 +149,8 @@ def throughput_retention(results: Mapping[str, Result]) -> str:
 
 
 TABLES = {
+    "headline": headline_text,
+    "powersgd": powersgd_table,
     "time_to_target": time_to_target,
     "sample_efficiency": sample_efficiency,
     "runs_with_many_ranks": runs_with_many_ranks,

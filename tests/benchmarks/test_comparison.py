@@ -173,3 +173,16 @@ def test_every_studys_entries_can_be_read():
 
     for study in STUDIES.values():
         assert select_entries(study, None, Settings(samples=1000), [])
+
+
+def test_lasgd_is_compared_with_the_first_powersgd_entry_to_reach_the_best_synchronous_accuracy():
+    label = "peer:torch_powersgd:matrix-rank={}".format
+    runs = [
+        run("lasgd"),
+        run(label(1), seconds=5.0, top1=0.6),
+        run(label(4), seconds=20.0),
+        run(label(2), seconds=11.0),
+    ]
+    [(what, bar)] = bars_by_label("cifar10", runs).items()
+    assert what.endswith(label(2)) and bar.value == pytest.approx(1.1) and bar.holds is False
+    assert bars_by_label("cifar10", [*runs, run("sync_sgd", top1=0.3)])[what] == bar

@@ -7,6 +7,7 @@ import pytest
 import figures
 from shared.drawing import IMAGES, data_fingerprint
 from shared.reporting import read_results
+from shared.tables import headline_text
 from simulator import calibrate
 
 RESULTS = read_results()
@@ -33,11 +34,11 @@ def test_a_figure_of_other_figures_is_marked_otherwise():
     assert data_fingerprint({"a": 1.0}) == data_fingerprint({"a": 1.0}) != data_fingerprint({"a": 1.5})
 
 
-def test_the_readmes_figure_shows_the_times_of_the_comparisons_table():
-    shown = FIGURE_DATA["accuracy"]
-    times = shown["seconds"]
-    assert times["lasgd"] < times["sync_sgd"] / 4
-    assert all(curve[-1][0] > times["sync_sgd"] for curves in shown["curves"].values() for curve in curves)
+def test_the_readme_figure_shows_all_matrix_ranks_and_the_times_of_the_headline():
+    data = FIGURE_DATA["accuracy"]
+    assert list(data["powersgd"]) == [1, 2, 4]
+    text = " ".join(headline_text(RESULTS).split())
+    assert f"{data['lasgd_s']:.0f} s against {data['powersgd_s']:.0f} s" in text
 
 
 def test_an_unknown_figure_is_refused_by_name(capsys):

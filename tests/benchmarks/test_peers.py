@@ -5,10 +5,13 @@ from __future__ import annotations
 import json
 import logging
 import re
+from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
+import torch.distributed as dist
 from safetensors.torch import load_file
 
 from lasgd.errors import ConfigurationError
@@ -250,3 +253,33 @@ def test_a_peer_that_is_installed_trains(tmp_path, name):
     record = run_peer(name, tmp_path / "run", *own[name])
     assert all(rank.rounds >= 1 for rank in record.ranks)
     assert json.loads((tmp_path / "run" / "run.json").read_text())["settings"]["peer"]["sync_every"]
+
+
+@pytest.mark.parametrize("matrix_rank", [1, 4])
+def test_powersgd_compresses_gradients_to_the_matrix_rank_from_the_third_step(matrix_rank, monkeypatch):
+    from peers import torch_powersgd
+
+    init = partial(dist.init_process_group, store=dist.HashStore(), rank=0, world_size=1)
+    monkeypatch.setattr(dist, "init_process_group", init)
+    torch.manual_seed(0)
+    model, gradient_ranks = torch.nn.Linear(32, 32), []
+
+    def gradient(ddp, batch):
+        ddp.zero_grad()
+        ddp(batch).square().sum().backward()
+        gradient_ranks.append(int(torch.linalg.matrix_rank(model.weight.grad)))
+
+    run = Mock(
+        model=model, settings=Settings(), budget=32, global_batch_size=8, gradient=gradient, counts=Mock(rounds=0)
+    )
+    run.batches, run.padded_hook = lambda: iter(torch.randn(4, 8, 32)), lambda hook: hook
+    torch_powersgd.train(run, torch_powersgd.Options(matrix_rank))
+    assert gradient_ranks == [8, 8, matrix_rank, matrix_rank]
+
+
+@pytest.mark.processes
+def test_powersgd_ranks_end_with_identical_replicas(tmp_path):
+    record = run_peer("torch_powersgd", tmp_path / "run", "--matrix-rank", "2")
+    assert record.settings["peer"] == {"matrix_rank": 2}
+    assert record.replicas_identical
+    assert all(rank.rounds == rank.local_steps and 0 < rank.waited_s < record.wall_s for rank in record.ranks)
