@@ -47,7 +47,7 @@ def rank_main(sizes: Sequence[int], repeats: int, pause_s: float) -> list[Times]
     from lasgd.core.header import Column
     from lasgd.rendezvous.torchrun import wait_transport
 
-    group = wait_transport(start_timeout_s=60.0)
+    group = wait_transport(timeout_s=60.0)
     header = torch.zeros(group.world_size, len(Column), dtype=torch.float64)
     results: list[Times] = []
     for size in sizes:

@@ -26,6 +26,11 @@ class Headline:
     """The time to target of the best matrix rank."""
 
 
+def has_headline(result: Result) -> bool:
+    """Returns whether a comparison contains runs with the condition and budget of the headline."""
+    return (CONDITION, BUDGET) in group_runs(result["figures"]["runs"])
+
+
 def read_headline(result: Result) -> Headline:
     """Extracts the headline from a comparison. Raises ValueError if `lasgd` or PowerSGD never reached the target."""
     entries = group_runs(result["figures"]["runs"])[CONDITION, BUDGET]

@@ -38,7 +38,7 @@ def rank_main(
 
     from lasgd.rendezvous.torchrun import wait_transport
 
-    group = wait_transport(start_timeout_s=60.0)
+    group = wait_transport(timeout_s=60.0)
     p2p, vector = group.wait_p2p(60.0), torch.ones(n_bytes // 4)
     clocks = group.wait_exchange("begin", str(time.monotonic()).encode(), 60.0)
     now_s = max(map(float, clocks)) + _PAUSE_S  # one machine, one clock

@@ -12,13 +12,13 @@ from simulator import calibrate
 
 RESULTS = read_results()
 FIGURE_DATA = {
-    "accuracy": figures.accuracy_data(RESULTS["comparison_cifar10"]),
-    "calibration": calibrate.figure_data(RESULTS["calibrate"]),
-    "crossover": RESULTS["clusters"]["figures"]["curves"],
-    "many_ranks": figures.many_ranks_data(RESULTS),
-    "ranks": RESULTS["clusters"]["figures"]["ranks"],
-    "scale": RESULTS["scale"]["figures"],
-    "stragglers": RESULTS["clusters"]["figures"]["stragglers"],
+    "accuracy": lambda: figures.accuracy_data(RESULTS["comparison_cifar10"]),
+    "calibration": lambda: calibrate.figure_data(RESULTS["calibrate"]),
+    "crossover": lambda: RESULTS["clusters"]["figures"]["curves"],
+    "many_ranks": lambda: figures.many_ranks_data(RESULTS),
+    "ranks": lambda: RESULTS["clusters"]["figures"]["ranks"],
+    "scale": lambda: RESULTS["scale"]["figures"],
+    "stragglers": lambda: RESULTS["clusters"]["figures"]["stragglers"],
 }
 ARCHIVED = {"drift", "learning_delay", "learning_screen", "timeline"}
 """Figures of completed studies, whose scripts and data are only in the git history."""
@@ -27,7 +27,7 @@ ARCHIVED = {"drift", "learning_delay", "learning_screen", "timeline"}
 @pytest.mark.parametrize("name", sorted(path.stem for path in IMAGES.glob("*.svg") if path.stem not in ARCHIVED))
 def test_a_figure_shows_the_stored_figures(name):
     shown = (IMAGES / f"{name}.svg").read_text(encoding="utf-8")
-    assert data_fingerprint(FIGURE_DATA[name]) in shown, "run python benchmarks/figures.py"
+    assert data_fingerprint(FIGURE_DATA[name]()) in shown, "run python benchmarks/figures.py"
 
 
 def test_a_figure_of_other_figures_is_marked_otherwise():
@@ -35,7 +35,7 @@ def test_a_figure_of_other_figures_is_marked_otherwise():
 
 
 def test_the_readme_figure_shows_all_matrix_ranks_and_the_times_of_the_headline():
-    data = FIGURE_DATA["accuracy"]
+    data = FIGURE_DATA["accuracy"]()
     assert list(data["powersgd"]) == [1, 2, 4]
     text = " ".join(headline_text(RESULTS).split())
     assert f"{data['lasgd_s']:.0f} s against {data['powersgd_s']:.0f} s" in text

@@ -21,5 +21,5 @@ def test_each_seed_is_compared_with_ddp_of_the_same_seed():
 
     record = {"optimizer": "adamw", "late_steps": 10, "loss": [1.0, 3.15]}
     judged = bar(record, [1.0, 3.0])
-    assert judged.value == pytest.approx(1.025) and judged.among == pytest.approx((1.0, 1.05))
+    assert judged.value == pytest.approx(1.025) and judged.value_range == pytest.approx((1.0, 1.05))
     assert judged.holds is False

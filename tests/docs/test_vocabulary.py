@@ -53,6 +53,7 @@ RETIRED_TERMS = {
 
 def find_retired_terms(text: str) -> list[str]:
     """Returns a message for each retired term in `text`, including plurals and words within identifiers."""
+    text = re.sub(r"Command: `[^`]*`", "", text)  # run cards quote commands as they were run
     words = " ".join(["", *re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[.,;:]", text), ""]).lower()
     return [
         f"replace '{term}' with '{replacement}'"

@@ -5,8 +5,8 @@ former as the difference between runs of a tiny model with and without recording
 load only adds time, so the minimum over all runs is used. The sum is compared with one step of `cnn4`, which is shorter
 than the step of most models.
 
-    python benchmarks/overhead/watching.py            ten pairs of runs, about a minute
-    python benchmarks/overhead/watching.py --quick    smoke test
+    python benchmarks/overhead/recording_overhead.py            ten pairs of runs, about a minute
+    python benchmarks/overhead/recording_overhead.py --quick    smoke test
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ def real_step_s(repeats: int, steps: int = 20) -> float:
 
 
 def main() -> int:
-    arguments = make_parser("watching", __doc__).parse_args()
+    arguments = make_parser("recording_overhead", __doc__).parse_args()
     pairs, seconds, repeats = (1, 1.5, 2) if arguments.quick else (10, 2.5, 20)
     torch.set_num_threads(1)
     torch.manual_seed(arguments.seed)
@@ -111,7 +111,7 @@ def main() -> int:
                 costs[is_recorded].append(run(seconds, Path(folder, str(pair)) if is_recorded else None))
 
     settings = {"pairs": pairs, "seconds": seconds, "model": "cnn4", "batch_size": BATCH_SIZE}
-    report = Report("watching", run_card(settings, [arguments.seed]))
+    report = Report("recording_overhead", run_card(settings, [arguments.seed]))
     with_recording, baseline = (
         spread([cost.per_step_s for cost in costs[is_recorded]]) for is_recorded in (True, False)
     )
@@ -124,7 +124,7 @@ def main() -> int:
     }
     added = (with_recording["min"] - baseline["min"]) / step_s
     report.add(Bar("recording overhead as a fraction of a step", added + writing["min"], at_most=MAX_OVERHEAD))
-    return report.finish(result_path("watching", arguments))
+    return report.finish(result_path("recording_overhead", arguments))
 
 
 if __name__ == "__main__":

@@ -4,8 +4,8 @@ Three real ranks train with `ad_psgd`, so the store, the point-to-point transpor
 client without the secret attacks each port with random bytes, ZeroMQ handshakes, oversized, truncated and replayed
 messages, and idle connections. No attempt may succeed, the run must finish, and its memory must stay bounded.
 
-    python benchmarks/resilience/strangers.py            1,000 attempts, about two minutes
-    python benchmarks/resilience/strangers.py --quick    72 attempts
+    python benchmarks/resilience/attacks.py            1,000 attempts, about two minutes
+    python benchmarks/resilience/attacks.py --quick    72 attempts
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def zeromq_attack(secret: Secret | None) -> Callable[[Address], bool]:
                 configure_client(dealer, secret)
             events = dealer.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED)
             dealer.connect(f"tcp://{endpoint[0]}:{endpoint[1]}")
-            dealer.send_multipart([HEAD.pack(os.urandom(16), 1000), b"set", b"stranger", b"was here"])
+            dealer.send_multipart([HEAD.pack(os.urandom(16), 1000), b"set", b"attacker", b"was here"])
             is_accepted = bool(events.poll(int(1000 * WAIT_S)))
             dealer.disable_monitor()
             events.close(0)
@@ -155,7 +155,7 @@ def attack(run: psutil.Process, attempts: int) -> dict[str, float]:
         what, attempt = next(kinds)
         successes[what] += attempt(store if number % 3 == 0 else next(endpoints))
     [count] = rank.request("add", b"replayed", struct.pack("<q", 0), timeout_s=30)
-    [is_written] = rank.request("check", b"stranger", timeout_s=30)
+    [is_written] = rank.request("check", b"attacker", timeout_s=30)
     rank.close()
     successes["replays a rank's traffic"] += int(count) - 1
     successes["writes without a key"] += is_written == b"1"
@@ -163,7 +163,7 @@ def attack(run: psutil.Process, attempts: int) -> dict[str, float]:
 
 
 def main() -> int:
-    arguments = make_parser("strangers", __doc__).parse_args()
+    arguments = make_parser("attacks", __doc__).parse_args()
     attempts, seconds = (72, 20) if arguments.quick else (1000, 120)
     options = ("--ranks", "3", "--algorithm", "ad_psgd", "--seconds", str(seconds), "--workers", "0")
     with tempfile.TemporaryDirectory() as folder:
@@ -186,12 +186,12 @@ def main() -> int:
             )
             code = launcher.wait(600)
         status = read_run(out).status
-    report = Report("strangers", run_card({"attempts": attempts, "seconds": seconds}, [arguments.seed]))
+    report = Report("attacks", run_card({"attempts": attempts, "seconds": seconds}, [arguments.seed]))
     report.figures = {"attack, s": attack_s, "got in": successes}
     report.add(Bar("successful attacks", sum(successes.values()), at_most=0))
     report.add(Bar("runs that finished normally", float(is_alive and code == 0 and status == "finished"), at_least=1))
     report.add(Bar("memory growth of the largest process, MB", growth_mb, at_most=100))
-    return report.finish(result_path("strangers", arguments))
+    return report.finish(result_path("attacks", arguments))
 
 
 if __name__ == "__main__":

@@ -4,9 +4,9 @@
     cifar10    4 ranks, resnet20, 400,000 samples; needs --cifar10 ARCHIVE  top-1 >= 0.70
 
 Usage:
-    python benchmarks/accuracy/learns.py                           digits, one minute
-    python benchmarks/accuracy/learns.py --cifar10 cifar10.tar.xz  both, about 15 minutes on two cores
-    python benchmarks/accuracy/learns.py --reuse cifar10=RUN       evaluate a finished run
+    python benchmarks/accuracy/default_settings.py                           digits, one minute
+    python benchmarks/accuracy/default_settings.py --cifar10 cifar10.tar.xz  both, about 15 minutes on two cores
+    python benchmarks/accuracy/default_settings.py --reuse cifar10=RUN       evaluate a finished run
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def add_run(report: Report, name: str, run: RunRecord) -> None:
 
 def main() -> int:
     """Runs the benchmark and returns the exit code."""
-    parser = make_parser("learns", __doc__)
+    parser = make_parser("default_settings", __doc__)
     parser.add_argument("--cifar10", type=Path, help="the data set, a folder or an archive in ImageNet layout")
     parser.add_argument("--reuse", action="append", default=[], metavar="NAME=RUN", help="a finished run to reuse")
     arguments = parser.parse_args()
@@ -70,7 +70,7 @@ def main() -> int:
     datasets: dict[str, dict] = {"digits": {"samples": 4000} if arguments.quick else {}}
     if arguments.cifar10 or "cifar10" in finished:
         datasets["cifar10"] = CIFAR10 | {"data": arguments.cifar10}
-    report = Report("learns", run_card({"ranks": RANKS, "otherwise": "default settings"}, [arguments.seed]))
+    report = Report("default_settings", run_card({"ranks": RANKS, "otherwise": "default settings"}, [arguments.seed]))
     with tempfile.TemporaryDirectory(prefix="lasgd-learns-") as folder:
         for name, options in datasets.items():
             try:
@@ -81,7 +81,7 @@ def main() -> int:
             except LasgdError as error:
                 raise SystemExit(f"{name}: {error}") from error
             add_run(report, name, run)
-    return report.finish(result_path("learns", arguments, len(datasets) == len(MIN_TOP1)))
+    return report.finish(result_path("default_settings", arguments, len(datasets) == len(MIN_TOP1)))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Tests that a store rejects the attacks of strangers.py, and that a successful attack would be detected."""
+"""Tests that a store rejects the attacks of attacks.py, and that a successful attack would be detected."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 
 from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
-from resilience.strangers import ATTEMPTS, zeromq_attack
+from resilience.attacks import ATTEMPTS, zeromq_attack
 
 SECRET = Secret("correct horse battery staple")
 
@@ -19,7 +19,7 @@ def test_an_unauthenticated_client_is_rejected(what):
 
 
 def test_a_client_with_the_secret_is_accepted(monkeypatch):
-    monkeypatch.setattr("resilience.strangers.WAIT_S", 10.0)
+    monkeypatch.setattr("resilience.attacks.WAIT_S", 10.0)
     with StoreServer("127.0.0.1", 0, SECRET) as server:
         host, _, number = server.address.partition(":")
         assert zeromq_attack(SECRET)((host, int(number)))
