@@ -66,7 +66,8 @@ def draw_accuracy(data: Mapping[str, Any]) -> None:
     axes.plot([0, max(lasgd_s, powersgd_s)], [target, target], color=GREY, linewidth=1, linestyle="--")
     for seconds, color in ((lasgd_s, ORANGE), (powersgd_s, colors[data["best_rank"]])):
         axes.plot([seconds, seconds], [target, 46], "o-", color=color, linewidth=1, markersize=9, markevery=[0])
-        axes.text(seconds, 46.5, f"{seconds:.0f} s", color=color, size=15, weight="bold", ha="center")
+        side = "right" if seconds == min(lasgd_s, powersgd_s) else "left"
+        axes.text(seconds, 46.5, f"{seconds:.0f} s", color=color, size=15, weight="bold", ha=side)
     title = f"Time to {target:.0f}% accuracy: {lasgd_s:.0f} s with lasgd, {powersgd_s:.0f} s with DDP + PowerSGD"
     axes.set_title(title, loc="left", size=13, weight="bold")
     axes.set_xlabel(f"seconds of training (four ranks, 20 Mbit/s links, {BUDGET})", size=12)

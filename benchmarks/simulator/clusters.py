@@ -241,7 +241,7 @@ def crossover_of_equal_steps(ranks: int) -> float:
     buckets, header_bytes = GradientBuckets(), HEADER_BYTES * ranks
     late = 1 / (1 - THROUGHPUT_LOSS) - 1
     last_fraction = (buckets.last_bytes(VECTOR.nbytes) + header_bytes) / (VECTOR.nbytes + header_bytes)
-    return min(late / last_fraction, late + buckets.ready_before_end_s(VECTOR.nbytes, 1.0))
+    return min(late / last_fraction, late + buckets.overlap_s(VECTOR.nbytes, 1.0))
 
 
 def curves(seed: int) -> list[dict[str, Any]]:
