@@ -29,7 +29,7 @@ BUILT_IN_MODELS = ("cnn4", "resnet20", "resnet50", "resnet56")
 
 _ALGORITHM = (
     "Distributed training algorithm: ad_psgd, cocod_sgd, d_psgd, diloco, easgd, independent, lasgd, local_sgd, osgp, "
-    "overlap_local_sgd, parameter_server, post_local_sgd, sgp or sync_sgd (docs/explanation/algorithms.md)."
+    "overlap_local_sgd, parameter_server, post_local_sgd, sgp or sync_sgd (docs/reference/baselines.md)."
 )
 
 

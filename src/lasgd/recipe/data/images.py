@@ -279,7 +279,7 @@ def list_classes(split: Path) -> list[str]:
     if not names:
         hint = ""
         if any(name.startswith("ILSVRC2012_val_") for name, _ in children):
-            hint = " ImageNet's validation images come unsorted; docs/how-to/imagenet.md shows how to sort them."
+            hint = " ImageNet's validation images come unsorted; docs/how-to/datasets.md shows how to sort them."
         raise DataError(f"{split}: contains no class folders. Expected {split.name}/<class>/<image files>.{hint}")
     return sorted(names, key=os.fsencode)
 
