@@ -31,7 +31,7 @@ from rich.console import Console
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from lasgd.cli.algorithm_specs import parse_entries
+from lasgd.cli.compare import parse_entries
 from lasgd.errors import ConfigurationError
 from lasgd.lab.compare.plan import ComparisonEntry, ComparisonPlan, slugify, to_cli_options
 from lasgd.lab.compare.progress import ComparisonProgress

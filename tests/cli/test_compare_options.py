@@ -10,9 +10,8 @@ import pytest
 
 import lasgd.lab.compare.runner as engine
 from compare_folders import write_run_folder
-from lasgd.cli.algorithm_specs import parse_entries
 from lasgd.cli.app import main
-from lasgd.cli.compare import ComparisonOptions, _describe_plan, build_plan
+from lasgd.cli.compare import ComparisonOptions, _describe_plan, build_plan, parse_entries
 from lasgd.errors import ConfigurationError
 from lasgd.lab.compare.plan import ComparisonEntry, PlannedRun
 from lasgd.recipe.settings import Settings

@@ -5,19 +5,20 @@ from __future__ import annotations
 import math
 import os
 import shlex
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
 
 from cyclopts import Group, Parameter
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, ValidationError
 from rich.console import Console
 from rich.text import Text
 
-from lasgd.cli.algorithm_specs import parse_entries
 from lasgd.cli.checks import check_data_and_model, check_settings
-from lasgd.cli.config import read_config, resolve_settings
+from lasgd.cli.config import check_keys, format_validation_error, read_config, resolve_settings
 from lasgd.cli.nodes import reject_nodes
 from lasgd.cli.option_groups import FLATTEN, CommonPath, ConfigFile, PresetName
 from lasgd.cli.unexpected_errors import report_unexpected_errors
@@ -49,6 +50,15 @@ HELP = (
     "same command again; you may add algorithms, conditions and seeds to it."
 )
 
+SHARED_FIELDS = frozenset(
+    {
+        *("data", "image_size", "model", "norm", "batch_size", "samples", "epochs", "seconds"),
+        *("ranks", "device", "seed", "condition", "evaluations", "algorithm"),
+    }
+)
+"""Settings that are the same for all entries of a comparison."""
+
+_HINTS = {"seed": "Give --seeds.", "condition": "Give --condition, once for each.", "algorithm": "Use NAME for it."}
 _HIDDEN = Parameter(parse=False, show=False)
 
 
@@ -289,3 +299,72 @@ def _report_results(result: ComparisonResult, plan: ComparisonPlan, out: Path, c
         )
         return 1
     return 0
+
+
+def parse_entries(arguments: Iterable[str], shared: Settings) -> tuple[ComparisonEntry, ...]:
+    """Parses --algorithms: comma-separated entries of the form NAME[:setting=value]... Raises ConfigurationError.
+
+    A repeated entry, which shows the run-to-run variance, gets a label such as `lasgd (2)`.
+    """
+    specs = _split_commas(arguments)
+    if not any(specs):
+        raise ConfigurationError("--algorithms: no entry is given. Expected names, as in lasgd,sync_sgd.")
+    label_counts: Counter[str] = Counter()
+    return tuple(_parse_entry(spec, shared, label_counts) for spec in specs)
+
+
+def _parse_entry(spec: str, shared: Settings, label_counts: Counter[str]) -> ComparisonEntry:
+    from lasgd.algorithms.registry import find  # imports torch
+
+    name, *pairs = (token.strip() for token in spec.split(":"))
+    context = f"--algorithms: entry {spec!r}"
+    if not name:
+        raise ConfigurationError(
+            f"{context} names no algorithm. Expected NAME[:setting=value]..., separated by commas, as in "
+            "lasgd,local_sgd:steps-per-round=10."
+        )
+    values: dict[str, Any] = {}
+    for pair in pairs:
+        key, equals, value = (token.strip() for token in pair.partition("="))
+        if not equals or not value:
+            raise ConfigurationError(f"{context}: {pair!r} is not a setting. Expected setting=value, as in lr=0.1.")
+        if key in values:
+            raise ConfigurationError(f"{context}: {key!r} is given twice.")
+        values[key] = value
+        if key.replace("-", "_") not in Settings.model_fields:
+            allowed = (field.replace("_", "-") for field in Settings.model_fields.keys() - SHARED_FIELDS)
+            raise unknown_name_error(f"{context}: setting", key, allowed)
+    values = check_keys(values, f"{context}: setting")
+    for field in values:
+        if field in SHARED_FIELDS:
+            option = field.replace("_", "-")
+            raise ConfigurationError(
+                f"{context}: {option} is the same for all entries of a comparison. "
+                + (_HINTS.get(field) or f"Give it once, as --{option}.")
+            )
+    with _prefix_errors(context):
+        parsed = Settings.model_validate(values)
+    overrides = {field: getattr(parsed, field) for field in values}
+    label = ":".join(
+        [name, *(f"{field.replace('_', '-')}={_format_value(value)}" for field, value in overrides.items())]
+    )
+    label_counts[label] += 1
+    entry = ComparisonEntry(label if label_counts[label] == 1 else f"{label} ({label_counts[label]})", name, overrides)
+    with _prefix_errors(context):
+        settings = entry.settings(shared, "fast", 0)
+    # With a budget in seconds, the condition decides how many steps there are, and with them the best learning rate.
+    return replace(entry, is_tuned_once=settings.seconds is None and find(name).is_synchronous)
+
+
+@contextmanager
+def _prefix_errors(context: str) -> Iterator[None]:
+    try:
+        yield
+    except ValidationError as error:
+        raise ConfigurationError("\n".join(f"{context}: {line}" for line in format_validation_error(error))) from error
+
+
+def _format_value(value: Any) -> str:
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    return f"{value:.12g}" if isinstance(value, float) else str(value)

@@ -23,7 +23,7 @@ def report(*folders: Path, out: Path | None = None) -> int:
     """
     if not folders:
         raise ConfigurationError("lasgd report needs the folder of a run or a comparison, as in lasgd report runs/one.")
-    if out is None and len(folders) > 1:
+    if out is None and folders[1:]:
         raise ConfigurationError("a report of several folders needs a folder of its own: give --out DIR.")
     from lasgd.lab.report.writer import write_report  # requires the `compare` extra
 

@@ -71,9 +71,7 @@ def train(
     elif out is None and resume is None:
         raise ConfigurationError("under torchrun all ranks need the same run folder: give --out DIR.")
     out = out or resume or new_run_path(run_name(settings))
-    is_multi_host = (
-        torchrun_size is not None and int(os.environ.get("LOCAL_WORLD_SIZE") or torchrun_size) < torchrun_size
-    )
+    is_multi_host = int(environment.get("LOCAL_WORLD_SIZE") or settings.world_size) < settings.world_size
 
     with contextlib.ExitStack() as stack:
         if rank in (None, 0):
@@ -87,7 +85,12 @@ def train(
         stack.enter_context(report_unexpected_errors(out))
         stack.enter_context(fail_safe_output())
         if rank is None:
-            code = _run_all_ranks(settings, out, resume, tracker_names, join)
+            from lasgd.recipe.launcher.launch import launch
+
+            with raise_on_sigint():  # so that Ctrl-C removes an emulated network while no supervisor is running
+                code = launch(settings, out, resume, trackers=tracker_names, join=join)
+            if code == INTERRUPTED and is_finished(out):  # Ctrl-C came after the end of the run
+                return 0
         else:
             code = _run_one_rank(settings, out, resume, rank=rank, trackers=tracker_names)
         if code == INTERRUPTED and rank in (None, 0):
@@ -123,16 +126,6 @@ def _read_torchrun_environment(environment: Mapping[str, str]) -> tuple[int | No
             "inconsistent; expected 0 <= RANK < WORLD_SIZE, as torchrun sets them."
         )
     return world_size, rank
-
-
-def _run_all_ranks(
-    settings: Settings, out: Path, resume: Path | None, trackers: Sequence[str], join: str | None
-) -> int:
-    from lasgd.recipe.launcher.launch import launch
-
-    with raise_on_sigint():  # so that Ctrl-C removes an emulated network while no supervisor is running
-        code = launch(settings, out, resume, trackers=trackers, join=join)
-    return 0 if code == INTERRUPTED and is_finished(out) else code  # Ctrl-C came after the end
 
 
 def _run_one_rank(settings: Settings, out: Path, resume: Path | None, *, rank: int, trackers: Sequence[str]) -> int:

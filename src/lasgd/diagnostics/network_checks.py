@@ -151,20 +151,12 @@ def _check_bandwidth(client: StoreClient, peer: HostInfo) -> CheckResult:
 
 def _check_versions(peer: HostInfo) -> CheckResult:
     local = package_versions()
-    differing = [
-        name
-        for name in local
-        if name != "Python" and _strip_build_tag(local[name]) != _strip_build_tag(peer.versions.get(name))
-    ]
+    # Build tags such as +cpu may differ.
+    differing = [name for name in ("lasgd", "torch") if local[name].split("+")[0] != peer.versions[name].split("+")[0]]
     if not differing:
         return CheckResult("versions", f"same as on {peer.name}")
     detail = ", ".join(f"{name} {local[name]} here and {peer.versions.get(name)} on {peer.name}" for name in differing)
     return failure("versions", detail, f"Install the same version of {' and '.join(differing)} on all hosts.")
-
-
-def _strip_build_tag(version: str | None) -> str:
-    """Returns a version string without its build tag, such as `+cpu`."""
-    return (version or "").partition("+")[0]
 
 
 def _check_reverse_connection(

@@ -16,7 +16,7 @@ import numpy as np
 from lasgd import Group
 from lasgd.errors import ConfigurationError, format_count
 from lasgd.recipe.data.dataset import ImageData
-from lasgd.recipe.data.images import ArrayImages, ImageFiles, Images
+from lasgd.recipe.data.images import ImageFiles, Images, InMemoryImageDataset
 
 NUM_SIZE_PROBES, NUM_CONTENT_PROBES = 1000, 50
 """How many evenly spaced files are compared by size and by content. Each probe may be a request to a file server."""
@@ -67,7 +67,7 @@ def describe_dataset(data: ImageData) -> list[list[str]]:
 
 def _describe_split(images: Images, classes: Sequence[str]) -> tuple[list[str], list[str], list[str], list[str]]:
     """Returns a split's image counts per class, sampled file sizes, file name digests and sampled content digests."""
-    if isinstance(images, ArrayImages):
+    if isinstance(images, InMemoryImageDataset):
         return [f"{len(images):,} images"], [], [], [f"images with the digest {_digest(images.pixels.tobytes())}"]
     files, counts = images.files, np.bincount(images.files.labels, minlength=len(classes)).tolist()
     folders = [f"{files.split}/{name}" for name in classes]

@@ -9,8 +9,8 @@ import pytest
 from pydantic import ValidationError
 
 from compare_folders import SHARED, plan
-from lasgd.cli.algorithm_specs import parse_entries
 from lasgd.cli.app import app
+from lasgd.cli.compare import parse_entries
 from lasgd.errors import ConfigurationError
 from lasgd.lab.cluster.spec import parse_condition
 from lasgd.lab.compare.plan import (

@@ -17,12 +17,12 @@ from torch import Tensor
 from lasgd.errors import DataError, unknown_name_error
 from lasgd.recipe.data import archive, augment, sample_order
 from lasgd.recipe.data.images import (
-    ArrayImages,
-    FileImages,
     FolderImageFiles,
     ImageDecoder,
+    ImageFileDataset,
     ImageFiles,
     Images,
+    InMemoryImageDataset,
     find_dataset_root,
     format_names,
     list_classes,
@@ -107,11 +107,10 @@ def open_data(
     path = Path(name_or_path).expanduser()
     try:
         if path.is_dir():
-            splits = _list_shards(path, cache or archive.default_cache()) or _list_folders(path)
-            return _build_dataset(*splits, path.resolve().name, image_size, augmentation)
+            return _open_folder(path, path.resolve().name, image_size, augmentation, cache)
         if path.is_file():
             folder = archive.unpack_cached(path, cache, check=find_dataset_root)
-            return _build_dataset(*_list_folders(folder), archive.archive_stem(path), image_size, augmentation)
+            return _open_folder(folder, archive.archive_stem(path), image_size, augmentation, cache)
         raise _not_found_error(name_or_path, path)
     except OSError as error:
         raise DataError(f"{name_or_path}: cannot be read: {error}") from error
@@ -145,8 +144,8 @@ def _open_digits(image_size: int | None, augmentation: str) -> ImageData:
         classes=tuple(str(label) for label in range(10)),
         channels=1,
         image_size=8,
-        train=ArrayImages(pixels[~held_out], labels[~held_out]),
-        val=ArrayImages(pixels[held_out], labels[held_out]),
+        train=InMemoryImageDataset(pixels[~held_out], labels[~held_out]),
+        val=InMemoryImageDataset(pixels[held_out], labels[held_out]),
         augmentation="shift",
         normalization=DIGITS,
     )
@@ -167,27 +166,20 @@ def _load_digits() -> tuple[np.ndarray, np.ndarray]:
     return digits.data, digits.target
 
 
-def _list_folders(folder: Path) -> tuple[list[str], FolderImageFiles, FolderImageFiles]:
-    """Returns the class names, training files and validation files of a dataset with one folder per class."""
+def _list_files(folder: Path, cache: Path) -> tuple[list[str], ImageFiles, ImageFiles]:
+    """Returns the class names, training files and validation files of WebDataset shards or of class folders."""
+    if splits := find_shards(folder):
+        train, val = (WebDatasetFiles(split, shards, cache) for split, shards in splits.items())
+        _check_same_classes(folder, *([str(label) for label in np.unique(files.labels)] for files in (train, val)))
+        return [str(label) for label in range(int(train.labels.max()) + 1)], train, val
     root = find_dataset_root(folder)
     classes = list_classes(root / "train")
     _check_same_classes(root, classes, list_classes(root / "val"))
     return classes, FolderImageFiles(root / "train", classes), FolderImageFiles(root / "val", classes)
 
 
-def _list_shards(folder: Path, cache: Path) -> tuple[list[str], WebDatasetFiles, WebDatasetFiles] | None:
-    """Returns the class names, training files and validation files of WebDataset shards, or None without shards."""
-    splits = find_shards(folder)
-    if splits is None:
-        return None
-    train, val = (WebDatasetFiles(split, shards, cache) for split, shards in splits.items())
-    _check_same_classes(folder, *([str(label) for label in np.unique(files.labels)] for files in (train, val)))
-    return [str(label) for label in range(int(train.labels.max()) + 1)], train, val
-
-
-def _build_dataset(
-    classes: list[str], train: ImageFiles, val: ImageFiles, name: str, image_size: int | None, augmentation: str
-) -> ImageData:
+def _open_folder(folder: Path, name: str, image_size: int | None, augmentation: str, cache: Path | None) -> ImageData:
+    classes, train, val = _list_files(folder, cache or archive.default_cache())
     native_size, is_grey = _probe(train)
     _probe(val)  # fails before training if no validation image can be read
     mode = "L" if is_grey else "RGB"
@@ -199,8 +191,8 @@ def _build_dataset(
         classes=tuple(classes),
         channels=len(mode),
         image_size=size,
-        train=FileImages(train, ImageDecoder("whole" if crops else "square", size, mode)),
-        val=FileImages(val, ImageDecoder("centre" if crops else "square", size, mode)),
+        train=ImageFileDataset(train, ImageDecoder("whole" if crops else "square", size, mode)),
+        val=ImageFileDataset(val, ImageDecoder("centre" if crops else "square", size, mode)),
         augmentation="crop and flip" if crops else "shift and flip",
         normalization=GREY if is_grey else RGB,
         ignored_files=train.ignored_files + val.ignored_files,

@@ -33,7 +33,7 @@ Pixels = np.ndarray  # (H, W, C) uint8
 
 
 @dataclass(frozen=True, eq=False)
-class ArrayImages:
+class InMemoryImageDataset:
     """A dataset of (pixels, label) pairs held in NumPy arrays."""
 
     pixels: np.ndarray  # (N, H, W, C) uint8
@@ -220,7 +220,7 @@ class FolderImageFiles(ImageFiles):
 
 
 @dataclass(frozen=True, eq=False)
-class FileImages:
+class ImageFileDataset:
     """A dataset of (pixels, label) pairs that decodes image files on access."""
 
     files: ImageFiles
@@ -235,7 +235,7 @@ class FileImages:
             return self.decoder.decode(file), int(self.files.labels[index])
 
 
-Images = ArrayImages | FileImages
+Images = InMemoryImageDataset | ImageFileDataset
 
 
 def _describe_error(error: Exception) -> str:
