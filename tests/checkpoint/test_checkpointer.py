@@ -207,6 +207,22 @@ def test_added_ranks_continue_from_the_largest_data_position(start, folder):
     assert ranks[0].warnings == ["checkpoint 3 was saved by 2 ranks"]
 
 
+def test_in_an_elastic_run_the_leader_saves_for_all_ranks_even_when_it_leaves(start, tmp_path):
+    leader, follower = ranks = start()
+    for rank in ranks:
+        rank.averaging.group.policy = lasgd.MembershipPolicy.CONTINUE
+        rank.averaging.run_state.samples = 50
+    follower.save(1)
+    assert (complete_checkpoints(tmp_path), follower.averaging.counters.saved_checkpoint) == ([], 1)
+    leader.save(1)
+    assert complete_checkpoints(tmp_path) == [(1, 1)]
+    leader.averaging.run_state.samples, leader.averaging.counters.is_leaving = 70, True
+    leader.save(1)
+    resumed = start(3)
+    assert resume(resumed) == [1] * 3
+    assert resumed[2].averaging.run_state.samples == 70
+
+
 def test_independent_replicas_cannot_be_resharded(start, folder):
     with pytest.raises(lasgd.ConfigurationError, match="checkpoints of independent cannot be resharded"):
         resume(start(1, algorithm="independent"))

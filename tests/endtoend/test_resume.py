@@ -74,7 +74,7 @@ def test_a_killed_run_resumes_with_the_next_batch_and_the_state_of_the_newest_co
     with running(Ranks(*SLOW, "--workers", "1", "--out", "run", cwd=tmp_path, before=HOOK)) as ranks:
         wait_checkpoint(out, 2, 8)
         ranks.kill()
-    # One rank's newest shard is missing, and what it was writing when it was killed is left: it is one checkpoint behind.
+    # Rank 1 was killed while writing its newest shard, so it is one checkpoint behind.
     newest = max(complete_checkpoint_numbers(out, 2))
     (out / "checkpoints" / f"{newest:06d}" / "rank-1-of-2.pt").unlink()
     unfinished = out / "checkpoints" / f"{newest:06d}" / ".rank-1-of-2.pt.1.tmp"

@@ -52,7 +52,9 @@ def test_four_ranks_form_two_nodes_and_a_stopped_run_resumes(tmp_path):
         first.signal(signal.SIGINT)
         assert first.wait() == 130, first.err
     hook = f"{__name__}:{log_process_groups.__name__}"
-    with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path, world_size=4, before=hook)) as ranks:
+    with running(
+        Ranks("--resume", "run", *WIDE, cwd=tmp_path, world_size=4, before=hook, LASGD_LIGHTHOUSE="ignored:1")
+    ) as ranks:
         assert ranks.wait() == [0] * 4, ranks.output(0) + ranks.output(3)
     groups = re.findall("process group: (.*)", ranks.output(3))
     assert groups == ["fake 4 FileStore", "gloo 2 FileStore"], "no backend spans nodes or gets a Python store"
