@@ -431,7 +431,7 @@ class Averaging:
 
         Every rank saves its own state, either after an epoch or when `checkpoint_due` changes.
         """
-        return self._state.taken()
+        return self._state.state_dict()
 
     def reshard_checkpoint(self, saved: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
         """Converts the checkpoints of all ranks of an earlier run into this rank's, for any new world size.
