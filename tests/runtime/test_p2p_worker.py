@@ -202,7 +202,16 @@ def test_ranks_that_disagree_on_an_algorithms_setting_are_told():
         model = small_model()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         settings = {"topology": ("ring", "complete")[r]}
-        return lasgd.attach(model, optimizer, samples=10, batch_size=1, algorithm="sgp", group=network.group(r), timeout_s=LIMIT_S, config=lasgd.AveragingConfig(algorithm_settings=settings))  # fmt: skip
+        return lasgd.attach(
+            model,
+            optimizer,
+            samples=10,
+            batch_size=1,
+            algorithm="sgp",
+            group=network.group(r),
+            timeout_s=LIMIT_S,
+            config=lasgd.AveragingConfig(algorithm_settings=settings),
+        )
 
     for error in wait_all([lambda r=r: rank(r) for r in range(2)]):
         assert isinstance(error, ConfigurationError)

@@ -70,7 +70,7 @@ class MembershipService:
     verbs: Collection[str] = ("allocate_rank", "next_generation", "heartbeat", "unreachable", "leave", "end")
 
     def __init__(self, initial_size: int = 1, now_s: Callable[[], float] = time.monotonic, is_new: bool = False):
-        """The first generation waits for `initial_size` ranks. Pass `is_new` if this server cannot be a restarted one."""
+        """The first generation waits for `initial_size` ranks. Pass `is_new` unless this may be a restart."""
         self._initial_size, self._now_s = initial_size, now_s
         self._processes: dict[str, _RegisteredProcess] = {}  # by name
         self._generation = ""

@@ -382,7 +382,7 @@ class Averaging:
         restore_common_seed(self)
 
     def wait_identical(self, timeout_s: float) -> bool:
-        """Returns whether the averaged tensors have the same SHA-256 on all ranks. Collective; call after `wait_end`."""
+        """Returns whether the averaged tensors have the same SHA-256 on all ranks. Collective, after `wait_end`."""
         digest = self.replica.layout.content_digest().encode()
         self._digests += 1
         return len(set(self.group.wait_exchange(f"digest/{self._digests}", digest, timeout_s))) == 1

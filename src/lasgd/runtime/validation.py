@@ -89,7 +89,7 @@ def _check_not_wrapped(name: str, module: nn.Module) -> None:
     if isinstance(module, DistributedDataParallel | DataParallel):
         raise ConfigurationError(
             f"{path} is wrapped by {kind}, which lasgd replaces. Use {path}.module instead of {path}, in lasgd.attach "
-            "and in your loop; or, if nodes have several GPUs, wrap it over the ranks of a node (docs/how-to/multi-gpu.md)"
+            "and in your loop. On multi-GPU nodes, wrap it over the ranks of a node (docs/how-to/multi-gpu.md)"
         )
     if kind == "FullyShardedDataParallel":  # by name, because importing it takes long
         raise ConfigurationError(

@@ -135,7 +135,8 @@ class GlooProcessGroup:
             return PeerError(f"{operation}: this rank has left the group")
         self._abort()
         return PeerError(
-            f"{operation} not finished after {elapsed_s:.1f} s ({first_line(error)}). {self.failure_reports.diagnose()} "
+            f"{operation} not finished after {elapsed_s:.1f} s ({first_line(error)}). "
+            f"{self.failure_reports.diagnose()} "
             f"Raise timeout_s (now {timeout_s:g}) if the link is slow; see docs/how-to/troubleshooting.md#silent-rank"
         )
 
