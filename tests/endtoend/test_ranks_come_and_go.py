@@ -1,4 +1,4 @@
-"""Real ranks that die, stand still, leave and join, while the others go on."""
+"""Real ranks that die, stall, leave and join while the others continue."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def train(folder: str, name: str, environment: dict[str, str]) -> None:
         config=lasgd.AveragingConfig(wire="int8", start_timeout_s=LATEST_S),
     )
     if averaging.has_joined:  # a checkpoint would take the others back
-        with pytest.raises(ConfigurationError, match="has the others' model already"):
+        with pytest.raises(ConfigurationError, match="has its model already"):
             averaging.load_state_dict({})
     signal.signal(signal.SIGTERM, lambda *_: averaging.leave())
     note = Path(folder, name)
@@ -58,20 +58,20 @@ def train(folder: str, name: str, environment: dict[str, str]) -> None:
         if Path(folder, "enough").exists():
             break
     averaging.wait_end()
-    told = {
+    result = {
         "rank": averaging.rank,
         "has_joined": averaging.has_joined,
         "end": averaging.run_state.end.name,
         "samples": averaging.run_state.samples,
         "model": averaging.replica.layout.content_digest(),
     }
-    note.with_suffix(".tmp").write_text(json.dumps(told))
+    note.with_suffix(".tmp").write_text(json.dumps(result))
     note.with_suffix(".tmp").rename(note.with_suffix(".end"))
     averaging.finish()
 
 
-def found_and_die(environment: dict[str, str]) -> None:
-    """A founder that is lost while the others still compare their settings."""
+def connect_and_die(environment: dict[str, str]) -> None:
+    """An initial member that is lost while the others still compare their settings."""
     os.environ.update(environment)
     lasgd.connect(lasgd.AveragingConfig(lighthouse=environment["LASGD_LIGHTHOUSE"], start_timeout_s=LATEST_S))
     os.kill(os.getpid(), signal.SIGKILL)
@@ -80,16 +80,16 @@ def found_and_die(environment: dict[str, str]) -> None:
 class Run:
     """A lighthouse, and ranks as separate processes."""
 
-    def __init__(self, folder: Path, founders: int, lost: int = 0):
-        """`lost`: further founders, which die at once."""
+    def __init__(self, folder: Path, initial_size: int, lost: int = 0):
+        """`lost`: further initial members, which die at once."""
         self.folder, self.record = folder, folder / "run"
         self.secret = Secret.generate()
-        self.server = StoreServer("127.0.0.1", 0, self.secret, [MembershipService(founders + lost, is_new=True)])
+        self.server = StoreServer("127.0.0.1", 0, self.secret, [MembershipService(initial_size + lost, is_new=True)])
         self.processes = {}
-        for rank in range(founders):
+        for rank in range(initial_size):
             self.start(str(rank), rank)
-        for rank in range(founders, founders + lost):
-            self.begin(str(rank), found_and_die, self.environment(rank))
+        for rank in range(initial_size, initial_size + lost):
+            self.begin(str(rank), connect_and_die, self.environment(rank))
 
     def start(self, name: str, rank: int | None = None) -> None:
         self.begin(name, train, str(self.folder), name, self.environment(rank))
@@ -125,7 +125,7 @@ class Run:
             time.sleep(0.01)
 
     def end(self, *names: str) -> list[dict]:
-        """Has all ranks end their loops; returns what these have told."""
+        """Has all ranks end their loops; returns the results of the named ranks."""
         (self.folder / "enough").touch()
         return [self.ended(name) for name in names]
 
@@ -144,8 +144,8 @@ class Run:
 def run(tmp_path):
     runs = []
 
-    def start(founders: int, lost: int = 0) -> Run:
-        runs.append(Run(tmp_path, founders, lost))
+    def start(initial_size: int, lost: int = 0) -> Run:
+        runs.append(Run(tmp_path, initial_size, lost))
         return runs[-1]
 
     yield start
@@ -154,8 +154,8 @@ def run(tmp_path):
 
 
 @pytest.mark.timeout(4 * LATEST_S)
-def test_ranks_that_die_stand_still_leave_and_join_cost_the_others_nothing(run):
-    run = run(founders=4)
+def test_ranks_that_die_stall_leave_and_join_cost_the_others_nothing(run):
+    run = run(initial_size=4)
     run.wait_members("1", (0, 1, 2, 3))
     by_rank_0 = wait_until(lambda: read_progress(run.record), "a line by rank 0")[-1]["samples"]
 
@@ -172,7 +172,7 @@ def test_ranks_that_die_stand_still_leave_and_join_cost_the_others_nothing(run):
 
     run.signal("3", signal.SIGTERM)
     gone = run.ended("3")
-    assert gone["end"] == "GONE"
+    assert gone["end"] == "DEPARTED"
     run.wait_members("1", (1, 2, 4))
 
     ends = run.end("1", "2", "joiner")
@@ -180,7 +180,7 @@ def test_ranks_that_die_stand_still_leave_and_join_cost_the_others_nothing(run):
     assert len({end["model"] for end in ends}) == 1, "all who are there at the end have the same model, bit for bit"
     assert len({end["samples"] for end in ends}) == 1
     assert [end["has_joined"] for end in ends] == [False, False, True]
-    assert ends[2]["rank"] == 4, "a newcomer never takes the rank of one that was lost"
+    assert ends[2]["rank"] == 4, "a joining rank never takes the rank of one that was lost"
 
     record = read_run(run.record)
     assert (record.status, record.replicas_identical, record.samples) == ("finished", True, ends[0]["samples"])
@@ -188,12 +188,12 @@ def test_ranks_that_die_stand_still_leave_and_join_cost_the_others_nothing(run):
     assert sum(record.counted.values()) == record.samples
     assert (run.record / "model.safetensors").exists()
     samples = [line["samples"] for line in read_progress(run.record)]
-    assert samples[0] <= by_rank_0 < samples[-1], "rank 1 has gone on where rank 0 ended"
+    assert samples[0] <= by_rank_0 < samples[-1], "rank 1 continued where rank 0 ended"
 
 
 @pytest.mark.timeout(3 * LATEST_S)
-def test_a_founder_that_dies_at_once_and_a_lost_lighthouse_do_not_stop_the_others(run):
-    run = run(founders=2, lost=1)
+def test_an_initial_member_that_dies_at_once_and_a_lost_lighthouse_do_not_stop_the_others(run):
+    run = run(initial_size=2, lost=1)
     run.wait_members("0", (0, 1))
     host, port = run.server.address.rsplit(":", 1)
     run.server.close()
