@@ -31,7 +31,7 @@ from pydantic import ValidationError  # noqa: E402
 from lasgd.cli.checks import check_data_and_model  # noqa: E402
 from lasgd.cli.unexpected_errors import report_unexpected_errors  # noqa: E402
 from lasgd.errors import ConfigurationError, LasgdError  # noqa: E402
-from lasgd.lab.emulation import network_namespaces as links  # noqa: E402
+from lasgd.lab.emulation import network_namespaces  # noqa: E402
 from lasgd.processes.signals import raise_on_sigint  # noqa: E402
 from lasgd.recipe.launcher.launch import launch  # noqa: E402
 from lasgd.recipe.settings import Settings  # noqa: E402
@@ -81,7 +81,7 @@ def check_condition(settings: Settings, ranks: int) -> None:
             "Use link=, which slows down every program's traffic."
         )
     if condition.bandwidth_bytes_per_s is not None and ranks > 1:
-        reason = links.namespaces_unavailable_reason(condition.latency_s, ranks)
+        reason = network_namespaces.namespaces_unavailable_reason(condition.latency_s, ranks)
         if reason is not None:
             raise ConfigurationError(
                 f"condition '{condition}': a peer's traffic is slowed down by network namespaces only, "

@@ -160,7 +160,7 @@ def simulate_point(
     rounds = outcome.rounds - outcome.fragments * (line.algorithm == "lasgd")  # excludes the final average
     return {
         "retention": outcome.steps_per_s / baseline_per_s,
-        "waited_share": outcome.waited_share,
+        "waited_share": outcome.wait_fraction,
         "staleness_steps": outcome.staleness_steps,
         "steps_between_averages": local_steps / rounds * outcome.fragments,
         "fragments": outcome.fragments,

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from lasgd.lab.emulation import network_namespaces as links
+from lasgd.lab.emulation import network_namespaces
 from lasgd.run_folder.records import read_metrics, read_run
 from training_runs import Command, Ranks, finished, running
 from wide_model import BYTES, WIDE
@@ -111,7 +111,7 @@ def test_a_link_is_emulated_and_the_run_records_how(tmp_path):
     with running(Command("--ranks", "2", *options, cwd=tmp_path)) as command:
         assert command.wait() == 0, command.err
     record = finished(tmp_path / "run")
-    if (reason := links.namespaces_unavailable_reason()) is None:
+    if (reason := network_namespaces.namespaces_unavailable_reason()) is None:
         assert record.link_emulation == "namespaces"
         assert command.err == ""
     else:

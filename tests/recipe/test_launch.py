@@ -13,7 +13,7 @@ import pytest
 
 from fake_ranks import FAKE, Fakes
 from lasgd.errors import ConfigurationError, DataError, LasgdError, PeerError
-from lasgd.lab.emulation import network_namespaces as links
+from lasgd.lab.emulation import network_namespaces
 from lasgd.processes.supervisor import Supervisor
 from lasgd.recipe.launcher.launch import launch
 from lasgd.recipe.settings import Settings
@@ -294,8 +294,8 @@ class FakeNetwork:
 
 
 def use_network(monkeypatch, why_not: str | None) -> None:
-    monkeypatch.setattr(links, "namespaces_unavailable_reason", lambda latency_s, world_size: why_not)
-    monkeypatch.setattr(links, "ShapedNetwork", FakeNetwork)
+    monkeypatch.setattr(network_namespaces, "namespaces_unavailable_reason", lambda latency_s, world_size: why_not)
+    monkeypatch.setattr(network_namespaces, "ShapedNetwork", FakeNetwork)
 
 
 def test_a_shaped_link_puts_each_rank_into_its_namespace(fakes, monkeypatch):
@@ -360,7 +360,7 @@ def test_ranks_find_each_other_at_a_store_that_only_this_machine_reaches(tmp_pat
 
 @pytest.mark.root
 def test_ranks_find_each_other_across_shaped_links(tmp_path):
-    why_not = links.namespaces_unavailable_reason()
+    why_not = network_namespaces.namespaces_unavailable_reason()
     if why_not is not None:
         pytest.skip(why_not)
     rendezvous(tmp_path, "link=20mbit")

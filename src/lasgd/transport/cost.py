@@ -73,6 +73,6 @@ def ring_bytes_sent(n_bytes: int, world_size: int) -> int:
     return 2 * (world_size - 1) * n_bytes // world_size
 
 
-def pieces_bytes_sent(n_bytes: int, world_size: int) -> int:
+def all_to_all_bytes_sent(n_bytes: int, world_size: int) -> int:
     """Returns the bytes that each rank sends in an all-to-all or all-gather of `n_bytes`: all but its own chunk."""
     return (world_size - 1) * n_bytes // world_size

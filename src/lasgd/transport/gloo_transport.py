@@ -24,7 +24,7 @@ from lasgd.network import interfaces
 from lasgd.processes.cores import usable_cores
 from lasgd.transport.base import P2PTransport, TransportOptions
 from lasgd.transport.connectivity import wait_unreachable_pairs
-from lasgd.transport.cost import pieces_bytes_sent, ring_bytes_sent
+from lasgd.transport.cost import all_to_all_bytes_sent, ring_bytes_sent
 from lasgd.transport.failure_reports import STORE_ERRORS, FailureReports, call_with_timeout
 from lasgd.transport.gloo_process_group import (
     POLL_INTERVAL_S,
@@ -180,7 +180,7 @@ class GlooTransport:
 
         header_s, arrived_s = self._wait_collectives(start, f"all-to-all of {megabytes(chunks)}", timeout_s)
         self._bytes_sent += ring_bytes_sent(header.nbytes, self.world_size)
-        self._bytes_sent += pieces_bytes_sent(chunks.nbytes, self.world_size)
+        self._bytes_sent += all_to_all_bytes_sent(chunks.nbytes, self.world_size)
         return header_s, arrived_s
 
     def _start_header(self, gloo: Any, header: Tensor, timeout_s: float) -> dist.Work:
@@ -201,7 +201,7 @@ class GlooTransport:
             f"all-gather of {megabytes(received)}",
             timeout_s,
         )
-        self._bytes_sent += pieces_bytes_sent(received.nbytes, self.world_size)
+        self._bytes_sent += all_to_all_bytes_sent(received.nbytes, self.world_size)
         return arrived_s
 
     def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:

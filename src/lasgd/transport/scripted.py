@@ -21,7 +21,7 @@ from torch import Tensor
 
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.transport.base import P2PMessage
-from lasgd.transport.cost import pieces_bytes_sent, ring_bytes_sent
+from lasgd.transport.cost import all_to_all_bytes_sent, ring_bytes_sent
 
 
 class ScriptedNetwork:
@@ -177,7 +177,7 @@ class ScriptedTransport:
         header.copy_(total)
         received.copy_(rows[:, self.rank])
         self.bytes_sent += ring_bytes_sent(header.nbytes, self.world_size)
-        self.bytes_sent += pieces_bytes_sent(pieces.nbytes, self.world_size)
+        self.bytes_sent += all_to_all_bytes_sent(pieces.nbytes, self.world_size)
         now_s = time.monotonic()
         return now_s, now_s
 
@@ -187,7 +187,7 @@ class ScriptedTransport:
         received.copy_(
             self._wait(operation, lambda values: torch.stack(list(values.values())), piece.clone(), timeout_s)
         )
-        self.bytes_sent += pieces_bytes_sent(received.nbytes, self.world_size)
+        self.bytes_sent += all_to_all_bytes_sent(received.nbytes, self.world_size)
         return time.monotonic()
 
     def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:

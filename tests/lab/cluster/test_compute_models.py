@@ -63,7 +63,7 @@ def test_log_normal_steps_have_the_median_and_spread_that_were_asked_for():
     assert math.sqrt(sum((log - mean) ** 2 for log in logs) / len(logs)) == pytest.approx(0.2, abs=0.007)
 
 
-def test_log_normal_ranks_and_seeds_draw_apart():
+def test_log_normal_ranks_and_seeds_have_different_streams():
     drawn = [first(LogNormalStepTime(0.1, 0.2, seed), rank, 5) for seed in (0, 1) for rank in (0, 1)]
     assert len({step_s for row in drawn for step_s in row}) == 20
 
@@ -79,7 +79,7 @@ def test_log_normal_steps_stay_the_same_from_version_to_version():
     )
 
 
-def test_a_stragglers_steps_are_longer_by_its_factor_and_nobody_elses():
+def test_a_stragglers_steps_are_longer_by_its_factor_and_others_are_unchanged():
     model = LogNormalStepTime(0.1, 0.3, seed=1)
     slowed = StepTimesWithStragglers(model, {2: 4.0})
     assert first(slowed, 2) == [4.0 * step_s for step_s in first(model, 2)]

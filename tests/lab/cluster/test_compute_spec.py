@@ -1,4 +1,4 @@
-"""The language of --compute."""
+"""The parser of --compute."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_a_trace_is_read_from_a_file_of_any_name(tmp_path, name):
         ("100ms+stall=1s", "Expected stall=1s@1%"),
     ],
 )
-def test_bad_text_is_refused_with_the_part_and_what_was_expected(text, shown):
+def test_an_invalid_spec_is_refused_with_the_term_and_what_was_expected(text, shown):
     with pytest.raises(ConfigurationError) as refused:
         parse_compute(text, 4, 0)
     assert shown in str(refused.value)

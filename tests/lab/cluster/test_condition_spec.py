@@ -52,7 +52,7 @@ def test_canonical_text_is_its_own_canonical_text(condition):
         (" Link=20Mbit + STEP=100ms ", ClusterSpec(bandwidth_bytes_per_s=2.5e6, step_s=0.1)),
     ],
 )
-def test_each_part_means_what_the_design_says(text, condition):
+def test_each_term_means_what_the_design_says(text, condition):
     assert parse_condition(text) == condition
 
 
@@ -77,11 +77,11 @@ def test_a_condition_is_called_what_it_was_parsed_from_and_equals_others_that_me
 
 
 @pytest.mark.parametrize("name", PRESETS)
-def test_presets_are_their_parts(name):
+def test_presets_are_their_terms(name):
     assert parse_condition(name) == parse_condition(PRESETS[name])
 
 
-def test_presets_join_with_parts():
+def test_presets_join_with_terms():
     assert parse_condition("straggler+round=1s") == parse_condition("straggler=last:4x+step=100ms+round=1s")
 
 
@@ -129,7 +129,7 @@ def test_presets_join_with_parts():
         ("fast+step=100ms", "cannot be joined"),
     ],
 )
-def test_bad_text_is_refused_with_the_part_and_what_was_expected(text, shown):
+def test_an_invalid_spec_is_refused_with_the_term_and_what_was_expected(text, shown):
     with pytest.raises(ConfigurationError) as refused:
         parse_condition(text)
     assert shown in str(refused.value)
@@ -163,7 +163,7 @@ def test_fields_are_checked_when_the_condition_is_made(fields):
         ClusterSpec(**fields)
 
 
-def test_factor_is_one_for_everybody_but_the_stragglers():
+def test_factor_is_one_for_every_rank_but_the_stragglers():
     condition = parse_condition("straggler=1:2x+straggler=last:4x")
     assert [condition.factor(rank, 4) for rank in range(4)] == [1.0, 2.0, 1.0, 4.0]
 

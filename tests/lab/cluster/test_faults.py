@@ -46,11 +46,11 @@ def test_text_parses_to_the_same_faults(faults):
         (" NaN = 3 @ Round7 ", Fault("nan", FaultTrigger(round=7), 3)),
     ],
 )
-def test_each_part_says_whom_it_befalls_and_when(text, fault):
+def test_each_term_has_a_target_and_a_trigger(text, fault):
     assert parse_faults(text).planned == (fault,)
 
 
-def test_parts_are_joined_and_keep_their_text():
+def test_terms_are_joined_and_keep_their_text():
     faults = parse_faults("kill=2@round5+join=@40s")
     assert [fault.kind for fault in faults.planned] == ["kill", "join"]
     assert str(faults) == faults.canonical == "kill=2@round5+join=@40s"
@@ -85,7 +85,7 @@ def test_parts_are_joined_and_keep_their_text():
         ("kill=2@5s+keep=0", "'0' is not a number of ranks"),
     ],
 )
-def test_bad_text_is_refused_with_the_part_and_what_was_expected(text, shown):
+def test_an_invalid_spec_is_refused_with_the_term_and_what_was_expected(text, shown):
     with pytest.raises(ConfigurationError) as refused:
         parse_faults(text)
     assert shown in str(refused.value)
@@ -109,7 +109,7 @@ def test_a_rank_that_can_never_be_there_is_refused():
         parse_faults("join=@5s+kill=5@20s").check(4)
 
 
-def test_a_moment_comes_with_its_round_or_its_second():
+def test_a_trigger_is_due_at_its_round_or_its_second():
     assert FaultTrigger(round=5).is_due(5, 0.0)
     assert not FaultTrigger(round=5).is_due(4, 1e9)
     assert FaultTrigger(seconds=2.0).is_due(0, 2.0)

@@ -1,4 +1,4 @@
-"""Frames of emulated links are long where the link is fast, and what a rank can send is told from their headers."""
+"""Frame sizes and usable bandwidth of emulated links."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""What collectives cost on unequal links: closed forms, brute simulation, and networks that cannot be."""
+"""The cost of collectives on unequal links, compared with closed forms and a flow simulation."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def test_costs_refuse_no_ranks_and_no_bandwidth(cost):
 
 
 @pytest.mark.parametrize("n", range(1, 18))
-def test_after_a_tree_or_halving_everybody_has_heard_of_everybody(n):
+def test_after_a_tree_or_halving_every_rank_has_all_contributions(n):
     for name in ("tree", "halving_doubling"):
         heard = [{rank} for rank in range(n)]
         for step in STEPS[name](range(n)):
@@ -117,7 +117,7 @@ def test_after_a_tree_or_halving_everybody_has_heard_of_everybody(n):
 
 
 @pytest.mark.parametrize("n", [2, 3, 5, 8, 13])
-def test_nobody_sends_or_receives_two_messages_at_once(n):
+def test_no_rank_sends_or_receives_two_messages_at_once(n):
     nodes = [list(range(first, min(first + 3, n))) for first in range(0, n, 3)]
     for steps in (*(steps(range(n)) for steps in STEPS.values()), all_reduce_schedules.hierarchical(nodes)):
         for step in steps:
@@ -187,7 +187,7 @@ def test_members_only_count():
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_one_member_alone_waits_for_nobody(method):
+def test_one_member_alone_waits_for_no_rank(method):
     assert (
         NetworkModel(4, [100.0] * 4, latency_s=1.0, nodes=NodeTopology(2, 10.0)).all_reduce_s(1000, [2], method) == 0.0
     )
@@ -220,7 +220,7 @@ def test_the_last_node_may_have_fewer_ranks():
     assert network.path(3, 4) == (("up", 3), ("node up", 1), ("backbone", 0), ("node down", 2), ("down", 4))
 
 
-def test_a_rounds_length_is_a_least_and_a_part_takes_its_share():
+def test_a_rounds_length_is_a_minimum_and_a_fragment_takes_its_fraction():
     network = NetworkModel(4, 100.0, round_s=8.0)
     assert network.all_reduce_s(100, range(4)) == 8.0
     assert network.all_reduce_s(100, range(4), fraction=0.25) == 2.0

@@ -1,4 +1,4 @@
-"""The language of --network."""
+"""The parser of --network."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_ranks_that_join_later_have_the_common_link_and_last_is_the_last_of_the_
         ("20mbit+rank=7:1mbit+rank=last:1mbit", "rank 7 is given twice"),
     ],
 )
-def test_bad_text_is_refused_with_the_part_and_what_was_expected(text, shown):
+def test_an_invalid_spec_is_refused_with_the_term_and_what_was_expected(text, shown):
     with pytest.raises(ConfigurationError) as refused:
         parse_network(text, 8)
     assert shown in str(refused.value)

@@ -1,9 +1,11 @@
-"""Conditions in virtual time are those of real runs."""
+"""A cluster spec means the same in emulated and simulated runs."""
 
 from __future__ import annotations
 
 import dataclasses
 import math
+import subprocess
+import sys
 from itertools import islice
 
 import pytest
@@ -51,7 +53,7 @@ def test_a_link_makes_rounds_as_long_as_on_the_emulated_one():
     assert network.all_reduce_s(1_570_000, range(4)) == pytest.approx(ring_all_reduce_s(on_the_wire, 4, 0.02, 2.5e6))
 
 
-def test_a_round_takes_at_least_what_the_condition_says_and_a_part_its_share():
+def test_a_round_takes_at_least_what_the_condition_says_and_a_fragment_its_fraction():
     _, network = models(parse_condition("round=1s+link=20mbit"), 4, 0, 0.1)
     assert network.all_reduce_s(1000, range(4)) == 1.0
     assert network.all_reduce_s(100, range(4), fraction=0.1) == pytest.approx(0.1)
@@ -80,6 +82,12 @@ def test_a_step_without_a_length_is_refused():
         models(parse_condition("fast"), 4, 0)
 
 
-def test_a_straggler_who_does_not_exist_is_refused():
+def test_a_straggler_that_does_not_exist_is_refused():
     with pytest.raises(ConfigurationError, match="no rank 4 among 4 ranks"):
         models(parse_condition("straggler=4:2x"), 4, 0, 0.1)
+
+
+def test_a_cluster_can_be_described_without_importing_torch_or_numpy():
+    code = "import sys, lasgd.lab.cluster.spec, lasgd.lab.cluster.random_faults; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60).split()
+    assert not {"torch", "numpy"} & set(modules)

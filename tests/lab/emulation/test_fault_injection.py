@@ -110,8 +110,8 @@ def test_a_join_starts_a_rank(trial):
 def test_faults_wait_in_turn_until_they_leave_enough_ranks(trial):
     run = trial("kill=0@1s+join=@2s+hang=3@3s:3s+kill=1@4s+join=@5s+keep=2", start_rank=lambda: 3)
     run.at(1.0, members=[0, 1, 2])
-    run.at(2.0, members=[0, 1, 2])  # nobody has noticed yet that rank 0 is gone
-    run.at(5.0, members=[1, 2])  # the joiner, rank 3, is not in yet
+    run.at(2.0, members=[0, 1, 2])  # no rank has noticed yet that rank 0 is gone
+    run.at(5.0, members=[1, 2])  # the joining rank, rank 3, is not in yet
     assert [number for number in run.ranks.got if number[1]] == [(0, signal.SIGKILL)]
     run.at(9.0, members=[1, 2, 3])
     run.at(12.0, members=[1, 2, 3])  # rank 3 goes on, but may still have to find its way back
@@ -127,7 +127,7 @@ def test_a_fault_does_not_wait_for_a_rank_that_has_ended(trial):
     assert [record.why_not for record in records] == ["rank 7 was not running", None]
 
 
-def test_a_join_has_not_happened_if_nobody_can_join_any_more(trial):
+def test_a_join_has_not_happened_if_no_rank_can_join_any_more(trial):
     run = trial("join=@1s", start_rank=lambda: None)
     run.at(1.0)
     assert run.happened == [(None, 0)]
@@ -166,7 +166,7 @@ class FakeTally:
     samples, elapsed_s = 0, 0.0
 
 
-def test_a_rank_makes_its_own_parameters_nan_at_the_first_boundary_after_the_moment(tmp_path):
+def test_a_rank_makes_its_own_parameters_nan_at_the_first_boundary_after_the_trigger(tmp_path):
     (tmp_path / "logs").mkdir()
     faults, model, counters = parse_faults("nan=1@round3+nan=0@round1+kill=1@round1"), nn.Linear(2, 2), FakeTally()
     own = RankFaultInjector(faults, 1, tmp_path)

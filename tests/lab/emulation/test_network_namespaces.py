@@ -108,7 +108,7 @@ def test_firewall_rules_and_system_settings_are_not_touched(machine):
     assert {command.split()[0] for command in machine.commands} == {"ip", "tc"}
 
 
-def test_latency_is_added_once_a_way(machine):
+def test_latency_is_added_once_per_direction(machine):
     with ShapedNetwork(3, LINK_BYTES_PER_S, latency_s=0.02):
         delays = [command for command in machine.commands if "netem delay 20000us" in command]
     assert len(delays) == 3
@@ -287,7 +287,7 @@ def test_a_kernel_that_refuses_is_quoted_and_the_probe_is_gone(machine, monkeypa
 
 
 @pytest.mark.processes
-def test_a_failing_command_is_shown_with_what_it_said():
+def test_a_failing_command_is_shown_with_its_output():
     with pytest.raises(ConfigurationError, match=r"`/bin/sh -c .*` failed \(exit 2\): no such link"):
         network_namespaces._run("/bin/sh", "-c", "echo no such link >&2; exit 2")
 

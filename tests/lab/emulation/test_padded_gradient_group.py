@@ -1,4 +1,4 @@
-"""All-reduces beside the communicator's, on emulated links."""
+"""DDP's gradient all-reduces on emulated links."""
 
 from __future__ import annotations
 
@@ -97,20 +97,20 @@ def test_a_bucket_that_the_last_member_joins_late_takes_its_time_from_then_on():
     assert clock() == pytest.approx(80.0 + RING_S)
 
 
-def test_a_bucket_takes_its_share_of_a_round():
+def test_a_bucket_takes_its_fraction_of_a_round():
     _, gradient_group, _, clock = open_gradient_group(round_s=2.0)
     gradient_group.wait_all_reduce(gradient_group.start_all_reduce(torch.zeros(250), 60.0))
     assert clock() - 50.0 == pytest.approx(0.5)
 
 
-def test_a_bucket_longer_than_the_time_out_ends_at_the_time_out_with_a_peer_error():
+def test_a_bucket_longer_than_the_timeout_ends_at_the_timeout_with_a_peer_error():
     _, gradient_group, _, clock = link()
     with pytest.raises(PeerError, match=r"gradients of 0.004 MB not finished after 2.0 s on the emulated link"):
         gradient_group.wait_all_reduce(gradient_group.start_all_reduce(torch.zeros(1000), 2.0))
     assert clock() - 50.0 == pytest.approx(2.0)
 
 
-def test_an_error_of_the_wrapped_lane_comes_at_once():
+def test_an_error_of_the_wrapped_gradient_group_comes_at_once():
     _, gradient_group, inner, clock = link()
     inner.error = PeerError("rank 2 is lost")
     with pytest.raises(PeerError, match="rank 2 is lost"):
@@ -124,7 +124,7 @@ def test_a_broadcast_of_buffers_takes_the_links_time():
     assert clock() - 50.0 == pytest.approx(2 * 0.01 + 4.0)
 
 
-def test_a_group_without_a_lane_has_none_on_slow_links_either():
+def test_a_group_without_a_gradient_group_has_none_on_slow_links_either():
     link = EmulatedLink(ClusterSpec(round_s=1.0), 1, 4000)
     group = PaddedTransport(ScriptedNetwork(1, deliver_at_once=True).group(0), link)
     with pytest.raises(ConfigurationError, match="needs a transport with a process group"):

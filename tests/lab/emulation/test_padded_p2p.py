@@ -1,4 +1,4 @@
-"""Letters over emulated links, on a clock that only the test moves."""
+"""Point-to-point messages on emulated links, with a fake clock."""
 
 from __future__ import annotations
 
@@ -64,13 +64,13 @@ def arrival_s(network, p2p, peer=None) -> float:
     return network.now_s - 100.0
 
 
-def test_a_letter_takes_its_bytes_through_the_link_and_the_latency():
+def test_a_message_takes_its_bytes_through_the_link_and_the_latency():
     network, (first, second, _) = make_transports(latency_s=0.5)
     first.send(1, 0, torch.zeros(SIZE), 1.0, 0)
     assert arrival_s(network, second) == pytest.approx(SECONDS + 0.5)
 
 
-def test_letters_of_a_rank_leave_one_after_the_other():
+def test_messages_of_a_rank_leave_one_after_the_other():
     network, (first, second, third) = make_transports()
     first.send(1, 0, torch.zeros(SIZE), 1.0, 0)
     first.send(2, 0, torch.zeros(SIZE), 1.0, 0)
@@ -78,7 +78,7 @@ def test_letters_of_a_rank_leave_one_after_the_other():
     assert arrival_s(network, third) == pytest.approx(2 * SECONDS)
 
 
-def test_letters_to_one_rank_come_in_one_after_the_other():
+def test_messages_to_one_rank_come_in_one_after_the_other():
     network, (first, second, third) = make_transports()
     first.send(2, 0, torch.zeros(SIZE), 1.0, 0)
     second.send(2, 0, torch.zeros(SIZE), 1.0, 0)
@@ -86,14 +86,14 @@ def test_letters_to_one_rank_come_in_one_after_the_other():
     assert arrival_s(network, third, peer=1) == pytest.approx(2 * SECONDS)
 
 
-def test_a_letter_that_nobody_asked_for_has_arrived_meanwhile():
+def test_a_message_that_no_rank_asked_for_has_arrived_meanwhile():
     network, (first, second, _) = make_transports()
     first.send(1, 0, torch.zeros(SIZE), 1.0, 0)
     network.now_s += 10
     assert arrival_s(network, second) == pytest.approx(10)
 
 
-def test_a_time_out_ends_the_waiting_and_not_the_letter():
+def test_a_timeout_ends_the_waiting_and_not_the_message():
     network, (first, second, _) = make_transports()
     first.send(1, 0, torch.zeros(SIZE), 1.0, 0)
     assert second.wait_receive(0, None, SECONDS / 4) is None
@@ -101,13 +101,13 @@ def test_a_time_out_ends_the_waiting_and_not_the_letter():
     assert arrival_s(network, second) == pytest.approx(SECONDS)
 
 
-def test_a_letter_to_oneself_costs_nothing():
+def test_a_message_to_oneself_costs_nothing():
     network, (first, *_) = make_transports(latency_s=0.5)
     first.send(0, 0, torch.zeros(SIZE), 1.0, 0)
     assert arrival_s(network, first) == 0.0
 
 
-def test_where_only_the_round_is_known_a_letter_takes_as_long_as_on_links_where_a_ring_would():
+def test_where_only_the_round_is_known_a_message_takes_as_long_as_on_links_where_a_ring_would():
     # A ring of 3 sends 2 * 2/3 vectors in a round of 2 s: one vector takes 1.5 s.
     network, (first, second, _) = make_transports(round_s=2.0, rate=None)
     first.send(1, 0, torch.zeros(SIZE), 1.0, 0)

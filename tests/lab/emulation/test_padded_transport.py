@@ -110,12 +110,12 @@ def test_an_all_reduce_of_the_whole_vector_takes_the_round():
     assert seconds(group, clock, torch.zeros(1000)) == pytest.approx(1.0)
 
 
-def test_an_all_reduce_of_a_part_takes_its_share():
+def test_an_all_reduce_of_a_fragment_takes_its_fraction():
     group, _, clock = padded(round_s=1.0)
     assert seconds(group, clock, torch.zeros(200)) == pytest.approx(0.2)
 
 
-def test_fewer_bytes_an_element_take_a_smaller_share():
+def test_fewer_bytes_an_element_take_a_smaller_fraction():
     group, _, clock = padded(round_s=1.0)
     assert seconds(group, clock, torch.zeros(1000, dtype=torch.bfloat16)) == pytest.approx(0.5)
 
@@ -173,7 +173,7 @@ def test_a_broadcast_pays_for_the_link_and_not_for_the_round():
     assert clock() - begun_s == pytest.approx(2 * 0.01 + 4.0)
 
 
-def test_a_round_longer_than_the_time_out_ends_at_the_time_out_with_a_peer_error():
+def test_a_round_longer_than_the_timeout_ends_at_the_timeout_with_a_peer_error():
     group, _, clock = padded(inner_s=0.5, round_s=5.0)
     begun_s = clock()
     with pytest.raises(PeerError, match=r"all-reduce of 0.004 MB not finished after 2.0 s .* ranks 0, 2, 3\. Raise"):
@@ -181,7 +181,7 @@ def test_a_round_longer_than_the_time_out_ends_at_the_time_out_with_a_peer_error
     assert clock() - begun_s == pytest.approx(2.0)
 
 
-def test_a_broadcast_longer_than_the_time_out_is_a_peer_error_too():
+def test_a_broadcast_longer_than_the_timeout_is_a_peer_error_too():
     group, _, _ = padded(bandwidth_bytes_per_s=125.0)
     with pytest.raises(PeerError, match="broadcast"):
         group.wait_broadcast(torch.zeros(1000), 0, 2.0)
@@ -234,7 +234,7 @@ def test_costs_refuse_no_ranks_and_no_bandwidth(cost):
         cost(1, 2, 0.0, 0.0)
 
 
-# Pieces
+# All-to-all and all-gather
 
 
 def seconds_of_pieces(group, clock, n_bytes, timeout_s=TIMEOUT_S) -> float:
@@ -244,7 +244,7 @@ def seconds_of_pieces(group, clock, n_bytes, timeout_s=TIMEOUT_S) -> float:
     return clock() - begun_s
 
 
-def test_pieces_there_and_back_take_what_an_all_reduce_of_as_many_bytes_takes():
+def test_all_to_all_and_all_gather_take_what_an_all_reduce_of_as_many_bytes_takes():
     group, _, clock = padded(bandwidth_bytes_per_s=1000.0, latency_s=0.01)
     assert seconds_of_pieces(group, clock, 4000) == pytest.approx(6 * 0.01 + 1.5 * 4192 / 1000)
     group, _, clock = padded(round_s=1.0)
@@ -253,12 +253,12 @@ def test_pieces_there_and_back_take_what_an_all_reduce_of_as_many_bytes_takes():
     assert seconds_of_pieces(group, clock, 4000) == pytest.approx(5.0 + 0.5 + 5.0)
 
 
-def test_real_pieces_that_take_longer_are_not_padded():
+def test_real_chunks_that_take_longer_are_not_padded():
     group, _, clock = padded(inner_s=2.5, round_s=1.0)
     assert seconds_of_pieces(group, clock, 4000) == 5.0
 
 
-def test_pieces_that_outlast_their_time_out_are_a_clear_error():
+def test_chunks_that_outlast_their_timeout_are_a_clear_error():
     group, _, clock = padded(bandwidth_bytes_per_s=1000.0)
     with pytest.raises(PeerError, match=r"all-to-all of 0\.004 MB not finished after 1\.0 s on the emulated link"):
         seconds_of_pieces(group, clock, 4000, timeout_s=1.0)

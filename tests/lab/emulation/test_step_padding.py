@@ -33,7 +33,7 @@ def test_a_step_lasts_as_long_as_the_condition_says():
     assert (padding.steps, padding.overruns) == (3, 0)
 
 
-def test_a_stragglers_step_is_longer_by_its_factor_and_nobody_elses():
+def test_a_stragglers_step_is_longer_by_its_factor_and_others_are_unchanged():
     assert durations("straggler", [0.02], rank=3)[0] == pytest.approx([0.4])
     assert durations("straggler", [0.02], rank=2)[0] == pytest.approx([0.1])
 
@@ -204,7 +204,7 @@ def test_a_bucket_leaves_at_the_moment_that_it_stands_for_in_a_step_stretched_in
     assert step.take(0.005, 0.005, 0.010) == pytest.approx([0.025, 0.05, 0.1, 0.1])
 
 
-def test_the_first_step_is_stretched_at_its_end_because_nobody_knows_yet_how_long_it_computes():
+def test_the_first_step_is_stretched_at_its_end_because_its_compute_time_is_unknown():
     assert Step("step=100ms").take(0.012, 0.008) == pytest.approx([0.012, 0.02, 0.1])
 
 

@@ -105,7 +105,7 @@ def test_a_message_alone_takes_its_latency_once_and_its_bytes_at_the_slowest_lin
     assert flows.next_event() is None
 
 
-def test_what_everybody_sends_to_a_server_waits_for_the_servers_link():
+def test_what_every_rank_sends_to_a_server_waits_for_the_servers_link():
     flows = FlowSimulator(NetworkModel(5, 100.0))
     for worker in range(1, 5):
         flows.start(0.0, worker, 0, 100)
@@ -119,7 +119,7 @@ def test_a_server_with_a_faster_link_waits_for_the_workers():
     assert drained(flows) == [FlowArrival(1.0, flow) for flow in range(4)]
 
 
-def test_a_message_that_ends_leaves_its_share_to_the_others():
+def test_a_message_that_ends_leaves_its_fraction_to_the_others():
     flows = FlowSimulator(NetworkModel(3, 100.0))
     flows.start(0.0, 1, 0, 100)
     flows.start(0.0, 2, 0, 200)
@@ -186,7 +186,7 @@ def test_unlimited_links_cost_latency_only():
     assert drained(flows) == [FlowArrival(1.5, 0)]
 
 
-def test_what_ended_before_a_start_is_told_at_the_next_advance():
+def test_what_ended_before_a_start_is_reported_at_the_next_advance():
     flows = FlowSimulator(NetworkModel(2, 100.0))
     flows.start(0.0, 0, 1, 100)
     flows.start(7.0, 0, 1, 100)
@@ -267,7 +267,7 @@ def test_a_heavier_message_leaves_sooner_and_both_when_the_bytes_are_through():
     assert flows.next_event() == (pytest.approx(6.0), light)
 
 
-def test_who_is_well_under_way_keeps_most_of_the_link_until_the_others_window_has_grown():
+def test_an_older_message_keeps_most_of_the_link_until_the_others_window_has_grown():
     # Windows of 10, 20, 40 bytes, and no more: 0.4 s of the link. The first one's is full when the second begins.
     flows = FlowSimulator(NetworkModel(3, 100.0, initial_window_bytes=10.0, full_window_s=0.4))
     first = flows.start(0.0, 0, 2, 1000)
@@ -313,12 +313,12 @@ def test_windows_neither_lose_nor_add_bytes(starts, initial_window_bytes, full_w
 
 
 @pytest.mark.parametrize(
-    ("wrong", "said"),
+    ("wrong", "output"),
     [
         ({"initial_window_bytes": 0.0}, "initial_window_bytes is 0.0"),
         ({"full_window_s": math.inf}, "full_window_s is inf"),
     ],
 )
-def test_a_window_that_holds_nothing_or_everything_is_refused(wrong, said):
-    with pytest.raises(ConfigurationError, match=said):
+def test_a_window_that_holds_nothing_or_everything_is_refused(wrong, output):
+    with pytest.raises(ConfigurationError, match=output):
         NetworkModel(2, 100.0, **wrong)

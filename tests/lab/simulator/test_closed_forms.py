@@ -120,7 +120,7 @@ def test_rounds_of_d_steps_follow_the_recursion_with_their_delay(delay):
     u = deviations(x)[:, :, 0]
     assert {rank.counters.staleness.max_steps for rank in run.ranks} == {delay + 1}
 
-    # The first round is of x(1), and there is a second one only a step after it, for nobody knows yet how long it took.
+    # The first round is of x(1), and there is a second one only a step after it, because its duration is unknown.
     first = int(run.of(0, "round")[1][0])
     assert first == delay + 2
     alone = Q ** (first - 1) * (STARTS - STARTS.mean()) + (1 - Q ** (first - 1)) * E

@@ -1,4 +1,4 @@
-"""The algorithms' own texts in virtual time: when things happen, and what is computed."""
+"""The algorithms' coroutines in virtual time: the timing of events and the computed values."""
 
 from __future__ import annotations
 
@@ -207,7 +207,7 @@ def test_ranks_that_wait_for_each_other_for_ever_are_reported_not_waited_for():
 
 
 @pytest.mark.parametrize("algorithm", registry.names())
-def test_a_cluster_that_has_run_is_gone_when_nobody_needs_it_any_more(algorithm):
+def test_a_cluster_that_has_run_is_gone_when_it_is_unreferenced(algorithm):
     text, ranks = registry.find(algorithm), [SimulatedRank(replica, repeat(1.0)) for replica in timed(3)]
     run_states = [RunState(3, 30) for _ in range(1 if text.shares_run_state else 3)]
     cluster = SimulatedCluster(
@@ -235,7 +235,7 @@ def _five_steps(replica, run_state):
 
 
 @pytest.mark.parametrize("name", registry.names())
-def test_what_the_registry_says_of_gradients_is_what_the_text_asks_for(name, monkeypatch):
+def test_what_the_registry_says_of_gradients_is_what_the_coroutine_requests(name, monkeypatch):
     asked: list[AllReduceMean] = []
     join = SimulatedCluster._join
     monkeypatch.setattr(SimulatedCluster, "_join", lambda self, *given: asked.append(given[1]) or join(self, *given))
@@ -260,7 +260,7 @@ def test_one_rank_is_plain_sgd_bit_for_bit(algorithm):
         plain.gradient()
         plain.update(0.0)
         iterates.append(reference.x.detach().clone())
-    # steps that end after the agreed end are discarded: at 1 s a step and 0.3 s a round, two
+    # steps that end after the end of the run are discarded: at 1 s a step and 0.3 s a round, two
     assert any(torch.equal(model.x, iterate) for iterate in iterates[-3:])
 
 

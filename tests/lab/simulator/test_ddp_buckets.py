@@ -44,7 +44,7 @@ def test_the_last_bucket_is_never_empty_nor_larger_than_a_bucket(n_bytes):
     assert 0 < GradientBuckets().last_bytes(n_bytes) <= min(n_bytes, 25 * MIB)
 
 
-def test_the_first_bucket_is_full_when_its_share_of_the_backward_pass_is_done():
+def test_the_first_bucket_is_full_when_its_fraction_of_the_backward_pass_is_done():
     buckets = GradientBuckets()
     assert buckets.overlap_s(10 * MIB, 3.0) == pytest.approx(2.0 * 0.9)
     assert buckets.overlap_s(10**15, 3.0) == pytest.approx(2.0)

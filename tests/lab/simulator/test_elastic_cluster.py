@@ -1,4 +1,4 @@
-"""Ranks that die, hang, are cut off and join, in virtual time: the same text and the same rules as on real ranks."""
+"""Simulated ranks that are killed, hang, are partitioned and join."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Pull:
 
 
 class Run:
-    """Founders and joiners, each with a target of its own, that have trained for `seconds` in steps of 0.1 s."""
+    """Initial and joining ranks, each with its own target, that have trained for `seconds` in steps of 0.1 s."""
 
     def __init__(self, faults, initial_ranks=4, seconds=30.0, fragments=1, momentum=0.0, lr=0.05, step_s=0.1):
         self.faults = parse_faults(faults) if isinstance(faults, str) else faults
@@ -107,10 +107,10 @@ def test_a_dead_rank_costs_its_steps_since_the_last_round_and_nothing_else():
     assert [rank.counters.rank for rank in run.cluster.present] == [0, 1, 3]
     assert 0 <= run.steps[2] - run.run_state.samples_by_rank[2] <= 2
     assert run.steps[2] in (99, 100)
-    assert min(run.steps[rank] for rank in (0, 1, 3)) >= 300  # nobody has waited
+    assert min(run.steps[rank] for rank in (0, 1, 3)) >= 300  # no rank has waited
 
 
-def test_rounds_go_on_after_the_time_in_which_a_dead_rank_is_noticed():
+def test_rounds_continue_after_the_time_in_which_a_dead_rank_is_noticed():
     alone, run = Run("none"), Run("kill=2@10s")
     lost = alone.run_state.round - run.run_state.round
     assert 8 <= lost <= 16  # 1.2 s of rounds that follow each other every 0.1 s
@@ -133,7 +133,7 @@ def test_a_short_hang_only_makes_a_round_late():
 
 @pytest.mark.timeout(30)  # where it fails, the run never ends
 @pytest.mark.parametrize("faults", ["hang=0@10s:4s+hang=1@10s:4s", "kill=0@5s+hang=1@10s:4s"])
-def test_ranks_that_were_all_away_at_once_go_on_together(faults):
+def test_ranks_that_were_all_away_at_once_continue_together(faults):
     run = Run(faults, initial_ranks=2).check()
     assert run.steps[1] == pytest.approx(260, abs=3)
     assert run.run_state.samples_by_rank[1] == pytest.approx(260, abs=3)
@@ -167,14 +167,14 @@ def test_ranks_that_are_cut_off_train_on_alone_and_all_of_it_counts():
     assert sum(run.run_state.samples_by_rank.values()) >= 4 * 299
 
 
-def test_what_a_rank_has_learnt_alone_is_merged():
+def test_what_a_rank_has_learned_alone_is_merged():
     # Rank 3 has gone towards its own target while it was away: 3; the others' mean has not heard of it meanwhile.
     run = Run("cut=0,1,2|3@10s:5s", seconds=17.0, lr=0.01).check()
     without = Run("kill=3@10s", seconds=17.0, lr=0.01).check()
     assert run.works[0].model.x[0].item() > without.works[0].model.x[0].item() + 0.05
 
 
-def test_a_joiner_takes_the_mean_sits_out_a_cycle_and_counts():
+def test_a_joining_rank_takes_the_mean_recovers_for_a_cycle_and_counts():
     run = Run("join=@10s", fragments=2).check()
     assert [rank.counters.rank for rank in run.cluster.present] == [0, 1, 2, 3, 4]
     assert 190 <= run.steps[4] <= 200
@@ -215,7 +215,7 @@ def test_faults_by_round_happen_after_that_round():
     assert [record.round for record in run.cluster.fault_records] == [50, 60]
 
 
-def test_what_befalls_a_rank_that_is_gone_does_not_happen():
+def test_a_fault_on_a_dead_rank_is_not_injected():
     run = Run("kill=2@5s+hang=2@10s:3s")
     assert [record.why_not for record in run.cluster.fault_records] == [None, "rank 2 was not a member"]
 

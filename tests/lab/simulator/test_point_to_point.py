@@ -1,4 +1,4 @@
-"""Messages between virtual ranks: their order, their time, and the end that sets free who waits for one."""
+"""Messages between simulated ranks: their order, their timing, and cancellation at the end of the run."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def transmit(network: NetworkModel, messages: list[tuple[float, int, int, int]])
     return arrived
 
 
-# The way
+# Connections
 
 
 def test_a_message_takes_its_latency_and_its_bytes_over_the_slower_end():
@@ -51,13 +51,13 @@ def test_two_messages_to_one_rank_share_its_link_and_the_longer_one_has_it_alone
     assert arrived == [(2.0, 1, 0, 0), (4.0, 2, 0, 1)]
 
 
-def test_a_later_and_smaller_message_does_not_overtake_on_the_same_way():
+def test_a_later_and_smaller_message_does_not_overtake_on_the_same_connection():
     arrived = transmit(NetworkModel(2, 100.0), [(0.0, 0, 1, 1000), (0.5, 0, 1, 1), (0.5, 1, 0, 1)])
     assert [(source, number) for _, source, _, number in arrived] == [(1, 2), (0, 0), (0, 1)]
     assert [when for when, *_ in arrived] == pytest.approx([0.51, 10.0, 10.01])
 
 
-def test_what_a_rank_writes_to_itself_is_there_at_once():
+def test_a_message_to_oneself_arrives_at_once():
     assert transmit(NetworkModel(2, 1.0, latency_s=9.0), [(3.0, 1, 1, 10**9)]) == [(3.0, 1, 1, 0)]
 
 
@@ -69,7 +69,7 @@ def test_what_a_rank_writes_to_itself_is_there_at_once():
     st.sampled_from([0.0, 0.5]),
     st.sampled_from([2.0, math.inf]),
 )
-def test_every_message_arrives_once_in_the_order_of_its_way_and_in_time(
+def test_every_message_arrives_once_in_the_order_of_its_connection_and_in_time(
     messages, bytes_per_s, latency_s, uneven, window_bytes
 ):
     network = NetworkModel(
@@ -96,7 +96,7 @@ def test_where_only_an_all_reduces_time_is_known_messages_are_as_slow_as_on_its_
     assert limit_to_round_time(NetworkModel(2, [1.0, 99.0], [5.0, 7.0], round_s=1.0), 10).up_bytes_per_s == (1.0, 10.0)
 
 
-# Texts
+# Coroutines
 
 
 def run(
@@ -115,7 +115,7 @@ def run(
     return cluster, trace
 
 
-def test_a_receive_is_answered_by_sender_or_by_whoever_is_first():
+def test_a_receive_is_answered_by_sender_or_in_arrival_order():
     seen = []
 
     def compute(replica, run_state):
@@ -155,7 +155,7 @@ def test_values_are_those_of_the_moment_of_sending_and_the_receivers_own():
     assert cluster.ranks[0].bytes_sent - cluster.ranks[1].bytes_sent == own.nbytes + MESSAGE_HEADER_BYTES
 
 
-def test_the_end_sets_free_who_waits_for_a_message_if_it_wants_to_be():
+def test_the_end_cancels_optional_receives():
     stopped = []
 
     def compute(replica, run_state):
@@ -212,7 +212,7 @@ def test_exchanges_are_due_from_one_due_time_to_the_next_and_end_with_the_run():
     assert cluster.ended_s is not None
 
 
-def test_ranks_that_wait_for_messages_that_nobody_sends_are_named():
+def test_ranks_that_wait_for_messages_that_no_rank_sends_are_named():
     def compute(replica, run_state):
         yield Gradient()
         yield Update()
@@ -222,7 +222,7 @@ def test_ranks_that_wait_for_messages_that_nobody_sends_are_named():
         run(compute, None, samples=2)
 
 
-def test_an_algorithm_that_was_given_no_network_for_messages_cannot_write_any():
+def test_an_algorithm_that_was_given_no_network_for_messages_cannot_send_any():
     def compute(replica, run_state):
         yield Send(0, Channel.COMPUTE)
 

@@ -102,7 +102,7 @@ def test_with_gradients_and_without_the_same_things_happen_at_the_same_times(tmp
     assert not (tmp_path / "without" / "model.safetensors").exists()
 
 
-def test_replicas_are_identical_at_the_end_and_the_model_has_learnt_something(tmp_path):
+def test_replicas_are_identical_at_the_end_and_the_model_has_learned_something(tmp_path):
     record = run(tmp_path / "run", samples=8 * 3 * 60, lr=0.05)
     assert record.replicas_identical is True
     assert record.final is not None and record.final.loss is not None
@@ -137,7 +137,7 @@ def test_a_simulated_run_leaves_the_run_folder_of_a_real_one_with_virtual_second
     assert kinds == {"compute", "wait", "round", "update"}
 
 
-def test_the_final_model_is_dated_by_the_arrival_of_the_last_exact_average(tmp_path):
+def test_the_final_model_is_dated_by_the_arrival_of_the_final_average(tmp_path):
     record = run(tmp_path / "run", condition="link=20mbit+step=100ms", fragments=2)
     *_, final = read_metrics(tmp_path / "run" / "metrics.jsonl")
     link = parse_condition("link=20mbit+step=100ms").network_model(3)
@@ -172,7 +172,7 @@ def test_results_that_the_run_folder_cannot_take_are_complete_elsewhere(tmp_path
     )
 
 
-def test_what_was_assumed_of_the_steps_is_told_so_that_the_run_can_be_repeated(tmp_path):
+def test_what_was_assumed_of_the_steps_is_reported_so_that_the_run_can_be_repeated(tmp_path):
     assert run(tmp_path / "assumed", no_gradients=True).settings["compute"] == "100ms"
     measured = run(tmp_path / "measured", compute="measured", no_gradients=True).settings["compute"]
     assert measured.endswith("ms")
@@ -264,10 +264,10 @@ def test_what_cannot_work_is_refused_in_a_line_before_anything_is_computed(
 ):
     monkeypatch.chdir(tmp_path)
     assert main(["simulate", *options]) == 2
-    said = capsys.readouterr().err
-    assert message in said
-    assert "Traceback" not in said
-    assert all(line.startswith("lasgd: ") for line in said.splitlines())
+    output = capsys.readouterr().err
+    assert message in output
+    assert "Traceback" not in output
+    assert all(line.startswith("lasgd: ") for line in output.splitlines())
     assert not list(tmp_path.iterdir())
 
 
@@ -275,8 +275,8 @@ def test_a_folder_that_is_not_empty_is_not_said_to_hold_a_run_to_continue(tmp_pa
     out = tmp_path / "run"
     run(out, no_gradients=True)
     assert main(["simulate", "--out", str(out)]) == 2
-    said = capsys.readouterr().err
-    assert "is not empty. Name another folder or remove it." in said and "--resume" not in said
+    output = capsys.readouterr().err
+    assert "is not empty. Name another folder or remove it." in output and "--resume" not in output
 
 
 @pytest.mark.parametrize(
@@ -287,14 +287,14 @@ def test_a_folder_that_is_not_empty_is_not_said_to_hold_a_run_to_continue(tmp_pa
         ("0,0.1\n2,0.1\n", "rank 1"),
     ],
 )
-def test_a_trace_with_gaps_negative_or_other_than_numbers_is_refused_with_the_place(
+def test_a_trace_with_gaps_negative_or_other_than_numbers_is_refused_with_its_location(
     tmp_path, monkeypatch, capsys, lines, message
 ):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "steps.csv").write_text("rank,step_s\n" + lines)
     assert main(["simulate", "--compute", "trace=steps.csv"]) in (1, 2)
-    said = capsys.readouterr().err
-    assert "steps.csv" in said and message in said
+    output = capsys.readouterr().err
+    assert "steps.csv" in output and message in output
 
 
 def test_the_command_simulates_thousands_of_ranks_without_gradients(tmp_path, capsys):
@@ -309,12 +309,12 @@ def test_the_command_simulates_thousands_of_ranks_without_gradients(tmp_path, ca
 def test_advice_names_what_to_try_first(tmp_path, capsys):
     options = ["--ranks", "4", "--model-bytes", "45MB", "--network", "100mbit", "--compute", "200ms"]
     assert main(["simulate", "--advise", *options]) == 0
-    said = capsys.readouterr().out
-    assert "Try first: lasgd." in said
-    assert said.startswith("4 ranks, batch size 32 per rank")
+    output = capsys.readouterr().out
+    assert "Try first: lasgd." in output
+    assert output.startswith("4 ranks, batch size 32 per rank")
     assert main(["simulate", "--advise", "--ranks", "1", "--model-bytes", "45MB"]) == 0
     assert capsys.readouterr().out.startswith("1 rank, batch size 32 per rank")
-    assert "45 MB, as given" in said
+    assert "45 MB, as given" in output
 
 
 def test_what_is_simulated_is_what_the_settings_say():

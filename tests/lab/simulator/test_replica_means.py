@@ -54,7 +54,7 @@ def test_where_all_wait_for_each_other_the_replica_is_kept_as_the_next_gradient_
 
 
 @pytest.mark.parametrize("name", WRITING)
-def test_where_ranks_write_to_each_other_the_mean_of_all_replicas_of_one_moment_is_kept(name):
+def test_with_point_to_point_algorithms_the_mean_of_all_replicas_of_one_moment_is_kept(name):
     means, _ = watched(name, step_s=[1.0, 1.3, 0.8, 3.0])
     assert len(means.kept) == 4
     for mean, xs in means.kept:

@@ -46,7 +46,7 @@ def test_every_algorithm_runs_to_its_budget(algorithm):
     assert outcome.virtual_s >= 6.0 - 1e-9
 
 
-def test_a_coarse_wire_format_sends_and_waits_for_as_many_bytes_as_its_codes_have():
+def test_a_quantized_wire_format_sends_and_waits_for_as_many_bytes_as_its_codes_have():
     def of_a_round(wire):
         outcome = simulate(plan(wire=wire, fragments=1, network=NetworkModel(4, 1e5), steps=200))
         rank = outcome.ranks[0]
@@ -55,7 +55,7 @@ def test_a_coarse_wire_format_sends_and_waits_for_as_many_bytes_as_its_codes_hav
 
     (fp32, slow_s), (bf16, _), (int8, quick_s) = map(of_a_round, ("fp32", "bf16", "int8"))
     assert fp32 == pytest.approx(40_000, rel=0.1)  # the last average is exact, whatever the format
-    assert bf16 == pytest.approx(4 * 2560 * 2, rel=0.1)  # four pieces, of ten blocks each
+    assert bf16 == pytest.approx(4 * 2560 * 2, rel=0.1)  # four chunks, of ten blocks each
     assert int8 == pytest.approx(4 * 2560 * 260 / 256, rel=0.1)
     assert quick_s == pytest.approx(1.5 * (int8 + 4 * len(Column) * 8) / 1e5, rel=0.1)
     assert slow_s > 3 * quick_s
@@ -78,7 +78,7 @@ def test_an_algorithm_that_would_lose_what_is_rounded_off_takes_no_wire_format()
 
 @pytest.mark.parametrize("bytes_per_s", [math.inf, 1e9])
 @pytest.mark.parametrize(("beta", "fragments"), [(0.0, 1), (0.8, 4)])
-def test_on_a_fast_network_auto_leaves_the_vector_whole_but_for_momentum_of_the_mean(beta, fragments, bytes_per_s):
+def test_on_a_fast_network_auto_leaves_the_vector_whole_but_for_outer_momentum(beta, fragments, bytes_per_s):
     text = registry.find("lasgd", {"outer_momentum": beta})
     fast = SimulationConfig(
         text, 4, ConstantStepTime(0.1), NetworkModel(4, bytes_per_s), VECTOR, samples=240, batch_size=1
@@ -86,17 +86,17 @@ def test_on_a_fast_network_auto_leaves_the_vector_whole_but_for_momentum_of_the_
     assert simulate(fast).fragments == fragments
 
 
-def test_without_communication_ranks_keep_their_own_pace_to_the_last():
+def test_without_communication_ranks_keep_their_own_throughput_to_the_last():
     outcome = simulate(plan("independent", compute=StepTimesWithStragglers(ConstantStepTime(0.1), {3: 4.0})))
     assert outcome.steps_per_s == pytest.approx(3 / 0.1 + 1 / 0.4)
     assert outcome.virtual_s == pytest.approx(60 * 0.4), "the straggler takes as many steps, and is the last to end"
-    assert (outcome.rounds, outcome.waited_share, outcome.staleness_steps) == (0, 0.0, 0.0)
+    assert (outcome.rounds, outcome.wait_fraction, outcome.staleness_steps) == (0, 0.0, 0.0)
 
 
-def test_lasgd_keeps_the_pace_of_ranks_that_do_not_communicate():
+def test_lasgd_keeps_the_throughput_of_ranks_that_do_not_communicate():
     compute = StepTimesWithStragglers(ConstantStepTime(0.1), {3: 4.0})
     outcome = simulate(plan("lasgd", compute=compute, network=NetworkModel(4, 1e5), steps=400))
-    assert outcome.waited_share == 0.0
+    assert outcome.wait_fraction == 0.0
     assert outcome.steps_per_s == pytest.approx(3 / 0.1 + 1 / 0.4, rel=0.01)
     assert outcome.staleness_steps > 1
 
@@ -106,7 +106,7 @@ def test_what_synchronous_sgd_waits_is_what_its_step_is_longer_by():
     outcome = simulate(plan("sync_sgd", network=network))
     round_s = network.all_reduce_s(VECTOR.nbytes + 4 * 8 * len(Column), range(4))
     assert outcome.steps_per_s == pytest.approx(4 / (0.1 + round_s)), "40 kB fit one bucket: nothing overlaps"
-    assert outcome.waited_share == pytest.approx(round_s / (0.1 + round_s))
+    assert outcome.wait_fraction == pytest.approx(round_s / (0.1 + round_s))
     assert outcome.staleness_steps == 0.0
 
 
@@ -116,7 +116,7 @@ def test_samples_count_each_rank_at_its_own_batch():
     assert many.steps_per_s == few.steps_per_s
 
 
-def test_a_straggler_slows_those_who_wait_for_it_and_nobody_else():
+def test_a_straggler_slows_the_ranks_that_wait_for_it_only():
     compute = StepTimesWithStragglers(ConstantStepTime(0.1), {0: 8.0})
     waiting, going_on = (simulate(plan(name, compute=compute, steps=400)) for name in ("sync_sgd", "lasgd"))
     assert waiting.steps_per_s < 4 / 0.8
@@ -149,7 +149,7 @@ def test_whatever_the_cluster_time_and_steps_are_accounted_for(algorithm, ranks,
     compute, network = LogNormalStepTime(0.1, sigma, seed), NetworkModel(ranks, bytes_per_s)
     outcome = simulate(plan(algorithm, ranks, compute, network, steps=20, fragments=fragments))
     assert outcome.samples >= 20 * ranks
-    assert 0 <= outcome.waited_share < 1
+    assert 0 <= outcome.wait_fraction < 1
     for rank in outcome.ranks:
         assert rank.left_s is not None and rank.compute_s >= 0
         assert rank.compute_s + rank.counters.waited_s == pytest.approx(rank.counters.boundary_s)
@@ -159,7 +159,7 @@ def test_whatever_the_cluster_time_and_steps_are_accounted_for(algorithm, ranks,
 # Repeating
 
 
-def told(given: SimulationConfig) -> bytes:
+def serialized_trace(given: SimulationConfig) -> bytes:
     """All that happens in a run, and all that is counted, as text: floats in full."""
     events: list = []
     outcome = simulate(given, lambda *event: events.append(event))
@@ -177,9 +177,9 @@ def conditioned(algorithm: str, seed: int) -> SimulationConfig:
 
 @pytest.mark.parametrize("algorithm", registry.names())
 def test_the_same_seed_gives_the_same_trace_byte_for_byte_and_another_one_another(algorithm):
-    first = told(conditioned(algorithm, 3))
-    assert told(conditioned(algorithm, 3)) == first
-    assert told(conditioned(algorithm, 4)) != first
+    first = serialized_trace(conditioned(algorithm, 3))
+    assert serialized_trace(conditioned(algorithm, 3)) == first
+    assert serialized_trace(conditioned(algorithm, 4)) != first
 
 
 @pytest.mark.parametrize("algorithm", COMMUNICATING)
@@ -190,7 +190,7 @@ def test_the_number_of_torchs_threads_changes_no_byte_of_the_trace(algorithm):
     try:
         for threads in (1, 4):
             torch.set_num_threads(threads)
-            traces.append(told(plan(algorithm, 64, compute, steps=20)))
+            traces.append(serialized_trace(plan(algorithm, 64, compute, steps=20)))
     finally:
         torch.set_num_threads(before)
     assert traces[0] == traces[1]

@@ -89,7 +89,7 @@ def differences(x: np.ndarray) -> np.ndarray:
 
 
 @pytest.mark.parametrize(("c", "momentum", "delay"), [(0.3, 0.0, 1), (0.05, 0.0, 10), (0.3, 0.0, 10), (0.02, 0.9, 10)])
-def test_replicas_are_as_far_apart_as_foretold(c, momentum, delay):
+def test_replicas_are_as_far_apart_as_predicted(c, momentum, delay):
     x = seen(c, momentum, delay, steps=60 * delay + 200, elements=400)[100:]
     lr = c / CURVATURE
     expected = (1 - 1 / N) * lr**2 * drift_variance(ReplicaDriftModel(delay, delay, momentum), c)
@@ -115,7 +115,7 @@ def test_differences_die_out_below_the_limit_and_grow_above_it(momentum, delay):
 
 
 @pytest.mark.parametrize(("momentum", "outer", "delay"), [(0.5, 0.8, 1), (0.5, 0.8, 2), (0.8, 0.5, 1), (0.0, 0.9, 1)])
-def test_the_mean_comes_to_rest_below_the_limit_of_its_momentum_and_runs_away_above_it(momentum, outer, delay):
+def test_the_mean_converges_below_the_limit_of_its_momentum_and_diverges_above_it(momentum, outer, delay):
     limit = MeanStabilityModel(delay, delay, momentum, outer).limit()
 
     def left(c: float) -> float:
@@ -125,7 +125,7 @@ def test_the_mean_comes_to_rest_below_the_limit_of_its_momentum_and_runs_away_ab
     assert left(limit / 1.15) < 1 < left(limit * 1.15)
 
 
-def test_momentum_of_the_mean_needs_a_cycle_of_four_turns():
+def test_outer_momentum_needs_a_cycle_of_four_turns():
     """Each on its way for one local step at most: what `auto` sees to."""
     limits = [MeanStabilityModel(fragments, 1, 0.5, 0.8).limit() for fragments in (1, 2, 3, MIN_FRAGMENTS)]
     assert limits == sorted(limits)
@@ -137,12 +137,12 @@ def test_without_momentum_of_its_own_the_mean_is_synchronous_sgd():
     assert MeanStabilityModel(10, 10, 0.9, 0.0).limit() == pytest.approx(2 * (1 + 0.9), rel=0.03)
 
 
-def test_momentum_and_delay_together_leave_little_room():
+def test_momentum_and_delay_together_leave_a_small_stability_margin():
     """Synchronous SGD is stable up to 2 (1 + mu); a whole vector late by ten steps is not by far."""
     assert ReplicaDriftModel(10, 10, 0.9).limit() < 0.07 < 0.85 < ReplicaDriftModel(10, 10, 0.0).limit()
 
 
-def test_fragments_in_turn_give_the_room_back():
+def test_fragments_in_turn_restore_the_stability_margin():
     assert ReplicaDriftModel(10, 1, 0.9).limit() > 15 * ReplicaDriftModel(10, 10, 0.9).limit()
 
 

@@ -1,4 +1,4 @@
-"""What the virtual-time driver's clock promises: the order in which things happen."""
+"""The order in which the simulator's clock runs events."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ class Note:
     def __init__(self, clock: EventClock, written: list, name, then=lambda: None):
         self.clock, self.written, self.name, self.then = clock, written, name, then
 
-    def callback(self, actor) -> None:
-        assert actor is self
+    def callback(self, event) -> None:
+        assert event is self
         self.written.append((self.clock.now_s, self.name))
         self.then()
 
 
-def test_what_is_foreseen_for_one_moment_happens_in_the_order_of_foresight():
+def test_simultaneous_events_run_in_scheduling_order():
     clock, written = EventClock(), []
     for name in "abcd":
         clock.at(1.0, Note(clock, written, name))
@@ -35,7 +35,7 @@ def test_what_is_foreseen_for_one_moment_happens_in_the_order_of_foresight():
 
 
 @given(st.lists(st.sampled_from([0.0, 0.5, 1.0, 1.0000000000000002, 3.0]), max_size=12))
-def test_moments_come_in_the_order_of_time_whatever_the_order_of_foresight(moments):
+def test_events_run_in_time_order_regardless_of_scheduling_order(moments):
     clock, written = EventClock(), []
     for name, moment in enumerate(moments):
         clock.at(moment, Note(clock, written, name))
@@ -43,7 +43,7 @@ def test_moments_come_in_the_order_of_time_whatever_the_order_of_foresight(momen
     assert written == sorted((moment, name) for name, moment in enumerate(moments))
 
 
-def test_what_is_added_for_the_present_moment_happens_in_it_after_all_that_was_to_happen_already():
+def test_an_event_scheduled_for_now_runs_after_those_already_scheduled():
     clock, written = EventClock(), []
     first = Note(clock, written, "first", lambda: clock.at(clock.now_s, Note(clock, written, "added")))
     clock.at(2.0, first)
@@ -53,7 +53,7 @@ def test_what_is_added_for_the_present_moment_happens_in_it_after_all_that_was_t
     assert written == [(2.0, "first"), (2.0, "second"), (2.0, "added"), (3.0, "later")]
 
 
-def test_something_can_happen_again_and_again_at_one_moment_without_time_going_on():
+def test_an_event_can_repeat_without_advancing_time():
     clock, written, left = EventClock(), [], [5]
 
     def again() -> None:
@@ -67,14 +67,14 @@ def test_something_can_happen_again_and_again_at_one_moment_without_time_going_o
     assert written == [(1.0, "again")] * 5
 
 
-def test_a_clock_with_nothing_to_come_stands_still():
+def test_a_clock_without_events_does_not_advance():
     clock = EventClock()
     clock.run()
     assert clock.now_s == 0.0
 
 
 @pytest.mark.parametrize("moment", [math.inf, math.nan, 0.5, -1.0])
-def test_a_moment_that_never_comes_or_is_past_is_refused(moment):
+def test_an_infinite_or_past_time_is_refused(moment):
     clock, written = EventClock(), []
     clock.at(1.0, Note(clock, written, "one", lambda: clock.at(moment, Note(clock, written, "never"))))
     with pytest.raises(ConfigurationError, match=r"time 1 s: an event cannot be scheduled for (inf|nan|0\.5|-1) s"):
@@ -95,7 +95,7 @@ def test_ranks_that_are_equal_act_in_the_order_of_ranks_for_ever():
         assert [rank for _, rank in acting] == [0, 1, 2]
 
 
-def test_thousands_of_moments_come_in_order_whatever_windows_they_fall_into():
+def test_thousands_of_events_come_in_order_whatever_windows_they_fall_into():
     clock = EventClock()
     random = Random(7)
     happened: list[tuple[float, int]] = []

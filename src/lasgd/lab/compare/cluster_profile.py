@@ -26,9 +26,9 @@ from lasgd.core.codec import chunk_bytes, find_codec
 from lasgd.core.header import HEADER_COLUMNS
 from lasgd.core.momentum import MIN_FRAGMENTS
 from lasgd.errors import ConfigurationError, DataError
-from lasgd.lab.cluster import spec as conditions
 from lasgd.lab.cluster.compute_models import ComputeModel, RecordedStepTimes
 from lasgd.lab.cluster.network_model import NetworkModel, payload_fraction
+from lasgd.lab.cluster.spec import parse_condition
 from lasgd.lab.cluster.step_time_files import read_step_times
 from lasgd.lab.compare.formatting import format_short_time
 from lasgd.lab.simulator.timing_replica import VectorSize
@@ -182,7 +182,7 @@ def _measure_network(
     run_folder: Path, run: RunRecord, intervals: Sequence[dict[str, Any]], vector: VectorSize, ranks: int
 ) -> tuple[NetworkModel, str]:
     """Returns a model of a finished run's network, and a note that states where its parameters come from."""
-    condition = conditions.parse_condition(run.condition)
+    condition = parse_condition(run.condition)
     source = f"the run's condition {run.condition}"
     if condition.bandwidth_bytes_per_s is not None and run.link_emulation != "none":
         link = condition.bandwidth_bytes_per_s

@@ -266,7 +266,7 @@ class ThroughputEstimator:
             staleness_steps=round_steps
             if algorithm.name in _DELAYED_BY_ONE_ROUND
             else run.staleness_steps * group_size,
-            wait_fraction=run.waited_share,
+            wait_fraction=run.wait_fraction,
             bytes_per_s=bytes_sent / run.virtual_s,
             fragments=run.fragments,
             wire=wire,

@@ -19,7 +19,7 @@ from typing import NamedTuple, TypeVar
 from lasgd.errors import ProtocolError
 from lasgd.lab.cluster.network_model import LinkId, NetworkModel
 
-Link = TypeVar("AnyResource", bound=Hashable)
+Link = TypeVar("Link", bound=Hashable)
 
 
 def max_min_rates(

@@ -1,8 +1,4 @@
-"""Runs a simulation, from settings to a run folder, with real gradients on every rank or without any.
-
-Reading order: virtual_setup.py describes the cluster, `SimulatedRun` makes its ranks and runs them, and results.py
-writes the results, as it does for real ranks.
-"""
+"""Implements `lasgd simulate`: runs the image recipe in virtual time and writes a run folder, as real runs do."""
 
 from __future__ import annotations
 
@@ -24,12 +20,7 @@ from lasgd.core.replica import Replica
 from lasgd.core.run_state import EndReason
 from lasgd.errors import DivergenceError, LasgdError
 from lasgd.lab.emulation.fault_injection import match_fault_records, missed_faults_error
-from lasgd.lab.simulator.recipe_setup import (
-    build_simulation,
-    check_memory,
-    lacks_step_time,
-    load_workload,
-)
+from lasgd.lab.simulator.recipe_setup import build_simulation, check_memory, lacks_step_time, load_workload
 from lasgd.lab.simulator.simulation import SimulationResult, build_cluster, collect_result, make_timing_replicas
 from lasgd.processes.cores import usable_cores
 from lasgd.processes.rank_process import INTERRUPTED
@@ -48,14 +39,14 @@ from lasgd.run_folder.records import write_json_atomically, write_unfinished
 from lasgd.run_folder.timeline import Timeline
 from lasgd.runtime.lifecycle.optimizer_hooks import HyperparameterOverride
 
-SHOW_EVERY_S = 0.25
-MAX_GRADIENT_S = 3600.0
-RANKS_IN_TIMELINE = 64
-INTERVALS_IN_TIMELINE = 1_000_000  # of all ranks together
+DISPLAY_INTERVAL_S = 0.25
+GRADIENT_TIMEOUT_S = 3600.0
+MAX_TIMELINE_RANKS = 64
+MAX_TIMELINE_INTERVALS = 1_000_000  # of all ranks together
 
 
-class RecipeWork:
-    """Computes one virtual rank's gradients and updates, with a model, an optimizer and batches of its own."""
+class RecipeTrainer:
+    """Computes the gradients and optimizer steps of one simulated rank, with its own model, optimizer and batches."""
 
     def __init__(
         self,
@@ -66,38 +57,36 @@ class RecipeWork:
         notes: WarningLog,
         pool: Executor | None,
     ):
-        """`pool` computes gradients ahead of their virtual time. Without it, the calling thread does so on time."""
+        """`pool` computes gradients ahead of their virtual time. Without it, they are computed when they are due."""
         self.model = model
         self.optimizer = make_optimizer(settings, model)
         if settings.supports_outer_momentum:
-            of_mean = settings.algorithm_settings()
-            HyperparameterOverride(
-                [self.optimizer], settings.world_size, of_mean["outer_momentum"], boost=of_mean["boost"]
-            )
+            outer = settings.algorithm_settings()
+            HyperparameterOverride([self.optimizer], settings.world_size, outer["outer_momentum"], boost=outer["boost"])
         self.loss: Tensor | None = None
         """The loss of the latest batch."""
         self._rank, self._settings, self._batches, self._notes = rank, settings, batches, notes
         self._device = next(model.parameters()).device
         self._pool = pool
-        self._computing: Future[Tensor] | None = None
-        self._randomness = torch.Generator().manual_seed(rank_seed(settings, rank)).get_state()
+        self._pending_loss: Future[Tensor] | None = None
+        self._rng_state = torch.Generator().manual_seed(rank_seed(settings, rank)).get_state()
 
     def begin(self) -> None:
-        """Starts to compute the next gradient in the pool, if there is one."""
+        """Submits the next forward and backward pass to the thread pool, if there is one."""
         if self._pool is not None:
-            self._computing = self._pool.submit(self._compute, self._next_batch())
+            self._pending_loss = self._pool.submit(self._compute, self._next_batch())
 
     def gradient(self) -> None:
         """Computes the gradient on the rank's next batch, or waits for the pool to finish it."""
-        if self._computing is not None:
-            self.loss = self._computing.result(MAX_GRADIENT_S)
+        if self._pending_loss is not None:
+            self.loss = self._pending_loss.result(GRADIENT_TIMEOUT_S)
             return
-        torch.set_rng_state(self._randomness)
+        torch.set_rng_state(self._rng_state)
         self.loss = self._compute(self._next_batch())
-        self._randomness = torch.get_rng_state()
+        self._rng_state = torch.get_rng_state()
 
     def update(self, progress: float) -> None:
-        """Takes the optimizer's step."""
+        """Takes an optimizer step at the learning rate that the schedule gives for `progress`."""
         local_step.step_optimizer(self.optimizer, self._settings, progress)
 
     def _next_batch(self) -> Batch:
@@ -110,22 +99,22 @@ class RecipeWork:
 
 
 def may_compute_ahead(model: nn.Module, data: ImageData) -> bool:
-    """Whether gradients may be computed ahead of their virtual time, on other cores, with the same results.
+    """Returns whether simulated ranks can compute gradients early on other threads without changing the results.
 
-    Not if the forward pass changes buffers, which are averaged (BatchNorm), or draws random numbers (dropout) from the
-    generator that all threads share. A GPU has no idle cores to use.
+    They cannot if the forward pass updates averaged buffers (BatchNorm) or uses the global RNG (dropout). On a GPU,
+    additional threads would not help.
     """
     if next(model.parameters()).device.type != "cpu" or any(True for _ in model.buffers()):
         return False
-    before = torch.get_rng_state()
+    rng_state = torch.get_rng_state()
     copy.deepcopy(model).train()(torch.zeros(2, data.channels, data.image_size, data.image_size))
-    draws = not torch.equal(before, torch.get_rng_state())
-    torch.set_rng_state(before)
-    return not draws
+    uses_rng = not torch.equal(rng_state, torch.get_rng_state())
+    torch.set_rng_state(rng_state)
+    return not uses_rng
 
 
 class SimulatedRun:
-    """One simulated run. Raises LasgdError; a ConfigurationError comes before large memory is allocated."""
+    """One simulated training run of the image recipe. Settings are validated before the replicas are allocated."""
 
     def __init__(self, settings: SimulationSettings, out: Path, display: ProgressDisplay):
         self.begin_s = time.monotonic()
@@ -134,44 +123,37 @@ class SimulatedRun:
         self.notes = WarningLog()
         if settings.model_bytes is None:
             display.status("opening data and model")
-        self.subject = load_workload(settings)
-        self.simulation = build_simulation(settings, self.subject)
+        self.workload = load_workload(settings)
+        self.simulation = build_simulation(settings, self.workload)
         self.ranks = self.simulation.slots
         if settings.no_gradients:
             check_memory(self.ranks)
         else:
             # Parameters, gradients, momentum, residual and snapshot; with some settings also rounding errors or a mean.
             keeps_mean = self.simulation.keeps_mean
-            check_memory(self.ranks, self.subject.vector, vectors=5 + (settings.wire != "fp32") + keeps_mean)
-        self.timelines = [
-            Timeline(rank, INTERVALS_IN_TIMELINE // min(self.ranks, RANKS_IN_TIMELINE))
-            for rank in range(min(self.ranks, RANKS_IN_TIMELINE))
-        ]
-        self.saved_means = EvalSnapshotStore(out)
-        self.asked_to_stop = False
-        self._works: list[RecipeWork] = []
+            check_memory(self.ranks, self.workload.vector, vectors=5 + (settings.wire != "fp32") + keeps_mean)
+        recorded_ranks = min(self.ranks, MAX_TIMELINE_RANKS)
+        self.timelines = [Timeline(rank, MAX_TIMELINE_INTERVALS // recorded_ranks) for rank in range(recorded_ranks)]
+        self.eval_snapshots = EvalSnapshotStore(out)
+        self.stop_requested = False
+        self._trainers: list[RecipeTrainer] = []
         self._pool: ThreadPoolExecutor | None = None
         self._first_step_s = self._end_s = self.begin_s
-        replicas = make_timing_replicas(self.simulation) if settings.no_gradients else self._replicas_with_gradients()
+        replicas = make_timing_replicas(self.simulation) if settings.no_gradients else self._create_replicas()
         means = None
         if isinstance(replicas[0], Replica):
             means = MeanCollector(replicas[0].layout.size, replicas[0].layout.dtype)
             means.deliver_evaluations(self._save_mean)
         self.cluster, self.run_states = build_cluster(
-            self.simulation,
-            replicas,
-            self._works,
-            record=self._record,
-            recorded_ranks=len(self.timelines),
-            means=means,
+            self.simulation, replicas, self._trainers, record=self._record, recorded_ranks=recorded_ranks, means=means
         )
 
-    def _replicas_with_gradients(self) -> list[Replica]:
-        """Makes `self._works`, and the replicas that they train."""
-        data, model = self.subject.data, self.subject.model
+    def _create_replicas(self) -> list[Replica]:
+        """Creates a model copy and a trainer for each simulated rank, and returns their replicas."""
+        data, model = self.workload.data, self.workload.model
         assert model is not None and data is not None
         settings = self.settings
-        self.display.status(f"making {self.ranks:,} replicas")
+        self.display.status(f"creating {self.ranks:,} replicas")
         models = [model, *(copy.deepcopy(model) for _ in range(1, self.ranks))]
         self._batches = MultiRankBatchLoader(
             data,
@@ -183,84 +165,75 @@ class SimulatedRun:
         )
         threads = min(usable_cores(), self.ranks) if may_compute_ahead(model, data) else 1
         self._pool = ThreadPoolExecutor(threads, "lasgd-gradient", torch.set_num_threads, (1,)) if threads > 1 else None
-        self._works = [
-            RecipeWork(rank, settings, model, self._batches, self.notes, self._pool)
-            for rank, model in enumerate(models)
-        ]
-        replicas = [
-            Replica(
-                model,
-                RankCounters(settings.batch_size, rank),
-                self.simulation.initial_fragments,
-                keeps_mean=self.simulation.keeps_mean,
-            )
-            for rank, model in enumerate(models)
-        ]
-        for replica, work in zip(replicas, self._works, strict=True):
-            replica.on_recovery = work.optimizer.state.clear
+        replicas = []
+        for rank, model in enumerate(models):
+            trainer = RecipeTrainer(rank, settings, model, self._batches, self.notes, self._pool)
+            counters = RankCounters(settings.batch_size, rank)
+            replica = Replica(model, counters, self.simulation.initial_fragments, keeps_mean=self.simulation.keeps_mean)
+            replica.on_recovery = trainer.optimizer.state.clear
+            self._trainers.append(trainer)
+            replicas.append(replica)
         return replicas
 
     def stop(self) -> None:
-        """Ends the virtual ranks at this moment, or the evaluations after them."""
-        self.asked_to_stop = True
+        """Stops the simulation immediately, or the evaluation that follows it."""
+        self.stop_requested = True
         self.cluster.stop()
 
     def run(self) -> SimulationResult:
-        """Simulates until the agreed end and the last exact average, or until `stop`."""
+        """Simulates training and the final average, unless stopped. Raises DivergenceError if all ranks diverge."""
         self.display.status("")
         self._first_step_s = time.monotonic()
         try:
-            with self._shown_meanwhile(), nullcontext() if self.settings.no_gradients else _computing_as_ranks():
+            with self._live_display(), nullcontext() if self.settings.no_gradients else _isolated_torch_state():
                 self.cluster.run()
         finally:
-            if self._works:
+            if self._trainers:
                 self._batches.close()
             if self._pool is not None:
                 self._pool.shutdown(cancel_futures=True)
         self._end_s = time.monotonic()
-        self.display.update(self._snapshot())
+        self.display.update(self._progress_state())
         if self.run_states[0].end is EndReason.DIVERGED:
             raise DivergenceError(
-                f"virtual time {self.cluster.ended_s or 0:.6g} s, round {self.run_states[0].round}: every rank holds NaN or "
-                "Inf, so no mean is left to recover from. Lower the learning rate or lengthen the warm-up"
+                f"virtual time {self.cluster.ended_s or 0:.6g} s, round {self.run_states[0].round}: every rank holds "
+                "NaN or Inf, so no mean is left to recover from. Lower the learning rate or lengthen the warm-up"
             )
         return collect_result(self.cluster, self.run_states)
 
-    def finish(self, simulated: SimulationResult) -> int:
-        """Evaluates the model and writes the results. Returns the exit code.
+    def finish(self, result: SimulationResult) -> int:
+        """Evaluates the model, writes the run folder and returns the exit code.
 
-        Raises LasgdError if a fault has not happened.
+        Raises LasgdError if a planned fault was not injected.
         """
-        was_interrupted, faults = (
-            self.cluster.was_stopped,
-            match_fault_records(self.simulation.faults, self.cluster.fault_records),
-        )
+        was_interrupted = self.cluster.was_stopped
+        faults = match_fault_records(self.simulation.faults, self.cluster.fault_records)
         if not was_interrupted and (error := missed_faults_error(faults)) is not None:
             raise error
         identical = consensus = None
-        if self._works and not was_interrupted:
+        if self._trainers and not was_interrupted:
             consensus = self._consensus()
             digests = {rank.replica.layout.content_digest() for rank in self.cluster.present}
             identical = len(digests) == 1
-        # run.json names the step time that was measured or assumed, so that its settings give the same run again.
-        measured = {"compute": f"{self.subject.default_step_s * 1e3:.6g}ms"} if lacks_step_time(self.settings) else {}
+        # run.json records the measured or assumed step time, so that its settings reproduce the run.
+        step_time = {"compute": f"{self.workload.default_step_s * 1e3:.6g}ms"} if lacks_step_time(self.settings) else {}
         record = build_record(
             self._reports(),
             self.run_states[0],
             status="interrupted" if was_interrupted else "finished",
             condition=self.settings.condition.canonical,
-            settings=recorded_settings(self.settings, self.simulation.samples) | measured,
+            settings=recorded_settings(self.settings, self.simulation.samples) | step_time,
             link_emulation="virtual",
-            fragments=simulated.fragments,
+            fragments=result.fragments,
             start_s=self._first_step_s - self.begin_s,
             wall_s=self._end_s - self._first_step_s,
-            virtual_s=simulated.virtual_s,
+            virtual_s=result.virtual_s,
             replicas_identical=identical,
             faults=faults,
         )
-        models = [self._works[self.cluster.present[0].counters.rank].model] if self._works else []
-        data, averaged_s = self.subject.data, simulated.virtual_s + self.cluster.average_s
-        writer = ResultWriter(self.out, self.settings, data, models, self.display, lambda: self.asked_to_stop)
+        models = [self._trainers[self.cluster.present[0].counters.rank].model] if self._trainers else []
+        data, averaged_s = self.workload.data, result.virtual_s + self.cluster.average_s
+        writer = ResultWriter(self.out, self.settings, data, models, self.display, lambda: self.stop_requested)
         writer.write(record, self.timelines, wall_s=record.wall_s, virtual_s=averaged_s, consensus=consensus)
         print_summary(record.model_dump(mode="json"), out=str(self.out))
         return INTERRUPTED if record.status == "interrupted" else 0
@@ -279,13 +252,10 @@ class SimulatedRun:
         self.timelines[rank].add(kind, begin_s, end_s)
 
     def _save_mean(self, mean: MeanSnapshot) -> None:
+        wall_s, virtual_s = mean.at_s - self._first_step_s, self.cluster.now_s
+        snapshot = EvalSnapshot(mean.vector, mean.samples, wall_s, virtual_s=virtual_s, consensus=self._consensus())
         try:
-            wall_s = mean.at_s - self._first_step_s
-            self.saved_means.save(
-                EvalSnapshot(
-                    mean.vector, mean.samples, wall_s, virtual_s=self.cluster.now_s, consensus=self._consensus()
-                )
-            )
+            self.eval_snapshots.save(snapshot)
         except LasgdError as error:
             self.notes.add(str(error))
 
@@ -293,28 +263,28 @@ class SimulatedRun:
         return consensus_distance([rank.replica for rank in self.cluster.present])
 
     @contextmanager
-    def _shown_meanwhile(self) -> Iterator[None]:
-        """Updates the display from another thread, because the simulation keeps this one busy."""
-        is_over = threading.Event()
+    def _live_display(self) -> Iterator[None]:
+        """Refreshes the progress display on a background thread while the simulation runs on the calling thread."""
+        done = threading.Event()
 
-        def show() -> None:
-            while not is_over.wait(SHOW_EVERY_S):
-                self.display.update(self._snapshot())
+        def refresh() -> None:
+            while not done.wait(DISPLAY_INTERVAL_S):
+                self.display.update(self._progress_state())
 
-        watching = threading.Thread(target=show, name="lasgd-watch", daemon=True)
-        watching.start()
+        thread = threading.Thread(target=refresh, name="lasgd-watch", daemon=True)
+        thread.start()
         try:
             yield
         finally:
-            is_over.set()
-            watching.join()
+            done.set()
+            thread.join()
 
-    def _snapshot(self) -> ProgressState:
+    def _progress_state(self) -> ProgressState:
         run_state, first = self.run_states[0], self.cluster.ranks[0]
         virtual_s = self.cluster.now_s if self.cluster.ended_s is None else self.cluster.ended_s
         wall_s = (self._end_s if self._end_s > self._first_step_s else time.monotonic()) - self._first_step_s
-        loss = self._works[0].loss if self._works else None
-        # Before the first round the ranks have not agreed on a number, so their own counts show that they are at work.
+        loss = self._trainers[0].loss if self._trainers else None
+        # Before the first round the run state has no sample count, so the ranks' local counts are shown.
         samples = run_state.samples or sum(rank.counters.samples for rank in self.cluster.ranks)
         return ProgressState(
             samples=samples,
@@ -334,17 +304,14 @@ class SimulatedRun:
 
 
 @contextmanager
-def _computing_as_ranks() -> Iterator[None]:
-    """Gives each gradient one thread, because the other cores can compute other ranks' gradients in the meantime.
-
-    Restores the number of threads and torch's random state afterwards, which the ranks' own generators replace.
-    """
-    randomness, threads = torch.get_rng_state(), torch.get_num_threads()
+def _isolated_torch_state() -> Iterator[None]:
+    """Limits torch to one thread per gradient, and restores the thread count and the global RNG state on exit."""
+    rng_state, threads = torch.get_rng_state(), torch.get_num_threads()
     torch.set_num_threads(1)
     try:
         yield
     finally:
-        torch.set_rng_state(randomness)
+        torch.set_rng_state(rng_state)
         torch.set_num_threads(threads)
 
 
@@ -358,8 +325,8 @@ def run_simulation(settings: SimulationSettings, out: Path) -> int:
             with graceful_stop(run.stop, STOP_SIGNALS):
                 return run.finish(run.run())
     except KeyboardInterrupt:
-        why = "interrupted before the first local step"
-        write_unfinished(out, stored, settings.world_size, link_emulation="virtual", status="interrupted", error=why)
+        reason = "interrupted before the first local step"
+        write_unfinished(out, stored, settings.world_size, link_emulation="virtual", status="interrupted", error=reason)
         raise
     except Exception as error:
         with suppress(LasgdError):  # the first error matters more
@@ -370,6 +337,6 @@ def run_simulation(settings: SimulationSettings, out: Path) -> int:
 
 
 def _title(settings: SimulationSettings) -> str:
-    what = f"{settings.model} on {Path(settings.data).name}" if settings.model_bytes is None else settings.model_bytes
+    model = f"{settings.model} on {Path(settings.data).name}" if settings.model_bytes is None else settings.model_bytes
     gradients = ", no gradients" if settings.no_gradients else ""
-    return f"virtual {settings.algorithm}: {what}, {settings.world_size:,} ranks{gradients}"
+    return f"virtual {settings.algorithm}: {model}, {settings.world_size:,} ranks{gradients}"

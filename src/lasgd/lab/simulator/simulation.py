@@ -92,7 +92,7 @@ class SimulationResult:
         return sum(rank.counters.local_steps / (rank.left_s or self.virtual_s) for rank in self.ranks)
 
     @property
-    def waited_share(self) -> float:
+    def wait_fraction(self) -> float:
         """The fraction of time in which training was blocked on communication, averaged over the ranks."""
         return sum(rank.counters.waited_s / (rank.left_s or self.virtual_s) for rank in self.ranks) / len(self.ranks)
 

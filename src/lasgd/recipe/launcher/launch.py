@@ -13,7 +13,7 @@ from rich.console import Console
 import lasgd.errors
 from lasgd import MembershipPolicy
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.lab.emulation import network_namespaces as links
+from lasgd.lab.emulation import network_namespaces
 from lasgd.lab.emulation.fault_injection import FaultInjector, clear_fault_logs, missed_faults_error, read_fault_records
 from lasgd.processes.output import escape_controls, print_line
 from lasgd.processes.rank_process import INTERRUPTED
@@ -103,7 +103,7 @@ def launch(
 
 def _open_network(
     settings: Settings, join: str | None, stack: contextlib.ExitStack
-) -> tuple[links.ShapedNetwork | None, LinkEmulation]:
+) -> tuple[network_namespaces.ShapedNetwork | None, LinkEmulation]:
     """Returns the network namespaces that emulate the `--condition`, if it needs any, and the kind of emulation."""
     condition = settings.condition
     if join is not None and condition.bandwidth_bytes_per_s is not None:
@@ -111,7 +111,7 @@ def _open_network(
     num_links = settings.replicas + sum(fault.kind == "join" for fault in settings.faults.planned)
     if condition.bandwidth_bytes_per_s is None or num_links == 1:
         return None, "none"
-    reason = links.namespaces_unavailable_reason(condition.latency_s, num_links)
+    reason = network_namespaces.namespaces_unavailable_reason(condition.latency_s, num_links)
     if reason is not None:
         message = f"links can be emulated only with network namespaces: {reason}"
         settings.policy.require(MembershipPolicy.ABORT, f"--elastic: {message}")
@@ -119,7 +119,7 @@ def _open_network(
             raise ConfigurationError(f"--nodes: {message}")
         print(f"lasgd: the link is emulated in user space, not with network namespaces: {reason}", file=sys.stderr)
         return None, "user space"
-    network = links.ShapedNetwork(num_links, condition.bandwidth_bytes_per_s, condition.latency_s)
+    network = network_namespaces.ShapedNetwork(num_links, condition.bandwidth_bytes_per_s, condition.latency_s)
     return stack.enter_context(network), "namespaces"
 
 
