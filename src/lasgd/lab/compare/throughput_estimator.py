@@ -47,6 +47,7 @@ class CachedStepTimes:
     """Caches the random step times of a compute model, so that all algorithms are simulated with the same ones."""
 
     def __init__(self, model: ComputeModel, ranks: int):
+        self.model = model  # `stall_s` finds the stalls of wrapped models through this attribute
         self._samplers = [model.durations(rank) for rank in range(ranks)]
         self._times: list[list[float]] = [[] for _ in range(ranks)]
         self._capacity = max(_MAX_STEPS_PER_ROUND, _MAX_CACHED_TIMES // ranks)
