@@ -23,9 +23,11 @@ def set_members(run_states: list[RunState], members: tuple[int, ...], has_joinin
         run_state.set_members(members, has_joining_ranks)
 
 
-def round_of(run_states: list[RunState], members: tuple[int, ...], samples: tuple[int, ...], sick=()) -> None:
+def round_of(run_states: list[RunState], members: tuple[int, ...], samples: tuple[int, ...], unhealthy=()) -> None:
     headers = [
-        run_state.header(rank, counters(done, step_s=0.1), 1.0, sick.get(rank, 0) if sick else 0, 0.05, 4).clone()
+        run_state.header(
+            rank, counters(done, step_s=0.1), 1.0, unhealthy.get(rank, 0) if unhealthy else 0, 0.05, 4
+        ).clone()
         for run_state, rank, done in zip(run_states, members, samples, strict=True)
     ]
     total = torch.stack(headers).sum(0)
@@ -76,7 +78,7 @@ def test_averages_are_sent_in_fp32_while_a_joining_rank_recovers():
     run_states = [RunState(2, samples=1000, wire="int8") for _ in range(2)]
     set_members(run_states, (0, 1), has_joining_ranks=True)
     assert run_states[0].wire == "fp32"
-    round_of(run_states, (0, 1), (1, 1), sick={1: Health.JOINING})
+    round_of(run_states, (0, 1), (1, 1), unhealthy={1: Health.JOINING})
     assert run_states[0].wire == "fp32"
     round_of(run_states, (0, 1), (2, 2))
     assert run_states[0].wire == "int8"
@@ -85,7 +87,7 @@ def test_averages_are_sent_in_fp32_while_a_joining_rank_recovers():
 def test_ranks_keep_their_numbers_in_health_incidents():
     run_states = [RunState(2, samples=1000) for _ in range(2)]
     set_members(run_states, (3, 8))
-    round_of(run_states, (3, 8), (1, 1), sick={8: Health.JOINING})
+    round_of(run_states, (3, 8), (1, 1), unhealthy={8: Health.JOINING})
     assert run_states[0].health_incidents == [HealthIncident(8, 1, Health.JOINING)]
 
 

@@ -166,7 +166,7 @@ def test_a_rank_that_times_out_raises(both):
         ({"max_epochs": 1, "sync_batchnorm": True}, "sync_batchnorm=True makes ranks wait"),
         ({"max_epochs": 1, "reload_dataloaders_every_n_epochs": 1}, "leave out reload_dataloaders_every_n_epochs"),
         ({"max_epochs": 1, "overfit_batches": 1}, "leave it out, and give the data loader a .*Subset"),
-        ({"max_epochs": -1}, r"Give it max_epochs or max_steps, or .* LasgdStrategy\(samples=...\)"),
+        ({"max_epochs": -1}, r"Set max_epochs or max_steps, or .* LasgdStrategy\(samples=...\)"),
         ({"max_epochs": 1, "data": [[torch.randn(8, 2)]]}, r"LasgdStrategy\(batch_size=...\)"),
     ],
 )
