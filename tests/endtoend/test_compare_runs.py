@@ -19,7 +19,7 @@ COMPARE = ("-m", "lasgd", "compare")
 
 @pytest.mark.processes
 @pytest.mark.timeout(300)
-def test_two_algorithms_are_compared_interrupted_and_gone_on_with(tmp_path):
+def test_two_algorithms_are_compared_interrupted_and_resumed(tmp_path):
     out = tmp_path / "compared"
     with running(Command(*OPTIONS, cwd=tmp_path, command=COMPARE)) as command:
         second = out / "runs" / "step=5ms" / "independent" / "seed-0"
@@ -45,4 +45,4 @@ def test_two_algorithms_are_compared_interrupted_and_gone_on_with(tmp_path):
     )
     assert (out / "runs" / "step=5ms" / "lasgd" / "seed-0" / "run.json").stat().st_mtime_ns == first
     page = (out / "report.html").read_text()
-    assert page.count('<svg class="strip"') == 2
+    assert page.count('<svg class="timeline"') == 2

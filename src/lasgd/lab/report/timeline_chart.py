@@ -100,7 +100,7 @@ def plot_timeline(folder: Path, wall_s: float | None) -> str | None:
     elements = [_draw_row(row, index * ROW_HEIGHT) for index, row in enumerate(rows)]
     elements.append(_draw_axis(begin_s, end_s, len(rows) * ROW_HEIGHT))
     return (
-        f'<svg class="timeline" viewBox="0 0 {MARGIN + COLUMNS + 6} {height}" role="img" '
+        f'<svg class="timeline" viewBox="0 0 {MARGIN + COLUMNS + 16} {height}" role="img" '
         f'aria-label="Timeline of each rank from {begin_s:.1f} s to {end_s:.1f} s.">{"".join(elements)}</svg>'
     )
 
