@@ -31,7 +31,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from lasgd.network.authentication import configure_client
 from lasgd.network.secret import Secret
 from lasgd.network.store_client import StoreClient
-from lasgd.network.store_server import HEAD
+from lasgd.network.store_server import REQUEST_HEADER
 from lasgd.run_folder.records import read_run
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
@@ -68,7 +68,7 @@ def zeromq_attack(secret: Secret | None) -> Callable[[Address], bool]:
                 configure_client(dealer, secret)
             events = dealer.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED)
             dealer.connect(f"tcp://{endpoint[0]}:{endpoint[1]}")
-            dealer.send_multipart([HEAD.pack(os.urandom(16), 1000), b"set", b"attacker", b"was here"])
+            dealer.send_multipart([REQUEST_HEADER.pack(os.urandom(16), 1000), b"set", b"attacker", b"was here"])
             is_accepted = bool(events.poll(int(1000 * WAIT_S)))
             dealer.disable_monitor()
             events.close(0)

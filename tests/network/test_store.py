@@ -22,7 +22,7 @@ from lasgd.network import authentication, store_server
 from lasgd.network import key_value_service as key_values
 from lasgd.network.secret import Secret
 from lasgd.network.store_client import SharedStore, StoreClient, StoreRequestError
-from lasgd.network.store_server import HEAD, MAX_VALUE_BYTES, StoreServer
+from lasgd.network.store_server import MAX_VALUE_BYTES, REQUEST_HEADER, StoreServer
 
 SECRET = Secret("correct horse battery staple")
 SHORT_S = 0.15
@@ -99,7 +99,7 @@ def test_an_established_connection_is_reused_after_a_timeout_and_late_replies_ar
     with pytest.raises(TimeoutError):
         store.wait(["never"], timedelta(seconds=0.02))
     assert client._idle == [connection]
-    connection.send_multipart([HEAD.pack(b"1" * 16, 1000), b"count"])  # its reply precedes the next one
+    connection.send_multipart([REQUEST_HEADER.pack(b"1" * 16, 1000), b"count"])  # its reply precedes the next one
     assert store.get("other") == b"2"
 
 
@@ -149,7 +149,7 @@ def test_a_request_resent_over_the_same_connection_is_answered_once(server, stor
     client.request("check", b"long", timeout_s=LIMIT_S)
     [connection] = client._idle
     for number in (b"1", b"1", b"2"):  # as if the first answer took long
-        connection.send_multipart([HEAD.pack(number * 16, 1000), b"get", b"1000", b"long"])
+        connection.send_multipart([REQUEST_HEADER.pack(number * 16, 1000), b"get", b"1000", b"long"])
     answers = [store_server.join_frames(connection.recv_multipart()) for _ in range(2)]
     assert [(number[:1], len(value)) for number, _, value in answers] == [(b"1", length), (b"2", length)]
     client.close()
@@ -182,7 +182,7 @@ def test_knowing_the_servers_public_key_is_not_enough(server, store):
             private,
         )
         attacker.connect(f"tcp://{server.address}")
-        attacker.send_multipart([HEAD.pack(b"x" * 16, 1000), b"set", b"a", b"stranger"])
+        attacker.send_multipart([REQUEST_HEADER.pack(b"x" * 16, 1000), b"set", b"a", b"stranger"])
         assert not attacker.poll(int(1000 * SHORT_S))
     assert not store.check(["a"])
 
@@ -213,15 +213,15 @@ def test_malformed_bytes_end_the_connection_and_nothing_else(server, store, sent
     [
         [],
         [b"short"],
-        [HEAD.pack(b"1" * 16, 1000)],
-        [HEAD.pack(b"2" * 16, 1000), b"fly"],
-        [HEAD.pack(b"3" * 16, 1000), b"\xff\xfe"],
-        [HEAD.pack(b"4" * 16, 1000), b"add", b"a"],
-        [HEAD.pack(b"5" * 16, 1000), b"add", b"a", b"1"],
-        [HEAD.pack(b"6" * 16, 1000), b"set", b"a"],
-        [HEAD.pack(b"7" * 16, 1000), b"set", b"k" * 2000, b""],
-        [HEAD.pack(b"8" * 16, 1000), b"get", b"nan", b"a"],
-        [HEAD.pack(b"9" * 16, 1000), b"set", *[b""] * 100],
+        [REQUEST_HEADER.pack(b"1" * 16, 1000)],
+        [REQUEST_HEADER.pack(b"2" * 16, 1000), b"fly"],
+        [REQUEST_HEADER.pack(b"3" * 16, 1000), b"\xff\xfe"],
+        [REQUEST_HEADER.pack(b"4" * 16, 1000), b"add", b"a"],
+        [REQUEST_HEADER.pack(b"5" * 16, 1000), b"add", b"a", b"1"],
+        [REQUEST_HEADER.pack(b"6" * 16, 1000), b"set", b"a"],
+        [REQUEST_HEADER.pack(b"7" * 16, 1000), b"set", b"k" * 2000, b""],
+        [REQUEST_HEADER.pack(b"8" * 16, 1000), b"get", b"nan", b"a"],
+        [REQUEST_HEADER.pack(b"9" * 16, 1000), b"set", *[b""] * 100],
     ],
     ids=range(11),
 )
@@ -277,14 +277,14 @@ def test_values_around_the_frame_size_arrive_unchanged(store):
 class Echo:
     """A service that answers at its next tick."""
 
-    verbs = ("echo", "fail")
+    operations = ("echo", "fail")
 
     def __init__(self) -> None:
         self.waiting: list = []
         self.ticks = 0
 
-    def asked(self, verb, arguments, answer):
-        if verb == "fail":
+    def handle_request(self, operation, arguments, answer):
+        if operation == "fail":
             raise OSError("planned")
         self.waiting.append((arguments, answer))
 

@@ -56,7 +56,7 @@ class Rank:
         self.server, self.name, self.rank = server, name, rank
         self.generation, self.members, self.is_alive, self.told = "", (), True, {}
 
-    def ask(self, verb: str, **more: object) -> None:
+    def ask(self, operation: str, **more: object) -> None:
         word = {
             "name": self.name,
             "rank": self.rank,
@@ -65,12 +65,12 @@ class Rank:
         } | more
         if more.get("failed") == SAME:
             word["failed"] = self.generation
-        self.server.service.asked(verb, [json.dumps(word).encode()], self._hear)
+        self.server.service.handle_request(operation, [json.dumps(word).encode()], self._hear)
 
     def beat(self) -> dict[str, bool]:
         heard = []
         word = {"name": self.name, "rank": self.rank, "generation": self.generation, "has_model": bool(self.generation)}
-        self.server.service.asked("heartbeat", [json.dumps(word).encode()], heard.extend)
+        self.server.service.handle_request("heartbeat", [json.dumps(word).encode()], heard.extend)
         return json.loads(heard[0])
 
     def _hear(self, answer: list[bytes]) -> None:
@@ -251,7 +251,7 @@ def test_a_server_that_is_started_again_learns_who_is_in_before_it_decides():
 def test_a_server_that_is_started_again_gives_no_number_before_it_knows_the_members():
     server, given = running(), []
     server.service = MembershipService(3, now_s=lambda: server.now_s)
-    server.service.asked("allocate_rank", [], given.extend)
+    server.service.handle_request("allocate_rank", [], given.extend)
     assert not given
     server.pass_s(HEARTBEAT_TIMEOUT_S + 0.1)
     assert json.loads(given[0]) == {"has_ended": False, "rank": 3}
@@ -424,5 +424,5 @@ def test_one_that_leaves_is_not_waited_for():
 def test_words_without_sense_change_nothing(word):
     server = running()
     with pytest.raises((ValueError, KeyError, TypeError)):
-        server.service.asked("next_generation", [word], lambda _: None)
+        server.service.handle_request("next_generation", [word], lambda _: None)
     assert server.ranks[0].beat() == {"is_change_requested": False, "has_failed": False}

@@ -15,7 +15,7 @@ from lasgd.network.secret import Secret
 from lasgd.transport import zmq_p2p
 from lasgd.transport.scripted import ScriptedNetwork
 from lasgd.transport.zmq_p2p import _HEADER, ZmqP2PTransport
-from mail_contract import SHORT_S, MailContract
+from p2p_contract import SHORT_S, P2PContract
 
 
 def zmq_transports(world_size: int) -> list[ZmqP2PTransport]:
@@ -37,13 +37,13 @@ def zmq_transports(world_size: int) -> list[ZmqP2PTransport]:
     )
 
 
-class TestScripted(MailContract):
+class TestScripted(P2PContract):
     def make(self, world_size):
         network = ScriptedNetwork(world_size, deliver_at_once=True)
         return [network.group(rank).wait_p2p(LIMIT_S) for rank in range(world_size)]
 
 
-class TestZmq(MailContract):
+class TestZmq(P2PContract):
     def make(self, world_size):
         return list(zmq_transports(world_size))
 

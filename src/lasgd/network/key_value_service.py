@@ -18,11 +18,11 @@ MAX_WAIT_S = 86_400.0
 
 INT64 = struct.Struct("<q")
 
-Answer = Callable[[list[bytes]], None]
+ReplyCallback = Callable[[list[bytes]], None]
 """A callback that sends the results of a request to the client."""
 
 
-class Refused(Exception):
+class RequestRejected(Exception):
     """Raised by a service of the store server to reject a request. The message is sent to the client."""
 
 
@@ -36,7 +36,7 @@ class _KeyWaiter:
 class KeyValueService:
     """An in-memory key-value store. Every operation is atomic, because all of them run on the server thread."""
 
-    verbs: Collection[str] = (
+    operations: Collection[str] = (
         "set",
         "get",
         "wait",
@@ -56,44 +56,44 @@ class KeyValueService:
         self._waiters_by_key: dict[bytes, set[int]] = {}
         self._last_waiter_id = 0
 
-    def asked(self, verb: str, arguments: list[bytes], reply: Answer) -> None:
-        """Executes one store operation. Raises `Refused`, ValueError or struct.error for invalid arguments."""
-        getattr(self, f"_{verb}")(reply, *arguments)
+    def handle_request(self, operation: str, arguments: list[bytes], reply: ReplyCallback) -> None:
+        """Executes one store operation. Raises `RequestRejected`, ValueError or struct.error for invalid arguments."""
+        getattr(self, f"_{operation}")(reply, *arguments)
 
     def tick(self, now_s: float) -> None:
         """Discards blocked requests whose deadline has passed. Their clients have already timed out."""
         for waiter_id in [waiter_id for waiter_id, waiter in self._waiters.items() if waiter.deadline_s < now_s]:
             self._remove_waiter(waiter_id)
 
-    def _set(self, reply: Answer, *keys_and_values: bytes) -> None:
+    def _set(self, reply: ReplyCallback, *keys_and_values: bytes) -> None:
         """Stores several values. The arguments alternate between key and value."""
         if len(keys_and_values) % 2:
-            raise Refused("a key without a value")
+            raise RequestRejected("a key without a value")
         for key, value in zip(keys_and_values[::2], keys_and_values[1::2], strict=True):
             self._put(key, value)
         reply([])
 
-    def _get(self, reply: Answer, timeout_ms: bytes, *keys: bytes) -> None:
+    def _get(self, reply: ReplyCallback, timeout_ms: bytes, *keys: bytes) -> None:
         """Replies with the values of `keys` as soon as all of them exist."""
         self._reply_when_present(keys, timeout_ms, lambda: reply([self._values.get(key, b"") for key in keys]))
 
-    def _wait(self, reply: Answer, timeout_ms: bytes, *keys: bytes) -> None:
+    def _wait(self, reply: ReplyCallback, timeout_ms: bytes, *keys: bytes) -> None:
         self._reply_when_present(keys, timeout_ms, lambda: reply([]))
 
-    def _check(self, reply: Answer, *keys: bytes) -> None:
+    def _check(self, reply: ReplyCallback, *keys: bytes) -> None:
         reply([b"1" if all(key in self._values for key in keys) else b"0"])
 
-    def _add(self, reply: Answer, key: bytes, amount: bytes) -> None:
+    def _add(self, reply: ReplyCallback, key: bytes, amount: bytes) -> None:
         """Increments a counter and replies with the new value. Counters are decimal strings, as in torch's stores."""
         total = b"%d" % (int(self._values.get(key, b"0")) + INT64.unpack(amount)[0])
         self._put(key, total)
         reply([total])
 
-    def _append(self, reply: Answer, key: bytes, suffix: bytes) -> None:
+    def _append(self, reply: ReplyCallback, key: bytes, suffix: bytes) -> None:
         self._put(key, self._values.get(key, b"") + suffix)
         reply([])
 
-    def _compare_set(self, reply: Answer, key: bytes, expected: bytes, desired: bytes) -> None:
+    def _compare_set(self, reply: ReplyCallback, key: bytes, expected: bytes, desired: bytes) -> None:
         """Sets `key` to `desired` if it holds `expected` (empty for a missing key), and replies with its value."""
         current = self._values.get(key)
         if current == expected or (current is None and not expected):
@@ -101,28 +101,28 @@ class KeyValueService:
             current = desired
         reply([expected if current is None else current])
 
-    def _delete(self, reply: Answer, key: bytes) -> None:
+    def _delete(self, reply: ReplyCallback, key: bytes) -> None:
         value = self._values.pop(key, None)
         if value is not None:
             self._total_bytes -= len(key) + len(value)
         reply([b"0" if value is None else b"1"])
 
-    def _delete_all(self, reply: Answer, prefix: bytes) -> None:
+    def _delete_all(self, reply: ReplyCallback, prefix: bytes) -> None:
         """Deletes all keys that start with `prefix`."""
         for key in [key for key in self._values if prefix and key.startswith(prefix)]:
             self._total_bytes -= len(key) + len(self._values.pop(key))
         reply([])
 
-    def _count(self, reply: Answer) -> None:
+    def _count(self, reply: ReplyCallback) -> None:
         reply([b"%d" % len(self._values)])
 
     def _put(self, key: bytes, value: bytes) -> None:
         old = self._values.get(key)
         growth = len(value) - len(old) if old is not None else len(key) + len(value)
         if not 0 < len(key) <= MAX_KEY_BYTES:
-            raise Refused(f"a key has {len(key)} bytes; 1 to {MAX_KEY_BYTES} are allowed")
+            raise RequestRejected(f"a key has {len(key)} bytes; 1 to {MAX_KEY_BYTES} are allowed")
         if (old is None and len(self._values) >= MAX_KEYS) or self._total_bytes + growth > MAX_TOTAL_BYTES:
-            raise Refused(f"the store is full: {len(self._values):,} keys, {self._total_bytes:,} bytes")
+            raise RequestRejected(f"the store is full: {len(self._values):,} keys, {self._total_bytes:,} bytes")
         self._values[key] = value
         self._total_bytes += growth
         for waiter_id in self._waiters_by_key.pop(key, ()):
@@ -138,7 +138,7 @@ class KeyValueService:
             reply()
             return
         if len(self._waiters) >= MAX_WAITERS:
-            raise Refused(f"{len(self._waiters):,} requests are already waiting for keys")
+            raise RequestRejected(f"{len(self._waiters):,} requests are already waiting for keys")
         deadline_s = time.monotonic() + min(int(timeout_ms) / 1000, MAX_WAIT_S)
         self._last_waiter_id += 1
         self._waiters[self._last_waiter_id] = _KeyWaiter(missing, deadline_s, reply)

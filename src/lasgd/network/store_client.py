@@ -17,7 +17,7 @@ from lasgd.errors import PeerError
 from lasgd.network.key_value_service import INT64
 from lasgd.network.secret import Secret
 from lasgd.network.sockets import parse_address
-from lasgd.network.store_server import HEAD, MAX_FRAME_BYTES, MAX_VALUE_BYTES, OK, join_frames, split_frames
+from lasgd.network.store_server import MAX_FRAME_BYTES, MAX_VALUE_BYTES, OK, REQUEST_HEADER, join_frames, split_frames
 
 RESEND_INTERVAL_S = 1.0
 """Interval at which a request without a reply is sent again, in case its connection was lost."""
@@ -100,7 +100,7 @@ class StoreClient:
                     raise ConnectionError(f"{operation}: {problem}")
                 continue
             was_connected = True
-            header = HEAD.pack(request_id, min(int(1000 * remaining_s), 2**32 - 1))
+            header = REQUEST_HEADER.pack(request_id, min(int(1000 * remaining_s), 2**32 - 1))
             connection.send_multipart(split_frames([header, operation.encode(), *arguments]))
             resend_at_s = time.monotonic() + RESEND_INTERVAL_S
             while (remaining_s := min(deadline_s, resend_at_s) - time.monotonic()) > 0 and not self._is_closed:

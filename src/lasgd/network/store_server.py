@@ -21,10 +21,10 @@ from typing import Protocol
 
 from lasgd.errors import ConfigurationError
 from lasgd.network import sockets
-from lasgd.network.key_value_service import Answer, KeyValueService, Refused
+from lasgd.network.key_value_service import KeyValueService, ReplyCallback, RequestRejected
 from lasgd.network.secret import Secret
 
-HEAD = struct.Struct("<16sI")
+REQUEST_HEADER = struct.Struct("<16sI")
 """The header of a request: its ID and the client's timeout in milliseconds."""
 OK, REJECTED = b"ok", b"no"
 
@@ -41,7 +41,7 @@ MAX_CACHED_REPLIES, MAX_CACHED_REPLY_BYTES = 2**12, 2**10
 
 TICK_MS = 50
 SLOW_TICK_MS = 1000
-"""Interval between calls of `Service.tick` when the server hosts only the key-value store."""
+"""Interval between calls of `StoreService.tick` when the server hosts only the key-value store."""
 
 
 def split_frames(fields: Sequence[bytes]) -> list[bytes]:
@@ -56,13 +56,13 @@ def join_frames(frames: Sequence[bytes]) -> list[bytes]:
     return [b"".join(frames[start:end]) for start, end in pairwise([0, *ends])]
 
 
-class Service(Protocol):
+class StoreService(Protocol):
     """A request handler hosted by a `StoreServer`. It runs on the server thread and must never block."""
 
-    verbs: Collection[str]
+    operations: Collection[str]
     """The names of the operations that the service handles. They must be unique within a server."""
 
-    def asked(self, operation: str, arguments: list[bytes], reply: Answer, /) -> None:
+    def handle_request(self, operation: str, arguments: list[bytes], reply: ReplyCallback, /) -> None:
         """Handles a request. The service must call `reply` once, either now or later on the server thread.
 
         If this method raises an exception, the client receives its message instead.
@@ -88,7 +88,7 @@ class StoreServer:
         host: str,
         port: int,
         secret: Secret,
-        services: Sequence[Service] = (),
+        services: Sequence[StoreService] = (),
         listener: socket.socket | None = None,
     ):
         """Starts the server on the address `host` only. Port 0 selects a free port.
@@ -107,8 +107,8 @@ class StoreServer:
             raise ConfigurationError(f"the store cannot listen at {address}: {reason}") from error
         self.address = sockets.format_address(*listener.getsockname()[:2])
         """The `host:port` that clients connect to."""
-        self._services: list[Service] = [KeyValueService(), *services]
-        self._handlers = {operation.encode(): service for service in self._services for operation in service.verbs}
+        self._services: list[StoreService] = [KeyValueService(), *services]
+        self._handlers = {operation.encode(): service for service in self._services for operation in service.operations}
         self._tick_ms = TICK_MS if services else SLOW_TICK_MS
         self._pending: dict[bytes, _PendingRequest] = {}
         self._reply_cache: OrderedDict[bytes, tuple[bytes, list[bytes] | None]] = OrderedDict()  # route, small reply
@@ -185,9 +185,9 @@ class StoreServer:
         import zmq
 
         route, *fields = join_frames(self._router.recv_multipart(zmq.NOBLOCK))
-        if not 2 <= len(fields) <= MAX_FIELDS or len(fields[0]) != HEAD.size:
+        if not 2 <= len(fields) <= MAX_FIELDS or len(fields[0]) != REQUEST_HEADER.size:
             return  # malformed: there is no request ID to reply to
-        request_id, timeout_ms = HEAD.unpack(fields[0])
+        request_id, timeout_ms = REQUEST_HEADER.unpack(fields[0])
         if request_id in self._pending:
             self._pending[request_id].route = route  # resent, possibly over a new connection
             return
@@ -207,8 +207,10 @@ class StoreServer:
             self._reply(request_id, [REJECTED, b"unknown operation " + repr(operation[:40]).encode()])
             return
         try:
-            service.asked(operation.decode(), arguments, lambda results: self._reply(request_id, [OK, *results]))
-        except Refused as error:
+            service.handle_request(
+                operation.decode(), arguments, lambda results: self._reply(request_id, [OK, *results])
+            )
+        except RequestRejected as error:
             self._reply(request_id, [REJECTED, str(error).encode()])
         except Exception as error:  # a malformed request must not stop the server
             self._reply(request_id, [REJECTED, f"{type(error).__name__}: {error}".encode()[:1000]])

@@ -25,7 +25,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Any
 
-from lasgd.network.key_value_service import Answer, Refused
+from lasgd.network.key_value_service import ReplyCallback, RequestRejected
 
 HEARTBEAT_TIMEOUT_S = 1.2
 """A rank is evicted after this long without a heartbeat."""
@@ -58,7 +58,7 @@ class _RegisteredProcess:
     has_model: bool = False
     is_ending: bool = False  # it knows that training has finished
     is_complete: bool = False  # it knows that all members have the final average
-    answer: Answer | None = None  # set while it waits for the next generation
+    answer: ReplyCallback | None = None  # set while it waits for the next generation
     requested_s: float = 0.0  # when it began to wait
     is_starting: bool = False  # it does not know yet whether training has begun
     resumes: bool = False  # it has a checkpoint
@@ -67,7 +67,7 @@ class _RegisteredProcess:
 class MembershipService:
     """Tracks ranks by their heartbeats and assigns them to generations. Runs on the store server's thread."""
 
-    verbs: Collection[str] = ("allocate_rank", "next_generation", "heartbeat", "unreachable", "leave", "end")
+    operations: Collection[str] = ("allocate_rank", "next_generation", "heartbeat", "unreachable", "leave", "end")
 
     def __init__(self, initial_size: int = 1, now_s: Callable[[], float] = time.monotonic, is_new: bool = False):
         """The first generation waits for `initial_size` ranks. Pass `is_new` unless this may be a restart."""
@@ -87,29 +87,29 @@ class MembershipService:
         self.present: tuple[int, ...] = ()
         """The current members. Any thread may read this attribute."""
         self._ready_s = now_s() + (0.0 if is_new else HEARTBEAT_TIMEOUT_S)
-        self._rank_requests: list[Answer] = []
+        self._rank_requests: list[ReplyCallback] = []
         self._first_request_s: float | None = None  # the first request of an initial member
 
-    def asked(self, verb: str, arguments: list[bytes], answer: Answer) -> None:
+    def handle_request(self, operation: str, arguments: list[bytes], answer: ReplyCallback) -> None:
         """Handles a command. Except for `allocate_rank`, its argument is the sender's status as a JSON object."""
-        if verb == "allocate_rank":
+        if operation == "allocate_rank":
             self._rank_requests.append(answer)
             self._allocate_ranks()
             return
         status = json.loads(arguments[0])
         name, rank, generation = str(status["name"]), int(status["rank"]), str(status["generation"])
         self._is_complete |= bool(status.get("is_complete"))
-        if verb == "end":
+        if operation == "end":
             self.has_ended = True
             if name in self._processes:
                 self._processes[name].is_ending = True
             answer([b"{}"])
             self._decide()
-        elif verb == "unreachable":
+        elif operation == "unreachable":
             for other in status["ranks"]:
                 self._back_off(frozenset({rank, int(other)}))
             answer([b"{}"])
-        elif verb == "leave":
+        elif operation == "leave":
             self._evict(name)
             answer([b"{}"])
             self._decide()
@@ -126,7 +126,7 @@ class MembershipService:
                 generations = Counter(other.generation for other in self._processes.values() if other.generation)
                 self._generation = max(generations, key=generations.__getitem__, default="")
             self._next_rank = max(self._next_rank, process.rank + 1, int(status.get("max_rank", -1)) + 1)
-            if verb == "heartbeat":
+            if operation == "heartbeat":
                 is_due = self._is_ready and any(other.answer is not None for other in self._reachable())
                 has_failed = self._is_ready and (self._has_failed or generation != self._generation)
                 answer([json.dumps({"is_change_requested": is_due, "has_failed": has_failed}).encode()])
@@ -151,7 +151,7 @@ class MembershipService:
             self._rank_requests.pop(0)([json.dumps({"has_ended": self.has_ended, "rank": self._next_rank}).encode()])
             self._next_rank += 1
 
-    def _enqueue(self, process: _RegisteredProcess, status: dict[str, Any], answer: Answer) -> None:
+    def _enqueue(self, process: _RegisteredProcess, status: dict[str, Any], answer: ReplyCallback) -> None:
         if process.answer is None:  # otherwise this is a retry
             process.requested_s = self._now_s()
         process.answer, process.is_starting, process.resumes = (
@@ -211,7 +211,7 @@ class MembershipService:
     def _register(self, name: str, rank: int, generation: str) -> _RegisteredProcess:
         self._lost.discard(name)
         if len(self._processes) >= MAX_RANKS:
-            raise Refused(f"{MAX_RANKS:,} ranks are registered already")
+            raise RequestRejected(f"{MAX_RANKS:,} ranks are registered already")
         if any(other.rank == rank for other in self._processes.values()):
             rank = -1
         process = self._processes[name] = _RegisteredProcess(rank, self._now_s(), generation)
