@@ -131,11 +131,14 @@ def _begin(
     _become(arguments, environment, cwd, streams)
 
 
+_execute_child = subprocess.Popen._execute_child  # type: ignore[attr-defined]
+
+
 class _Forking(subprocess.Popen):
     """Starts Python by a fork of this process, and anything else as ever."""
 
     def _execute_child(self, *given: Any) -> None:
-        asked = inspect.signature(super()._execute_child).bind(*given).arguments
+        asked = inspect.signature(_execute_child).bind(self, *given).arguments
         program, *arguments = asked["args"] if isinstance(asked["args"], list | tuple) else [None]
         namespace = None
         if arguments[:2] == ["netns", "exec"]:
@@ -147,7 +150,7 @@ class _Forking(subprocess.Popen):
             or not arguments
             or (arguments[0][0] == "-" and arguments[0] not in ("-c", "-m", "-P"))
         ):
-            super()._execute_child(*given)
+            _execute_child(self, *given)
             return
         self.pid = os.fork()
         if self.pid:
@@ -211,7 +214,8 @@ def _become(
     atexit.register(util._exit_function)  # type: ignore[attr-defined]  # ends the processes that it has started
     multiprocessing.set_start_method(None, force=True)  # type: ignore[arg-type]  # not the server's, but the default
     warnings.filterwarnings("ignore", ".*found in sys.modules", RuntimeWarning)  # that is what this is for
-    subprocess.Popen = _Forking  # type: ignore[misc]
+    # The method is replaced, not the class, so that subclasses of Popen that are already imported fork too.
+    subprocess.Popen._execute_child = _Forking._execute_child  # type: ignore[attr-defined]
     import torch
 
     if "torch.distributed.run" in arguments:
