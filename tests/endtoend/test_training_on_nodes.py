@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import re
 import signal
+from unittest.mock import ANY, MagicMock
 
 import pytest
-import torch.distributed as dist
+import torch
 
+from lasgd.recipe import nodes
 from lasgd.run_folder.records import read_metrics
 from training_runs import Command, Ranks, finished, running, wait_checkpoint
 from wide_model import WIDE
@@ -32,16 +33,17 @@ SMALL = (
 )
 
 
-def log_process_groups(rank: int) -> None:
-    """Patches torch in a rank process to print the backend, size and store of every process group that it creates."""
-    create = dist.distributed_c10d._new_process_group_helper
-
-    def create_and_log(size, group_rank, ranks, backend, store, *args, **kwargs):
-        base = getattr(store, "_underlying_non_prefix_store", store)
-        print(f"process group: {backend} {size} {type(base).__name__}", flush=True)
-        return create(size, group_rank, ranks, backend, store, *args, **kwargs)
-
-    dist.distributed_c10d._new_process_group_helper = create_and_log
+def test_on_gpus_nccl_connects_only_the_ranks_of_a_node(monkeypatch):
+    distributed, model = MagicMock(ProcessGroup=MagicMock), MagicMock()
+    distributed.new_subgroups.return_value = MagicMock(), []
+    model.parameters.return_value = iter([MagicMock(device=torch.device("cuda"))])
+    monkeypatch.setattr(nodes, "dist", distributed)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", MagicMock())
+    for name in ("_wait_check_gpus", "wait_rendezvous", "DeviceMesh", "DistributedDataParallel"):
+        monkeypatch.setattr(nodes, name, MagicMock())
+    nodes.wait_node_ddp(model, 2, MagicMock(rank=0, world_size=8), 1.0)
+    assert distributed.init_process_group.call_args.args == ("gloo",)
+    distributed.new_subgroups.assert_called_once_with(4, timeout=ANY, backend="nccl")
 
 
 def test_four_ranks_form_two_nodes_and_a_stopped_run_resumes(tmp_path):
@@ -51,13 +53,8 @@ def test_four_ranks_form_two_nodes_and_a_stopped_run_resumes(tmp_path):
         wait_checkpoint(out, 4, 2)
         first.signal(signal.SIGINT)
         assert first.wait() == 130, first.err
-    hook = f"{__name__}:{log_process_groups.__name__}"
-    with running(
-        Ranks("--resume", "run", *WIDE, cwd=tmp_path, world_size=4, before=hook, LASGD_LIGHTHOUSE="ignored:1")
-    ) as ranks:
+    with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path, world_size=4, LASGD_LIGHTHOUSE="ignored:1")) as ranks:
         assert ranks.wait() == [0] * 4, ranks.output(0) + ranks.output(3)
-    groups = re.findall("process group: (.*)", ranks.output(3))
-    assert groups == ["fake 4 FileStore", "gloo 2 FileStore"], "no backend spans nodes or gets a Python store"
     run = finished(out)
     assert run.settings["nodes"] == 2
     assert run.resumed_from_samples and 0 < run.resumed_from_samples < SAMPLES

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import importlib
 import os
-import tempfile
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -21,6 +19,7 @@ from lasgd.core.layout import Layout
 from lasgd.errors import ConfigurationError, format_count
 from lasgd.network.interfaces import interface_of
 from lasgd.recipe.settings import Settings
+from lasgd.rendezvous.torchrun import wait_rendezvous
 
 
 def wait_agreed_nodes(group: Group, settings: Settings) -> int | None:
@@ -61,33 +60,15 @@ def wait_node_ddp(model: nn.Module, nodes: int, group: Group, timeout_s: float) 
     device = next(model.parameters()).device
     gpu = str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else ""
     _wait_check_gpus(group, gpu, timeout_s)
-    if device.type != "cuda" and (interface := interface_of(group.transport.address)):
+    if interface := interface_of(group.transport.address):
         os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)  # the host name may resolve to a wrong address
     size, timeout = group.world_size // nodes, timedelta(seconds=timeout_s)
-    leader = group.rank - group.rank % size
-    # torch creates a subgroup only from a default group over all ranks, and gives it that group's store. The fake
-    # backend opens no connection, so the store can be local to the node and NCCL never crosses hosts.
-    importlib.import_module("torch.testing._internal.distributed.fake_pg")  # registers the backend
-    store = _wait_node_store(group, leader, size, timeout_s)
-    dist.init_process_group("fake", store=store, rank=group.rank, world_size=group.world_size, timeout=timeout)
-    node_group = dist.new_group(list(range(leader, leader + size)), timeout, "nccl" if gpu else "gloo")
+    # A subgroup needs a default group over all ranks. That one uses Gloo, so that NCCL never connects hosts.
+    store = wait_rendezvous(timeout_s).store
+    dist.init_process_group("gloo", store=store, rank=group.rank, world_size=group.world_size, timeout=timeout)
+    node_group, _ = dist.new_subgroups(size, timeout=timeout, backend="nccl" if gpu else "gloo")
     assert isinstance(node_group, dist.ProcessGroup)
     return DistributedDataParallel(model, device_mesh=DeviceMesh.from_group(node_group, device.type))
-
-
-def _wait_node_store(group: Group, leader: int, size: int, timeout_s: float) -> dist.Store:
-    """Returns a FileStore that the `size` ranks of one node share and that only this user can read. Collective.
-
-    NCCL polls its store from a C++ thread, which could deadlock on the GIL if the store were written in Python.
-    """
-    path = ""
-    if group.rank == leader:
-        descriptor, path = tempfile.mkstemp(prefix="lasgd-node-")  # the store deletes it when all ranks have closed it
-        os.close(descriptor)
-    path = group.wait_exchange("node store", path.encode(), timeout_s)[leader].decode()
-    if not os.path.exists(path):
-        raise ConfigurationError(f"rank {group.rank} cannot see {path}. The ranks of a node must share their TMPDIR")
-    return dist.FileStore(path, size)
 
 
 def _wait_check_gpus(group: Group, uuid: str, timeout_s: float) -> None:

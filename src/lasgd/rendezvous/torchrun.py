@@ -181,7 +181,7 @@ def _is_listening(entry: str) -> bool:
 
 def _connect_bootstrap_store(rank: int, world_size: int, timeout_s: float) -> dist.Store:
     """Returns the store of the default process group, or else the TCPStore at MASTER_ADDR and MASTER_PORT."""
-    if dist.is_initialized() and dist.get_backend() != "fake":  # the store of a fake group need not reach all ranks
+    if dist.is_initialized():
         return dist.distributed_c10d._get_default_store()
     host, port = os.environ.get("MASTER_ADDR", ""), _int_from_environment("MASTER_PORT", 0)
     if not host or not 0 < port < 2**16:
