@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from importlib import metadata
 from importlib.util import find_spec
 from typing import Any
 
@@ -52,6 +51,8 @@ def require_attributes(cls: Any, *names: str) -> None:
 
 def incompatible_framework_error(framework: str, error: ImportError) -> ConfigurationError:
     """Returns, without raising it, the error for a missing or incompatible framework, with an install command."""
+    from importlib import metadata  # `python -m lasgd` imports this module while the working directory is on sys.path
+
     try:
         installed = f"version {metadata.version(framework)} is installed"
     except metadata.PackageNotFoundError:
