@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from lasgd.algorithms import registry
 from lasgd.core.counters import RankCounters
-from lasgd.core.header import Column
+from lasgd.core.header import HeaderColumn
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Failure, Gradient, Mean, NextRound, Stop, Update
 from lasgd.core.run_state import RunState
@@ -105,7 +105,7 @@ class Ranks:
             for rank, c in enumerate(contributions)
         ]
         header = sum(headers)
-        assert header[:, Column.WEIGHT].sum() == weight
+        assert header[:, HeaderColumn.WEIGHT].sum() == weight
         self.trace.append(("mean", (total / max(weight, 1)).tolist()))
         for rank in range(self.n):
             self._answer(rank, Mean(total / weight if weight else None, header.clone()))

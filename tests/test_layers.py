@@ -66,7 +66,9 @@ def test_the_recipe_reaches_the_runtime_only_through_the_public_api():
 
 def test_only_the_policy_compares_policies_and_no_module_tests_the_class_of_a_rendezvous_or_transport():
     pattern = re.compile(r"(is|is not|==|!=) MembershipPolicy\.|isinstance\(.*(Rendezvous|Transport)\b")
-    assert [name for name, path in MODULES.items() if pattern.search(path.read_text())] == ["rendezvous.policy"]
+    assert [name for name, path in MODULES.items() if pattern.search(path.read_text())] == [
+        "rendezvous.membership_policy"
+    ]
 
 
 def test_no_two_modules_need_each_other():

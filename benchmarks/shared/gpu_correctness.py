@@ -17,7 +17,7 @@ import lasgd
 from lasgd.config import attach_arguments
 from lasgd.core.boost import Boost
 from lasgd.core.counters import RankCounters
-from lasgd.core.header import Column
+from lasgd.core.header import HeaderColumn
 from lasgd.core.layout import Layout
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Mean
@@ -260,7 +260,7 @@ class _ReplicaFixture:
         """Returns `values + shift` as a mean in pinned memory, which asynchronous copies require."""
         mean = self.replica.fences.host_buffer(values.numel(), values.dtype)
         mean.copy_(values).add_(shift)
-        return Mean(mean, torch.zeros(1, len(Column), dtype=torch.float64))
+        return Mean(mean, torch.zeros(1, len(HeaderColumn), dtype=torch.float64))
 
     def has_weights(self, expected: Tensor) -> bool:
         """Returns whether the model's weights equal `expected` up to rounding."""

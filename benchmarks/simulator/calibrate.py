@@ -39,7 +39,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 
 from lasgd.algorithms import registry
-from lasgd.core.header import Column
+from lasgd.core.header import HeaderColumn
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.cluster.spec import parse_condition
 from lasgd.lab.simulator.bandwidth_sharing import FlowSimulator
@@ -308,7 +308,7 @@ def calibrate_network(report: Report, repeats: int) -> None:
     skip_reason = namespaces_unavailable_reason(world_size=RANKS)
     if skip_reason is not None:
         report.notes.append(f"Network: not measured, because {skip_reason}.")
-    header_bytes = RANKS * len(Column) * 8
+    header_bytes = RANKS * len(HeaderColumn) * 8
     figures = report.figures["network"] = {}
     for link in LINKS:
         condition = parse_condition(f"link={link}+step=100ms")

@@ -24,7 +24,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.algorithms import registry
 from lasgd.core.autotune import FragmentCountTuner
-from lasgd.core.header import Column
+from lasgd.core.header import HeaderColumn
 from lasgd.lab.cluster.compute_models import ComputeModel, ConstantStepTime, LogNormalStepTime, StepTimesWithStragglers
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.ddp_buckets import GradientBuckets
@@ -35,7 +35,7 @@ from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 VECTOR = VectorSize(25_557_032)  # ResNet-50's parameters, float32
 STEP_S, SIGMA = 0.2, 0.05
-HEADER_BYTES = 8 * len(Column)
+HEADER_BYTES = 8 * len(HeaderColumn)
 """The size of the round header per rank."""
 METHODS = ("ring", "halving_doubling")
 """On equal links a tree is never faster than both."""

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from lasgd.core.mean_collector import MeanSnapshot
     from lasgd.recording.recorder import Recorder
     from lasgd.rendezvous.group import Group
-    from lasgd.rendezvous.policy import MembershipPolicy
+    from lasgd.rendezvous.membership_policy import MembershipPolicy
     from lasgd.runtime.averaging import Averaging
 
 __version__ = "0.1.0"
@@ -45,7 +45,7 @@ _LAZY_MODULES = {
     "Checkpointer": "checkpoint.checkpointer",
     "Group": "rendezvous.group",
     "MeanSnapshot": "core.mean_collector",
-    "MembershipPolicy": "rendezvous.policy",
+    "MembershipPolicy": "rendezvous.membership_policy",
     "Recorder": "recording.recorder",
     "attach": "api",
     "connect": "api",

@@ -28,7 +28,7 @@ from lasgd.rendezvous.lighthouse import LighthouseRendezvous
 from lasgd.rendezvous.torchrun import wait_transport
 from lasgd.runtime.averaging import Averaging, close_previous_runs
 from lasgd.runtime.engine.context import RankContext
-from lasgd.runtime.engine.ddp import DDPReplica
+from lasgd.runtime.engine.ddp import GradientSyncedReplica
 from lasgd.runtime.membership.initial_sync import check_writable, wait_initial_sync
 from lasgd.runtime.membership.intra_node_sync import IntraNodeSync
 from lasgd.runtime.membership.node import Node
@@ -118,7 +118,7 @@ def attach(
         spec = _resolve_momentum(
             spec, config, optimizers, node.trainable_shards if node else [model], world_size, adapts
         )
-        replica = (DDPReplica if config.ddp else Replica)(
+        replica = (GradientSyncedReplica if config.ddp else Replica)(
             model if node is None else node.local_shard,
             RankCounters(batch_size, group.rank),
             spec.initial_fragments(config.fragments),

@@ -10,7 +10,7 @@ from typing import Any, Literal
 from lasgd.core.codec import find_codec
 from lasgd.errors import ConfigurationError, format_count
 from lasgd.network.sockets import parse_address
-from lasgd.rendezvous.policy import MembershipPolicy
+from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.transport.base import TransportFactory
 from lasgd.transport.gloo_transport import GlooTransport
 

@@ -97,7 +97,7 @@ def test_post_local_sgd_is_synchronous_and_then_local():
     for _ in range(3):  # 25 steps: at 24 the budget is reached
         xs = averaged(local_steps(xs, every))
     ended = Run(
-        "post_local_sgd", TARGETS, steps=steps, lr=LR, steps_per_round=every, settings={"synchronous_share": share}
+        "post_local_sgd", TARGETS, steps=steps, lr=LR, steps_per_round=every, settings={"synchronous_fraction": share}
     )
     assert ended.steps == [25, 25, 25]
     close(ended.xs, xs)
@@ -106,7 +106,7 @@ def test_post_local_sgd_is_synchronous_and_then_local():
 @pytest.mark.parametrize(("share", "other"), [(1.0, "sync_sgd"), (0.0, "local_sgd")])
 def test_post_local_sgd_at_its_ends_is_one_of_the_two_bit_for_bit(share, other):
     options = {"steps": 24, "lr": LR, "steps_per_round": 4, "momentum": 0.9}
-    ended = Run("post_local_sgd", TARGETS, settings={"synchronous_share": share}, **options)
+    ended = Run("post_local_sgd", TARGETS, settings={"synchronous_fraction": share}, **options)
     reference = Run(other, TARGETS, **options)
     assert torch.equal(ended.xs, reference.xs)
     assert ended.trace == reference.trace

@@ -23,7 +23,7 @@ from lasgd.core import replica as replica_module
 from lasgd.core.codec import find_codec
 from lasgd.core.counters import RankCounters
 from lasgd.core.fences import StreamFences, _CudaFences, _OffloadFences
-from lasgd.core.header import HEADER_COLUMNS, Column
+from lasgd.core.header import HEADER_COLUMNS, HeaderColumn
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Contribution, Mean
 from lasgd.runtime.engine.averager import QuantizedAverager
@@ -305,7 +305,7 @@ def test_averages_in_a_wire_format_lose_no_step_wherever_they_are_quantized(kind
         gpu.installed(monkeypatch)
         monkeypatch.setattr(replica_module, "create_fences", lambda device, averages_on_host: kind(device))
         header = gpu.host_zeros(HEADER_COLUMNS).view(1, -1)
-        header[0, Column.WEIGHT] = 1.0
+        header[0, HeaderColumn.WEIGHT] = 1.0
         run_state: Any = SimpleNamespace(wire=gpu.random.choice(("int8", "bf16")))
         wire = find_codec(run_state.wire)
         assert wire is not None

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from lasgd.core.counters import RankCounters
 from lasgd.core.fragment_state import ResidualState
-from lasgd.core.layout import Layout, Section
+from lasgd.core.layout import Layout, TensorCategory
 from lasgd.core.replica import Replica
 from lasgd.core.requests import Failure, Mean
 from lasgd.errors import ConfigurationError
@@ -442,7 +442,11 @@ def test_a_float64_buffer_does_not_double_the_vector():
     model.register_buffer("seen", torch.tensor(3.0, dtype=torch.float64))
     layout = Layout(model)
     assert layout.dtype == torch.float32
-    assert [place.section for place in layout.slots] == [Section.EXACT, Section.EXACT, Section.BUFFER]
+    assert [place.section for place in layout.slots] == [
+        TensorCategory.EXACT,
+        TensorCategory.EXACT,
+        TensorCategory.BUFFER,
+    ]
     replica = Replica(model, RankCounters(1))
     sent = replica.snapshot(replica.next_fragment(1))
     replica.correct(replica.fragments[0], sent, Mean(sent.values + 1, torch.empty(0)))

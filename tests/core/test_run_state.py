@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from lasgd.core.autotune import MAX_FRAGMENTS, FragmentCountTuner
 from lasgd.core.counters import RankCounters, Staleness
-from lasgd.core.header import Column
+from lasgd.core.header import HeaderColumn
 from lasgd.core.requests import Failure, Mean
 from lasgd.core.run_state import (
     INITIAL_ROUND_INTERVAL_S,
@@ -196,7 +196,7 @@ def test_the_header_is_zero_but_for_the_own_row():
     run_state = RunState(3, 10)
     header = run_state.header(1, counters(5), 1.0, False, 0.0, 2)
     assert header[[0, 2]].abs().sum() == 0
-    assert header[1, Column.SAMPLES] == 5
+    assert header[1, HeaderColumn.SAMPLES] == 5
     assert header.dtype == torch.float64
 
 
@@ -359,9 +359,9 @@ def test_ranks_that_ask_for_no_header_hold_no_table_of_all_ranks():
 
 
 def spent(elapsed_s: list[float], samples: int = 10) -> Mean:
-    table = torch.zeros(len(elapsed_s), len(Column), dtype=torch.float64)
-    table[:, Column.WEIGHT], table[:, Column.SAMPLES] = 1.0, samples
-    table[:, Column.ELAPSED_S] = torch.tensor(elapsed_s, dtype=torch.float64)
+    table = torch.zeros(len(elapsed_s), len(HeaderColumn), dtype=torch.float64)
+    table[:, HeaderColumn.WEIGHT], table[:, HeaderColumn.SAMPLES] = 1.0, samples
+    table[:, HeaderColumn.ELAPSED_S] = torch.tensor(elapsed_s, dtype=torch.float64)
     return Mean(torch.zeros(1), table)
 
 
@@ -412,7 +412,7 @@ def test_a_round_comes_sooner_where_the_time_is_nearly_up():
     run_state = RunState(1, samples=None, seconds=10.0, steps_per_round=100)
     outcome = spent([8.0])
     assert outcome.header is not None
-    outcome.header[:, Column.STEP_S] = 0.1
+    outcome.header[:, HeaderColumn.STEP_S] = 0.1
     run_state.agree(outcome)
     assert run_state.round_interval_s == pytest.approx(2.0)  # not 100 steps of 0.1 s
 

@@ -13,7 +13,7 @@ from documents import DOCUMENTS, ROOT, anchors, blocks, text_of, without_blocks
 
 from lasgd.core import fragment_state
 from lasgd.core.fragment_state import ResidualState
-from lasgd.core.header import Column
+from lasgd.core.header import HeaderColumn
 from lasgd.lab.cluster.compute_models import ConstantStepTime
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.compare.advisor import advise
@@ -44,7 +44,7 @@ def test_the_state_diagrams_match_the_transition_tables():
 
 def test_the_header_is_described_column_by_column():
     table = text_of("docs/explanation/algorithms.md").split("| column |")[1].split("\n\n")[0]
-    assert re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE) == [column.name.lower() for column in Column]
+    assert re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE) == [column.name.lower() for column in HeaderColumn]
 
 
 def test_the_module_list_matches_the_module_docstrings():

@@ -11,8 +11,8 @@ from rich.table import Table
 from rich.text import Text
 
 from lasgd.processes.console import EscapingConsole
-from lasgd.processes.output import escape_controls
 from lasgd.processes.rank_process import ERROR_FILE, read_error, record_error
+from lasgd.processes.safe_output import escape_controls
 
 CLEARS = "cat\x1b[2J\x9b2J\r\x07.jpg"
 SHOWN = r"cat\x1b[2J\x9b2J\r\x07.jpg"

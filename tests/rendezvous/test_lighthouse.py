@@ -13,8 +13,8 @@ from lasgd.network.store_client import SharedStore, StoreClient
 from lasgd.network.store_server import StoreServer
 from lasgd.rendezvous.group import Group
 from lasgd.rendezvous.lighthouse import RETAINED_GENERATIONS, LighthouseRendezvous
+from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.rendezvous.membership_service import MembershipService
-from lasgd.rendezvous.policy import MembershipPolicy
 from lasgd.transport import gloo_transport
 from lasgd.transport.gloo_transport import GlooTransport
 from training_runs import wait_until

@@ -14,7 +14,7 @@ import torch
 import lasgd
 from helpers import LIMIT_S, alone, raise_any, small_model, train_step, wait_all
 from lasgd.config import attach_arguments
-from lasgd.core.header import Column
+from lasgd.core.header import HeaderColumn
 from lasgd.core.momentum import MIN_FRAGMENTS
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import EndReason
@@ -873,8 +873,8 @@ def test_waking_up_and_making_the_snapshot_are_part_of_a_round_so_that_rounds_ke
         step(model, optimizer)
     wait_until(lambda: len(headers) >= 3)
     averaging.close("test over")
-    assert headers[1][0, Column.ROUND_S] >= 0.02
-    assert headers[2][0, Column.ROUND_S] >= 0.02
+    assert headers[1][0, HeaderColumn.ROUND_S] >= 0.02
+    assert headers[2][0, HeaderColumn.ROUND_S] >= 0.02
 
 
 def test_a_rank_whose_loop_ends_long_before_the_others_says_so(two):

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from helpers import raise_any, run_attached, until_finished
-from lasgd.core.header import HEADER_COLUMNS, Column, StatsColumn
+from lasgd.core.header import HEADER_COLUMNS, HeaderColumn, StatsColumn
 from lasgd.runtime.monitoring.checksum import PRIME, ChecksumVerifier, checksum, checksum_if_cheap
 from lasgd.transport.scripted import ScriptedNetwork, ScriptedTransport
 
@@ -91,7 +91,7 @@ def test_rounds_that_are_over_sooner_than_a_checksum_is_worth_have_none():
     header = torch.zeros(2, HEADER_COLUMNS, dtype=torch.float64)
     received = torch.ones(150_000, dtype=torch.uint8)
     assert checksum_if_cheap(received, header) == 0, "nothing is known of the first round"
-    header[:, Column.ROUND_S] = torch.tensor([5.0, 0.0009])
+    header[:, HeaderColumn.ROUND_S] = torch.tensor([5.0, 0.0009])
     assert checksum_if_cheap(received, header) == 0
-    header[1, Column.ROUND_S] = 0.0011
+    header[1, HeaderColumn.ROUND_S] = 0.0011
     assert checksum_if_cheap(received, header) == checksum(received)

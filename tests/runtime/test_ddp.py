@@ -21,7 +21,7 @@ from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, DivergenceError, PeerError, ProtocolError
 from lasgd.lab.cluster.spec import ClusterSpec
 from lasgd.lab.emulation.padded_transport import EmulatedLink, PaddedTransport
-from lasgd.runtime.engine.ddp import DDPReplica
+from lasgd.runtime.engine.ddp import GradientSyncedReplica
 from lasgd.transport.gloo_transport import GlooTransport
 
 
@@ -142,11 +142,11 @@ def test_micro_batches_accumulate_outside_of_the_network_and_are_averaged_once()
     assert one.counters.local_steps == one.run_state.round == 5
 
 
-def with_gradients(*gradients: torch.Tensor) -> DDPReplica:
+def with_gradients(*gradients: torch.Tensor) -> GradientSyncedReplica:
     model = nn.ParameterList([torch.zeros_like(gradient) for gradient in gradients])
     for parameter, gradient in zip(model, gradients, strict=True):
         parameter.grad = gradient
-    return DDPReplica(model, RankCounters(1))
+    return GradientSyncedReplica(model, RankCounters(1))
 
 
 @pytest.mark.parametrize("sick", [math.nan, math.inf, -math.inf])

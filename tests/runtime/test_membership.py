@@ -12,13 +12,13 @@ from torch import nn
 
 from lasgd.algorithms.common import final_average
 from lasgd.core.counters import RankCounters
-from lasgd.core.header import Column
+from lasgd.core.header import HeaderColumn
 from lasgd.core.health import Health
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Mean
 from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import PeerError
-from lasgd.rendezvous.policy import MembershipPolicy
+from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.runtime.membership.manager import MembershipManager
 
 WAIT_S = 20.0
@@ -135,7 +135,7 @@ class Member:
             raise
         assert len({begin for begin, _, _ in gathered}) == 1, "all average the same fragment"
         weight = sum(weight for _, weight, _ in gathered)
-        header = torch.zeros(len(gathered), len(Column), dtype=torch.float64)
+        header = torch.zeros(len(gathered), len(HeaderColumn), dtype=torch.float64)
         return Mean(sum(weight * values for _, weight, values in gathered) / weight, header)
 
     def fault(self, round_: int) -> None: ...

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from helpers import alone, raise_any, run_attached, small_model, train_step
-from lasgd.core.header import HEADER_COLUMNS, Column, StatsColumn
+from lasgd.core.header import HEADER_COLUMNS, HeaderColumn, StatsColumn
 from lasgd.runtime.monitoring import stats as module
 from lasgd.runtime.monitoring.stats import PeerStats
 
@@ -74,11 +74,11 @@ def test_speeds_are_those_of_the_latest_seconds(monkeypatch):
     peer_stats = PeerStats(range(2))
     for now_s in range(1, 101):  # rank 1 takes ten steps a second, and after a minute a single one
         steps = 10 * now_s if now_s <= 60 else 600 + now_s - 60
-        ranks = [{Column.LOCAL_STEPS: count, Column.ELAPSED_S: now_s} for count in (5 * now_s, steps)]
+        ranks = [{HeaderColumn.LOCAL_STEPS: count, HeaderColumn.ELAPSED_S: now_s} for count in (5 * now_s, steps)]
         peer_stats.update(header(*ranks))
-    assert 10 <= peer_stats.latest[0, Column.ELAPSED_S] - peer_stats.headers[1][0, Column.ELAPSED_S] <= 20
+    assert 10 <= peer_stats.latest[0, HeaderColumn.ELAPSED_S] - peer_stats.headers[1][0, HeaderColumn.ELAPSED_S] <= 20
     speeds = [
-        module._speed(earlier, latest, Column.LOCAL_STEPS)
+        module._speed(earlier, latest, HeaderColumn.LOCAL_STEPS)
         for earlier, latest in zip(peer_stats.headers[1], peer_stats.latest, strict=True)
     ]
     assert speeds == [5.0, 1.0]
@@ -86,24 +86,28 @@ def test_speeds_are_those_of_the_latest_seconds(monkeypatch):
 
 def test_when_members_change_speeds_are_those_since_then():
     peer_stats = PeerStats((0, 1))
-    peer_stats.update(header(*2 * [{Column.LOCAL_STEPS: 500, Column.ELAPSED_S: 100.0}]))
+    peer_stats.update(header(*2 * [{HeaderColumn.LOCAL_STEPS: 500, HeaderColumn.ELAPSED_S: 100.0}]))
     peer_stats.set_members((1,))
     peer_stats.set_members((0, 1, 2))
-    steps = [{Column.LOCAL_STEPS: count, Column.ELAPSED_S: 102.0} for count in (520, 520, 20)]
+    steps = [{HeaderColumn.LOCAL_STEPS: count, HeaderColumn.ELAPSED_S: 102.0} for count in (520, 520, 20)]
     peer_stats.update(header(*steps))
     _, earlier, latest = peer_stats.headers
-    assert [module._speed(*rows, Column.LOCAL_STEPS) for rows in zip(earlier, latest, strict=True)] == [10.0] * 3
+    assert [module._speed(*rows, HeaderColumn.LOCAL_STEPS) for rows in zip(earlier, latest, strict=True)] == [10.0] * 3
 
 
 def test_a_rank_that_stalls_has_speed_zero_and_one_that_has_not_begun_has_none():
-    told = header({Column.LOCAL_STEPS: 7, Column.ELAPSED_S: 3.0}, {})
-    assert module._speed(told[0].tolist(), told[0].tolist(), Column.LOCAL_STEPS) == 0.0
-    assert module._speed(told[1].tolist(), told[1].tolist(), Column.LOCAL_STEPS) is None
+    told = header({HeaderColumn.LOCAL_STEPS: 7, HeaderColumn.ELAPSED_S: 3.0}, {})
+    assert module._speed(told[0].tolist(), told[0].tolist(), HeaderColumn.LOCAL_STEPS) == 0.0
+    assert module._speed(told[1].tolist(), told[1].tolist(), HeaderColumn.LOCAL_STEPS) is None
 
 
 @pytest.mark.parametrize(
     ("said", "state"),
-    [({}, "training"), ({Column.LEFT: 1}, "left"), ({Column.UNHEALTHY: 2, Column.LEFT: 1}, "recovering")],
+    [
+        ({}, "training"),
+        ({HeaderColumn.LEFT: 1}, "left"),
+        ({HeaderColumn.UNHEALTHY: 2, HeaderColumn.LEFT: 1}, "recovering"),
+    ],
 )
 def test_the_state_of_a_rank_has_a_name(said, state):
     row = header(said)[0].tolist()

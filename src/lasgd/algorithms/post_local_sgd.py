@@ -8,7 +8,7 @@ Source: T. Lin, S. U. Stich, K. K. Patel, M. Jaggi, "Don't Use Large Mini-Batche
     then         x_i <- optimizer(x_i, g_i)       H times
                  x_i <- (1/n) sum_j x_j           (see local_sgd.py)
 
-t' is `synchronous_share`, H `run_state.local_steps_between_rounds`. The paper switches half way, where the learning
+t' is `synchronous_fraction`, H `run_state.local_steps_between_rounds`. The paper switches half way, where the learning
 rate falls for the first time. Difference from the paper: momentum is the same on all ranks when the first phase ends,
 and each rank's own from then on. Difference from torch's PostLocalSGDOptimizer over DistributedDataParallel: in the
 first phase the gradients are averaged after the backward pass, not during it.
@@ -29,15 +29,15 @@ from lasgd.errors import ConfigurationError
 class Settings:
     """The settings of post-local SGD."""
 
-    synchronous_share: float = 0.5  # fraction of the budget, 0 to 1
+    synchronous_fraction: float = 0.5  # fraction of the budget, 0 to 1
 
     def __post_init__(self) -> None:
-        if not 0 <= self.synchronous_share <= 1:
-            raise ConfigurationError(f"synchronous_share should be from 0 to 1, got {self.synchronous_share!r}")
+        if not 0 <= self.synchronous_fraction <= 1:
+            raise ConfigurationError(f"synchronous_fraction should be from 0 to 1, got {self.synchronous_fraction!r}")
 
 
 def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
-    """Runs synchronous SGD for the first `synchronous_share` of the budget, and local SGD for the rest."""
-    while run_state.end is None and run_state.progress < settings.synchronous_share:
+    """Runs synchronous SGD for the first `synchronous_fraction` of the budget, and local SGD for the rest."""
+    while run_state.end is None and run_state.progress < settings.synchronous_fraction:
         yield from sync_sgd.step(replica, run_state)
     yield from local_sgd.compute(replica, run_state)

@@ -20,8 +20,8 @@ from lasgd.lab.cluster.spec import parse_condition
 from lasgd.lab.compare.chaos import CHAOS_FILE, ChaosLimits, ChaosResult, run_chaos_test
 from lasgd.lab.compare.runner import prepare_output_folder
 from lasgd.processes.console import EscapingConsole
-from lasgd.processes.output import print_line
 from lasgd.processes.rank_process import INTERRUPTED
+from lasgd.processes.safe_output import print_line
 from lasgd.processes.signals import raise_on_sigint
 from lasgd.recipe.settings import ConditionField, Positive, Settings
 from lasgd.run_folder.lock import new_run_path

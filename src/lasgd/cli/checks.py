@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Literal
 
 from lasgd.errors import ConfigurationError
-from lasgd.processes.output import print_line
+from lasgd.processes.safe_output import print_line
 from lasgd.processes.signals import raise_on_sigint
 from lasgd.recipe.settings import BUILT_IN_MODELS, Settings, SimulationSettings
 

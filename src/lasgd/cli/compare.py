@@ -36,8 +36,8 @@ from lasgd.lab.compare.plan import (
 from lasgd.lab.compare.progress import ComparisonProgress, build_runs_table
 from lasgd.lab.compare.runner import ComparisonResult, ComparisonRunner
 from lasgd.processes.console import EscapingConsole
-from lasgd.processes.output import fail_safe_output, print_error
 from lasgd.processes.rank_process import INTERRUPTED
+from lasgd.processes.safe_output import fail_safe_output, print_error
 from lasgd.recipe.settings import ConditionField, Positive, Settings
 from lasgd.run_folder.lock import new_run_path
 

@@ -14,7 +14,7 @@ from lasgd.diagnostics.host_checks import CheckResult, check_host
 from lasgd.errors import ConfigurationError
 from lasgd.network.secret import Secret
 from lasgd.processes.console import EscapingConsole
-from lasgd.processes.output import print_line
+from lasgd.processes.safe_output import print_line
 from lasgd.processes.signals import raise_on_sigint
 
 HELP = (

@@ -12,7 +12,7 @@ from lasgd.errors import format_count
 from lasgd.network.interfaces import configured_interface, local_address
 from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
-from lasgd.processes.output import print_line
+from lasgd.processes.safe_output import print_line
 from lasgd.processes.signals import raise_on_sigint
 from lasgd.rendezvous.membership_service import MembershipService
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from lasgd.errors import ConfigurationError
-from lasgd.processes.output import print_line
+from lasgd.processes.safe_output import print_line
 
 HELP = (
     "Write report.html and report.md from the folder of a run, or of one or more comparisons.\n\n"

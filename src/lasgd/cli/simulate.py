@@ -14,8 +14,8 @@ from lasgd.cli.option_groups import CLUSTER, FLATTEN, CommonPath, ConfigFile
 from lasgd.cli.unexpected_errors import report_unexpected_errors
 from lasgd.errors import ConfigurationError, format_count
 from lasgd.processes.console import EscapingConsole
-from lasgd.processes.output import fail_safe_output, print_error, print_line
 from lasgd.processes.rank_process import INTERRUPTED
+from lasgd.processes.safe_output import fail_safe_output, print_error, print_line
 from lasgd.processes.signals import raise_on_sigint
 from lasgd.recipe.settings import SimulationSettings, run_name
 from lasgd.run_folder.lock import new_run_path, prepare_run_folder

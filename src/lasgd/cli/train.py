@@ -17,8 +17,8 @@ from lasgd.cli.option_groups import ELASTIC, FLATTEN, OUTPUT, CommonPath, Config
 from lasgd.cli.unexpected_errors import report_unexpected_errors
 from lasgd.errors import ConfigurationError, LasgdError, format_count
 from lasgd.network.sockets import parse_address
-from lasgd.processes.output import fail_safe_output, print_error, print_line
 from lasgd.processes.rank_process import INTERRUPTED, record_error
+from lasgd.processes.safe_output import fail_safe_output, print_error, print_line
 from lasgd.processes.signals import raise_on_sigint
 from lasgd.recipe.settings import Settings, resume_options, run_name
 from lasgd.run_folder.lock import new_run_path, prepare_run_folder

@@ -8,7 +8,7 @@ from json import dumps
 from pathlib import Path
 from typing import Any
 
-from lasgd.processes.output import print_line
+from lasgd.processes.safe_output import print_line
 from lasgd.processes.signals import raise_on_sigint
 from lasgd.recipe.display.live import ProgressDisplay, print_summary
 from lasgd.recipe.display.run_watcher import POLL_INTERVAL_S, show_status

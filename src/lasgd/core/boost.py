@@ -29,7 +29,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lasgd.core.layout import Fragment, Section
+from lasgd.core.layout import Fragment, TensorCategory
 
 ROWS = 32
 """The number of weight matrix rows that are whitened together as one tile. Each element costs 4 * ROWS operations."""
@@ -71,7 +71,7 @@ def tile_stacks(fragment: Fragment, max_elements: int, max_tiles: int) -> Iterat
     """Yields tile stacks that cover a fragment's weight matrices. A convolution has one row per output channel."""
     for rows in fragment.rows:
         row_size = (rows.end - rows.begin) // rows.n_rows
-        if rows.slot.section is Section.BUFFER or row_size < MIN_COLUMNS:
+        if rows.slot.section is TensorCategory.BUFFER or row_size < MIN_COLUMNS:
             continue
         columns = math.ceil(row_size / math.ceil(row_size / MAX_COLUMNS))
         row = 0

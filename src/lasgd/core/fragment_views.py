@@ -9,7 +9,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lasgd.core.layout import Fragment, RowRange, Section, TensorSlot
+from lasgd.core.layout import Fragment, RowRange, TensorCategory, TensorSlot
 from lasgd.errors import ConfigurationError, format_count
 
 SavedWeights = Mapping[TensorSlot, Tensor]
@@ -19,7 +19,7 @@ SavedWeights = Mapping[TensorSlot, Tensor]
 class ForeachGroup(NamedTuple):
     """Model tensors that one `torch._foreach_*` call handles together, with matching views of the flat buffers."""
 
-    section: Section
+    section: TensorCategory
     rows: list[RowRange]
     sent: list[Tensor]
     residual: list[Tensor]
@@ -39,9 +39,11 @@ class FragmentViews:
         self.residual = residual[fragment.begin : fragment.end]
         self.sent = send_buffer[: fragment.size]
         self._device_residual = self.residual if device_buffer is None else device_buffer[: fragment.size]
-        sizes = {s: sum(rows.end - rows.begin for rows in fragment.rows if rows.slot.section is s) for s in Section}
-        self._exact_end = sizes[Section.EXACT]
-        self.parameter_end = end = fragment.size - sizes[Section.BUFFER]
+        sizes = {
+            s: sum(rows.end - rows.begin for rows in fragment.rows if rows.slot.section is s) for s in TensorCategory
+        }
+        self._exact_end = sizes[TensorCategory.EXACT]
+        self.parameter_end = end = fragment.size - sizes[TensorCategory.BUFFER]
         self.has_low_precision = self._exact_end < end
         self.residual_parameters, self.residual_buffers = self.residual[:end], self.residual[end:]
         self.sent_parameters, self.sent_buffers = self.sent[:end], self.sent[end:]
@@ -53,8 +55,8 @@ class FragmentViews:
             tensor = rows.live()
             grouped.setdefault((rows.slot.section, tensor.dtype, tensor.is_contiguous()), []).append(rows)
         self.groups = [self._create_group(rows) for rows in grouped.values()]
-        self.parameter_groups = [group for group in self.groups if group.section is not Section.BUFFER]
-        self.buffer_groups = [group for group in self.groups if group.section is Section.BUFFER]
+        self.parameter_groups = [group for group in self.groups if group.section is not TensorCategory.BUFFER]
+        self.buffer_groups = [group for group in self.groups if group.section is TensorCategory.BUFFER]
 
     def _create_group(self, ranges: list[RowRange]) -> ForeachGroup:
         def views(flat: Tensor) -> list[Tensor]:
@@ -85,9 +87,9 @@ class FragmentViews:
             self._device_residual.copy_(self.residual, non_blocking=True)
         for group in self.groups:
             tensors, residuals = group.tensors(), group.device_residual
-            if replace or group.section is Section.BUFFER:
+            if replace or group.section is TensorCategory.BUFFER:
                 torch._foreach_copy_(tensors, residuals)
-            elif group.section is Section.EXACT:
+            elif group.section is TensorCategory.EXACT:
                 torch._foreach_add_(tensors, residuals)
             else:
                 torch._foreach_add_(residuals, tensors)

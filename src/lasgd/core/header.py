@@ -8,7 +8,7 @@ from lasgd.core.counters import RankCounters
 from lasgd.core.health import Health
 
 
-class Column(IntEnum):
+class HeaderColumn(IntEnum):
     """The header columns from which all ranks derive the shared run state."""
 
     SAMPLES = 0  # samples processed since the start of the run
@@ -35,21 +35,21 @@ class RankRequest(IntFlag):
 class StatsColumn(IntEnum):
     """Additional header columns for monitoring. They never affect training, and simulated ranks do not send them."""
 
-    STALENESS_STEPS = len(Column)  # local steps between snapshot and merge, average of the latest merges
-    WAITED_S = len(Column) + 1  # seconds for which its training thread has waited since the start of the run
-    LOSS = len(Column) + 2  # mean of the losses that it has logged recently; NaN: none
-    FIRST_BATCH = len(Column) + 3  # hash of the rank's first batch; 0: unknown
-    CHECKSUM = len(Column) + 4  # checksum of the average received in the previous round; 0: none
+    STALENESS_STEPS = len(HeaderColumn)  # local steps between snapshot and merge, average of the latest merges
+    WAITED_S = len(HeaderColumn) + 1  # seconds for which its training thread has waited since the start of the run
+    LOSS = len(HeaderColumn) + 2  # mean of the losses that it has logged recently; NaN: none
+    FIRST_BATCH = len(HeaderColumn) + 3  # hash of the rank's first batch; 0: unknown
+    CHECKSUM = len(HeaderColumn) + 4  # checksum of the average received in the previous round; 0: none
 
 
-HEADER_COLUMNS = len(Column) + len(StatsColumn)
+HEADER_COLUMNS = len(HeaderColumn) + len(StatsColumn)
 """The number of header columns that real ranks send, including the monitoring columns."""
 
 
 def header_row(
     counters: RankCounters, weight: float, health: Health, round_s: float, num_fragments: int
 ) -> tuple[float, ...]:
-    """Returns one rank's row of the round header, in the order of `Column`."""
+    """Returns one rank's row of the round header, in the order of `HeaderColumn`."""
     return (
         counters.samples,
         counters.local_steps,

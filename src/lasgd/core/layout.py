@@ -25,7 +25,7 @@ MAX_FINITE = 1e30
 """Larger magnitudes count as infinite, because masks often hold `torch.finfo(dtype).min` instead of -inf."""
 
 
-class Section(IntEnum):
+class TensorCategory(IntEnum):
     """The three kinds of tensor in the flat vector, in storage order."""
 
     EXACT = 0  # parameters of the vector's precision
@@ -40,7 +40,7 @@ class TensorSlot:
     name: str
     owner: nn.Module
     key: str
-    section: Section
+    section: TensorCategory
     begin: int
     end: int
 
@@ -115,9 +115,9 @@ class Layout:
         low_precision = [p for p in parameters if p[3].dtype != self.dtype]
         slots, offset = [], 0
         for section, members in (
-            (Section.EXACT, exact),
-            (Section.LOW_PRECISION, low_precision),
-            (Section.BUFFER, buffers),
+            (TensorCategory.EXACT, exact),
+            (TensorCategory.LOW_PRECISION, low_precision),
+            (TensorCategory.BUFFER, buffers),
         ):
             for name, owner, key, tensor in members:
                 slots.append(TensorSlot(name, owner, key, section=section, begin=offset, end=offset + tensor.numel()))

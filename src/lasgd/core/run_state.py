@@ -24,7 +24,7 @@ from torch import Tensor
 
 from lasgd.core.autotune import FragmentCountTuner, WireFormatTuner
 from lasgd.core.counters import RankCounters
-from lasgd.core.header import HEADER_COLUMNS, Column, RankRequest, full_row
+from lasgd.core.header import HEADER_COLUMNS, HeaderColumn, RankRequest, full_row
 from lasgd.core.health import Health
 from lasgd.core.requests import Failure, Mean
 from lasgd.errors import ConfigurationError
@@ -226,15 +226,15 @@ class RunState:
         assert outcome.header is not None
         table = outcome.header.numpy()
         self.round += 1
-        self._member_samples = table[:, Column.SAMPLES].copy()
+        self._member_samples = table[:, HeaderColumn.SAMPLES].copy()
         self.samples = self.departed_samples + int(self._member_samples.sum())
-        self.elapsed_s = max(self.elapsed_s, float(table[:, Column.ELAPSED_S].max()))
-        self.durable_checkpoint = int(table[:, Column.SAVED].min())
+        self.elapsed_s = max(self.elapsed_s, float(table[:, HeaderColumn.ELAPSED_S].max()))
+        self.durable_checkpoint = int(table[:, HeaderColumn.SAVED].min())
         self._update_schedule(table)
         if _is_requested(table, RankRequest.NO_PAUSE):
             self.due_s = 0.0
         self._update_milestones()
-        self._update_health(table[:, Column.UNHEALTHY])
+        self._update_health(table[:, HeaderColumn.UNHEALTHY])
         if self.end is None:
             self.end = self._reason_to_end(table)
         self.change_due = self.end is None and _is_requested(table, RankRequest.CHANGE)
@@ -310,8 +310,8 @@ class RunState:
         self._checkpoint_due_s = self._next_checkpoint_s()
 
     def _update_schedule(self, table: np.ndarray) -> None:
-        durations_s, rounds_s = table[:, Column.STEP_S], _measured_values(table[:, Column.ROUND_S])
-        is_first_step = table[:, Column.LOCAL_STEPS] == 1
+        durations_s, rounds_s = table[:, HeaderColumn.STEP_S], _measured_values(table[:, HeaderColumn.ROUND_S])
+        is_first_step = table[:, HeaderColumn.LOCAL_STEPS] == 1
         steps_s = _measured_values(np.where(is_first_step, np.minimum(durations_s, MAX_FIRST_STEP_S), durations_s))
         if not steps_s:
             self.round_interval_s = self.due_s = INITIAL_ROUND_INTERVAL_S
@@ -324,7 +324,7 @@ class RunState:
         self.round_interval_s = min(self.steps_per_round * step_s, longest_s)
         self.due_s = max(0.0, self.round_interval_s - round_s)
         if self._fragment_tuner and round_s:
-            actual = int(table[:, Column.FRAGMENTS].max())  # equal on all ranks that know it
+            actual = int(table[:, HeaderColumn.FRAGMENTS].max())  # equal on all ranks that know it
             count = self._fragment_tuner.fragments(self.fragments, actual, round_s / step_s)
             self.fragments = count if self._tunes_fragments else self.fragments
             if self._wire_tuner and self._fragment_tuner.steps and self._wire_tuner.update(self._fragment_tuner.steps):
@@ -343,9 +343,9 @@ class RunState:
         if self.budget is None:
             assert self.budget_s is not None
             return remaining * self.budget_s
-        steps, duration_s = table[:, Column.LOCAL_STEPS], table[:, Column.STEP_S]
-        working = (steps > 0) & (duration_s > 0) & (table[:, Column.LEFT] == 0)
-        samples_per_s = float((table[working, Column.SAMPLES] / steps[working] / duration_s[working]).sum())
+        steps, duration_s = table[:, HeaderColumn.LOCAL_STEPS], table[:, HeaderColumn.STEP_S]
+        working = (steps > 0) & (duration_s > 0) & (table[:, HeaderColumn.LEFT] == 0)
+        samples_per_s = float((table[working, HeaderColumn.SAMPLES] / steps[working] / duration_s[working]).sum())
         return remaining * self.budget / samples_per_s if samples_per_s else math.inf
 
     def _update_milestones(self) -> None:
@@ -379,20 +379,20 @@ class RunState:
         self.has_joining_ranks = any(health.is_joining for health in unhealthy.values())
 
     def _reason_to_end(self, table: np.ndarray) -> EndReason | None:
-        if not table[:, Column.WEIGHT].any() and not (table[:, Column.UNHEALTHY] == Health.DIVERGED).any():
+        if not table[:, HeaderColumn.WEIGHT].any() and not (table[:, HeaderColumn.UNHEALTHY] == Health.DIVERGED).any():
             return EndReason.DIVERGED
         if _is_requested(table, RankRequest.END):
             self.checkpoint += 1
             return EndReason.STOP
         if self._used_budget(1) >= 1:
             return EndReason.SAMPLES
-        if table[:, Column.LEFT].all():
+        if table[:, HeaderColumn.LEFT].all():
             return EndReason.LEFT
         return None
 
 
 def _is_requested(table: np.ndarray, request: RankRequest) -> bool:
-    requests = table[:, Column.REQUESTS]
+    requests = table[:, HeaderColumn.REQUESTS]
     return bool(requests.any()) and any(int(flags) & request for flags in requests.tolist())
 
 

@@ -24,8 +24,8 @@ from lasgd import Checkpointer, LasgdError, PeerError, Recorder
 from lasgd.core.run_state import EndReason
 from lasgd.lab.emulation.fault_injection import RankFaultInjector
 from lasgd.lab.emulation.step_padding import StepPadding
-from lasgd.processes.output import fail_safe_output
 from lasgd.processes.rank_process import INTERRUPTED, SUPERVISOR_PID_VARIABLE
+from lasgd.processes.safe_output import fail_safe_output
 from lasgd.processes.signals import STOP_SIGNALS, graceful_stop
 from lasgd.recipe import nodes, setup
 from lasgd.recipe.data.batches import training_batches

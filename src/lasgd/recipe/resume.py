@@ -12,7 +12,7 @@ from lasgd.recipe.settings import MAY_DIFFER, Settings
 
 
 @dataclass(frozen=True)
-class StartingPoint:
+class ResumePoint:
     """How far the run had progressed when this rank started training."""
 
     wall_s: float = 0.0
@@ -28,10 +28,10 @@ class RecipeState:
         self._settings, self._averaging = settings, averaging
         self._previous_wall_s = averaging.run_state.elapsed_s  # above 0 on a joining rank
 
-    def wait_restore(self, checkpointer: Checkpointer, run_folder: Path | None) -> StartingPoint:
+    def wait_restore(self, checkpointer: Checkpointer, run_folder: Path | None) -> ResumePoint:
         """Resumes from the checkpoints of `run_folder`, if one is given. Collective. Raises ConfigurationError."""
         if run_folder is None or self._averaging.has_joined:
-            return StartingPoint(self._previous_wall_s)
+            return ResumePoint(self._previous_wall_s)
         try:
             if not checkpointer.resume(run_folder / "checkpoints"):
                 raise ConfigurationError(f"--resume: {run_folder} has no checkpoint")
@@ -42,7 +42,7 @@ class RecipeState:
                 f"{error}. The images in {self._settings.data} have other classes or channels than those of the "
                 "resumed run; pass its dataset with --data"
             ) from error
-        return StartingPoint(self._previous_wall_s, self._averaging.run_state.samples)
+        return ResumePoint(self._previous_wall_s, self._averaging.run_state.samples)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the settings, the data position and the elapsed wall-clock time to store in a checkpoint."""

@@ -85,7 +85,7 @@ class Settings(BaseModel):
     """Fraction by which replicas move to overlap_local_sgd's anchor (default: 0.6) or easgd's center (0.9 / ranks)."""
     anchor_momentum: Annotated[float, Field(ge=0, lt=1)] | None = None
     """Momentum of the anchor of overlap_local_sgd. Default: 0.7."""
-    synchronous_share: Annotated[float, Field(ge=0, le=1)] | None = None
+    synchronous_fraction: Annotated[float, Field(ge=0, le=1)] | None = None
     """Fraction of the budget after which post_local_sgd switches from synchronous to local SGD. Default: 0.5."""
     staleness_aware: bool | None = None
     """Make parameter_server divide each update by its staleness. Default: no."""
@@ -243,7 +243,7 @@ _ALGORITHM_SPECIFIC = (
     "boost",
     "pull",
     "anchor_momentum",
-    "synchronous_share",
+    "synchronous_fraction",
     "staleness_aware",
     "topology",
 )

@@ -176,7 +176,7 @@ class Recorder(Component):
         """Releases this rank's locks on the run folder. Calling it twice is harmless."""
         self._registration.close()
 
-    def wait_recorded(self) -> None:
+    def wait_finalized(self) -> None:
         """Gathers and writes the final results, unless the recorder is managed. `Averaging.wait_end` calls it."""
         if self._managed:
             return

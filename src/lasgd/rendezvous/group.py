@@ -10,7 +10,7 @@ from torch import Tensor
 
 from lasgd.errors import PeerError
 from lasgd.rendezvous.base import Rendezvous, StaticRendezvous
-from lasgd.rendezvous.policy import MembershipPolicy
+from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.transport.base import Transport
 
 T = TypeVar("T")

@@ -22,7 +22,7 @@ from lasgd.core.health import Health
 from lasgd.core.mean_collector import MeanSnapshot
 from lasgd.core.timeouts import IdleTimer
 from lasgd.errors import ConfigurationError, PeerError
-from lasgd.rendezvous.policy import MembershipPolicy
+from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.runtime.data_iterator import Batch, BatchIterator
 from lasgd.runtime.lifecycle.optimizer_hooks import OptimizerHooks
 from lasgd.runtime.lifecycle.phase import Phase

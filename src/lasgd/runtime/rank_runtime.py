@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 from lasgd.core.codec import find_codec
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, ProtocolError
-from lasgd.rendezvous.policy import MembershipPolicy
+from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.runtime.engine.averager import Averager, QuantizedAverager
 from lasgd.runtime.engine.communicator import Communicator
 from lasgd.runtime.engine.context import RankContext
@@ -145,7 +145,7 @@ class RankRuntime:
         counters.waited_s += max(0.0, (self.communicator.end_agreed_s or begin_s) - begin_s)
         if run_state.end is not EndReason.DEPARTED:
             for component in self.components:
-                component.wait_recorded()
+                component.wait_finalized()
         if (self.loop_state.end or run_state.end) is EndReason.LEFT:
             self._warn_of_unused_budget()
 

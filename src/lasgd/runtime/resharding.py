@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lasgd.core.layout import Layout, Section
+from lasgd.core.layout import Layout, TensorCategory
 from lasgd.errors import ConfigurationError, format_count
 
 MAX_ROUNDS_APART = 20
@@ -66,7 +66,7 @@ def is_outlier(replica: Tensor, latest_mean: Tensor | None, layout: Layout) -> b
     """
     if latest_mean is None or not _has_mean(latest_mean):
         return False
-    end = next((slot.begin for slot in layout.slots if slot.section is Section.BUFFER), layout.size)
+    end = next((slot.begin for slot in layout.slots if slot.section is TensorCategory.BUFFER), layout.size)
     mean = latest_mean[:end].cpu()  # the latest mean is undefined for buffers
     return bool((replica[:end] - mean).norm() > MAX_RELATIVE_DISTANCE * mean.norm() > 0)
 

@@ -13,7 +13,7 @@ from lasgd.algorithms.registry import Algorithm
 from lasgd.config import MAX_TIMEOUT_S, AveragingConfig, check_integers, check_range
 from lasgd.errors import ConfigurationError
 from lasgd.rendezvous.group import Group
-from lasgd.rendezvous.policy import MembershipPolicy
+from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.runtime.lifecycle.optimizer_hooks import check_optimizers
 
 

@@ -10,7 +10,7 @@ from rich.console import Console
 
 from lasgd.algorithms import registry
 from lasgd.core.codec import chunk_bytes, find_codec
-from lasgd.core.header import Column
+from lasgd.core.header import HeaderColumn
 from lasgd.core.momentum import MIN_FRAGMENTS
 from lasgd.errors import ConfigurationError
 from lasgd.lab.cluster.compute_models import (
@@ -40,7 +40,7 @@ MODEL = VectorSize(11_250_000)  # 45 MB
 STEP = ConstantStepTime(0.2)
 FAST_LAN = 1.25e10  # 100 Gbit/s
 SLOW_LINK = 1.25e7  # 100 Mbit/s
-HEADER_BYTES = 8 * 8 * len(Column)  # of eight ranks
+HEADER_BYTES = 8 * 8 * len(HeaderColumn)  # of eight ranks
 THREE = ("lasgd", "local_sgd", "sync_sgd")
 
 
@@ -213,7 +213,7 @@ def test_every_algorithm_that_communicates_is_advised_on_and_progress_reports_so
 
 @pytest.mark.parametrize(("name", "other"), [("diloco", "local_sgd"), ("post_local_sgd", "local_sgd")])
 def test_what_is_not_tried_takes_the_time_of_what_is(name, other):
-    settings = {"synchronous_share": 1.0} if name == "post_local_sgd" else {}
+    settings = {"synchronous_fraction": 1.0} if name == "post_local_sgd" else {}
     runs = [
         simulate(
             SimulationConfig(

@@ -14,7 +14,7 @@ from itertools import count, islice
 from lasgd.algorithms.registry import Algorithm
 from lasgd.core.autotune import FragmentCountTuner, WireFormatTuner
 from lasgd.core.counters import RECENT_STEPS
-from lasgd.core.header import Column
+from lasgd.core.header import HeaderColumn
 from lasgd.core.momentum import MIN_FRAGMENTS
 from lasgd.lab.cluster.compute_models import CHUNK, ComputeModel
 from lasgd.lab.compare.cluster_profile import ClusterProfile, fragment_bytes
@@ -167,7 +167,7 @@ class ThroughputEstimator:
         self.step_s = statistics.median_low(map(statistics.median_low, times))
         self.ideal_samples_per_s = sum(cluster.batch_size * n_steps / math.fsum(durations) for durations in times)
         self.is_steady = all(len(set(durations)) == 1 for durations in times)
-        self._header_bytes = cluster.ranks * len(Column) * 8
+        self._header_bytes = cluster.ranks * len(HeaderColumn) * 8
 
     def round_steps(self, fragments: int, wire: str = "fp32") -> float:
         """Returns the duration of the all-reduce of one model fragment, in local steps of the median rank."""

@@ -14,7 +14,7 @@ from lasgd.lab.report.comparison_data import ComparisonData
 from lasgd.lab.report.document import ReportDocument
 from lasgd.lab.report.run_report import build_run_report
 from lasgd.lab.report.timeline_chart import plot_timeline
-from lasgd.processes.output import escape_controls
+from lasgd.processes.safe_output import escape_controls
 from lasgd.run_folder.files import atomic_write
 
 _RETENTION_NOTE = (

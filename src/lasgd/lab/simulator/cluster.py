@@ -33,7 +33,7 @@ from lasgd.core import requests
 from lasgd.core.codec import Codec
 from lasgd.core.consensus import mean_replica
 from lasgd.core.counters import StepTimer
-from lasgd.core.header import Column, header_row
+from lasgd.core.header import HeaderColumn, header_row
 from lasgd.core.mean_collector import MeanCollector
 from lasgd.core.requests import AllReduceMean, Answer, Gradient, Mean, NextRound, Update
 from lasgd.core.run_state import RunState
@@ -47,7 +47,7 @@ from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
 from lasgd.run_folder.records import FaultRecord
 from lasgd.transport.cost import ring_bytes_sent
 
-_HEADER_ROW = Struct(f"{len(Column)}d")
+_HEADER_ROW = Struct(f"{len(HeaderColumn)}d")
 _MAX_RANKS_IN_ERROR = 8
 
 
@@ -154,7 +154,7 @@ class SimulatedCluster:
         self._members = members
         if members:
             self._all_reduce.set_members(members)
-            self._header = torch.zeros(len(members), len(Column), dtype=torch.float64)
+            self._header = torch.zeros(len(members), len(HeaderColumn), dtype=torch.float64)
             self._header_bytes: Any = self._header.numpy().data.cast("B")
 
     def _start(self) -> None:

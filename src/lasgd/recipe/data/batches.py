@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 from lasgd.errors import DataError
-from lasgd.processes.output import escape_controls
+from lasgd.processes.safe_output import escape_controls
 from lasgd.recipe.data import augment, sample_order
 from lasgd.recipe.data.dataset import ImageData, Normalization
 from lasgd.recipe.data.images import Images, Label, Pixels, format_names

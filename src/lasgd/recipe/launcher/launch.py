@@ -15,8 +15,8 @@ from lasgd import MembershipPolicy
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.lab.emulation import network_namespaces
 from lasgd.lab.emulation.fault_injection import FaultInjector, clear_fault_logs, missed_faults_error, read_fault_records
-from lasgd.processes.output import escape_controls, print_line
 from lasgd.processes.rank_process import INTERRUPTED
+from lasgd.processes.safe_output import escape_controls, print_line
 from lasgd.processes.supervisor import RankExit
 from lasgd.recipe.display.live import ProgressDisplay, print_summary
 from lasgd.recipe.display.run_watcher import RunWatcher

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from lasgd.core.codec import Codec, QuantizedAllReduce
 from lasgd.core.fences import StagingBuffer
-from lasgd.core.header import Column
+from lasgd.core.header import HeaderColumn
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Mean
 from lasgd.core.run_state import RunState
@@ -118,4 +118,4 @@ class QuantizedAverager(Averager):
 
 def _total_weight(header: Tensor) -> float:
     """Returns the sum of all ranks' contribution weights in a summed header."""
-    return float(header.numpy()[:, Column.WEIGHT].sum())
+    return float(header.numpy()[:, HeaderColumn.WEIGHT].sum())

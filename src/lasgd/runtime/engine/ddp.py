@@ -23,27 +23,27 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from lasgd.core.counters import IntervalCallback
-from lasgd.core.layout import Section
+from lasgd.core.layout import TensorCategory
 from lasgd.core.replica import Replica
 from lasgd.core.requests import AllReduceMean, Contribution, Failure, Mean
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.runtime.engine.communicator import Communicator
 from lasgd.runtime.engine.context import RankContext
 from lasgd.runtime.lifecycle.component import Component, RequestHandlers
-from lasgd.runtime.lifecycle.optimizer_hooks import ModelHook
+from lasgd.runtime.lifecycle.optimizer_hooks import CopySafeHook
 from lasgd.runtime.lifecycle.phase import Lifecycle
 from lasgd.runtime.membership.broadcast import wait_broadcast
 from lasgd.transport.base import GradientGroup
 from lasgd.transport.gloo_process_group import release_process_group
 
 
-class DDPReplica(Replica):
+class GradientSyncedReplica(Replica):
     """A replica whose gradients DistributedDataParallel has already averaged during the backward pass."""
 
     @torch.no_grad()
     def gradient(self) -> Contribution:
         """Returns an empty contribution, whose weight is 0 if any gradient is NaN or Inf."""
-        parameters = [slot.tensor() for slot in self.layout.slots if slot.section is not Section.BUFFER]
+        parameters = [slot.tensor() for slot in self.layout.slots if slot.section is not TensorCategory.BUFFER]
         gradients = [parameter.grad for parameter in parameters if parameter.grad is not None and parameter.numel()]
         return Contribution(_EMPTY, weight=float(_is_finite(gradients)), is_gradient=True)
 
@@ -165,9 +165,9 @@ class DDPGradientSync(Component):
         first = next(parameter for parameter in model.parameters() if parameter.requires_grad)
         self._handles = [
             # Ahead of the model's own hooks, whose errors would be taken for those of DDP.
-            model.register_forward_pre_hook(ModelHook(self._on_forward), prepend=True),
+            model.register_forward_pre_hook(CopySafeHook(self._on_forward), prepend=True),
             # Detects local gradient accumulation after the all-reduce. For speed, only one parameter is watched.
-            first.register_post_accumulate_grad_hook(ModelHook(self._on_accumulate)),
+            first.register_post_accumulate_grad_hook(CopySafeHook(self._on_accumulate)),
         ]
 
     def request_handlers(self) -> RequestHandlers:

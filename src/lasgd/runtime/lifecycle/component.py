@@ -37,7 +37,7 @@ class Component:
     def finish(self) -> None:
         """Called when the algorithm's `compute` coroutine has returned."""
 
-    def wait_recorded(self) -> None:
+    def wait_finalized(self) -> None:
         """Called on all ranks after the final average and before they disconnect. It may run collectives."""
 
     def close(self) -> None:

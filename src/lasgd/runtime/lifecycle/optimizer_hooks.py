@@ -139,7 +139,7 @@ class SkippedStepCounter:
         return count
 
 
-class ModelHook:
+class CopySafeHook:
     """A module hook that becomes a no-op when the model is copied or pickled, as threads and sockets cannot be."""
 
     def __init__(self, action: Callable[..., None]):
@@ -150,7 +150,7 @@ class ModelHook:
         self._action(*inputs)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return ModelHook, (_noop,)
+        return CopySafeHook, (_noop,)
 
 
 def _noop(*_: Any) -> None:

@@ -189,7 +189,7 @@ class IntraNodeSync(Component):
             for source, layout in enumerate(self._layouts):
                 self._broadcast(source, [state[name] for name in layout.names(model)])
 
-    def wait_recorded(self) -> None:
+    def wait_finalized(self) -> None:
         """Broadcasts each rank's shard of the final average within the node. Collective."""
         status = self._wait_status({})
         if {END_REASONS[int(end)] for end in status[:, StatusColumn.END]} <= {EndReason.SAMPLES, EndReason.LEFT}:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 from torch import Tensor
 
-from lasgd.core.header import Column, StatsColumn
+from lasgd.core.header import HeaderColumn, StatsColumn
 from lasgd.errors import format_ranks
 
 MAX_CHECKSUM_BYTES_PER_S = 150e6
@@ -25,7 +25,7 @@ PRIME = 9_007_199_254_740_881
 
 def checksum_if_cheap(received: Tensor, header: Tensor) -> int:
     """Returns the checksum of a received average, or 0 if the round times in `header` make it too costly."""
-    rounds_s = [seconds for seconds in header.numpy()[:, Column.ROUND_S].tolist() if seconds]
+    rounds_s = [seconds for seconds in header.numpy()[:, HeaderColumn.ROUND_S].tolist() if seconds]
     return checksum(received) if received.nbytes <= MAX_CHECKSUM_BYTES_PER_S * min(rounds_s, default=0.0) else 0
 
 

@@ -15,7 +15,7 @@ from typing import Literal
 import numpy as np
 from torch import Tensor
 
-from lasgd.core.header import HEADER_COLUMNS, Column, StatsColumn, full_row
+from lasgd.core.header import HEADER_COLUMNS, HeaderColumn, StatsColumn, full_row
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
 from lasgd.runtime.monitoring.checksum import ChecksumVerifier
@@ -133,7 +133,10 @@ class PeerStats:
         old_members, _, latest = self.headers
         self._last_rows.update(zip(old_members, latest, strict=True))
         new = np.zeros(HEADER_COLUMNS)
-        new[StatsColumn.LOSS], new[Column.ELAPSED_S] = math.nan, latest[:, Column.ELAPSED_S].max(initial=0.0)
+        new[StatsColumn.LOSS], new[HeaderColumn.ELAPSED_S] = (
+            math.nan,
+            latest[:, HeaderColumn.ELAPSED_S].max(initial=0.0),
+        )
         table = np.stack([self._last_rows.get(rank, new) for rank in members])
         self._history = deque([(time.monotonic(), table)], maxlen=2)
         self.headers = (members, table, table)
@@ -157,20 +160,20 @@ def stats(rank: int, replica: Replica, run_state: RunState, peer_stats: PeerStat
     """Builds the run's statistics from the latest header and this rank's counters. Any thread may call it."""
     (members, earlier, latest), counters = peer_stats.headers, replica.counters
     latest = latest.copy()
-    rounds_s = [seconds for seconds in latest[:, Column.ROUND_S].tolist() if seconds]
+    rounds_s = [seconds for seconds in latest[:, HeaderColumn.ROUND_S].tolist() if seconds]
     # This rank's own counters are newer than the latest round.
     if rank in members:
         latest[members.index(rank)] = full_row(
             counters, weight=0.0, health=replica.health, round_s=0.0, num_fragments=0
         )
     if run_state.end is not None:
-        latest[:, Column.LEFT] = 1
+        latest[:, HeaderColumn.LEFT] = 1
     row_pairs = list(zip(earlier.tolist(), latest.tolist(), strict=True))
     stalled = peer_stats.stall_detector.stalled
     rows = [
         _rank_stats(member, *row, stalled.get(member, 0.0)) for member, row in zip(members, row_pairs, strict=False)
     ]
-    speeds = [_speed(*pair, Column.SAMPLES) for pair in row_pairs]
+    speeds = [_speed(*pair, HeaderColumn.SAMPLES) for pair in row_pairs]
     known = [speed for speed in speeds if speed is not None]
     # Ranks without a measurement are assumed to be as fast as the others.
     samples_per_s = len(rows) * sum(known) / len(known) if any(known) else None
@@ -205,10 +208,10 @@ def _rank_stats(rank: int, earlier: Sequence[float], latest: Sequence[float], st
     state: State = "stalled" if stalled_s else "training"
     return RankStats(
         rank=rank,
-        state="recovering" if latest[Column.UNHEALTHY] else "left" if latest[Column.LEFT] else state,
-        local_steps=int(latest[Column.LOCAL_STEPS]),
-        steps_per_s=_speed(earlier, latest, Column.LOCAL_STEPS),
-        samples=int(latest[Column.SAMPLES]),
+        state="recovering" if latest[HeaderColumn.UNHEALTHY] else "left" if latest[HeaderColumn.LEFT] else state,
+        local_steps=int(latest[HeaderColumn.LOCAL_STEPS]),
+        steps_per_s=_speed(earlier, latest, HeaderColumn.LOCAL_STEPS),
+        samples=int(latest[HeaderColumn.SAMPLES]),
         staleness_steps=latest[StatsColumn.STALENESS_STEPS],
         waited_s=latest[StatsColumn.WAITED_S],
         loss=loss if math.isfinite(loss) else None,
@@ -216,9 +219,9 @@ def _rank_stats(rank: int, earlier: Sequence[float], latest: Sequence[float], st
     )
 
 
-def _speed(earlier: Sequence[float], latest: Sequence[float], column: Column) -> float | None:
+def _speed(earlier: Sequence[float], latest: Sequence[float], column: HeaderColumn) -> float | None:
     """Returns the increase per second of a counter between two header rows, or None while the counter is 0."""
     if not latest[column]:
         return None
-    seconds = latest[Column.ELAPSED_S] - earlier[Column.ELAPSED_S]
+    seconds = latest[HeaderColumn.ELAPSED_S] - earlier[HeaderColumn.ELAPSED_S]
     return (latest[column] - earlier[column]) / seconds if seconds > 0 else 0.0

@@ -16,7 +16,7 @@ from lasgd.core.header import StatsColumn
 from lasgd.core.replica import Replica
 from lasgd.errors import ConfigurationError, format_ranks
 from lasgd.runtime.lifecycle.component import Component
-from lasgd.runtime.lifecycle.optimizer_hooks import ModelHook
+from lasgd.runtime.lifecycle.optimizer_hooks import CopySafeHook
 from lasgd.runtime.lifecycle.phase import Lifecycle
 
 
@@ -59,7 +59,7 @@ class WeightLoadingMonitor(Component):
 
     def __init__(self, model: nn.Module, replica: Replica):
         self._replica, self._has_begun = replica, False
-        self._handle = model.register_load_state_dict_post_hook(ModelHook(self._on_load))
+        self._handle = model.register_load_state_dict_post_hook(CopySafeHook(self._on_load))
 
     def begin(self) -> None:
         """Enables the warning about loaded weights. Loading a checkpoint before the first gradient is legitimate."""
@@ -94,7 +94,7 @@ class DuplicateBatchDetector:
         """Registers a forward pre-hook on `model`, which calls `begin` before the first training forward pass."""
         self._counters, self._begin = counters, begin
         self._needs_batch, self._is_compared = True, False
-        self._handle = model.register_forward_pre_hook(ModelHook(self._observe_inputs), with_kwargs=True)
+        self._handle = model.register_forward_pre_hook(CopySafeHook(self._observe_inputs), with_kwargs=True)
 
     def observe(self, batch: Any) -> None:
         """Hashes `batch` if it is the first one, and ignores later batches."""
