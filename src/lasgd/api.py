@@ -189,7 +189,7 @@ def _resolve_momentum(
     world_size: int,
     adapts: bool,
 ) -> Algorithm:
-    """Returns the algorithm, if `adapts` with an outer momentum and a boost derived from the optimizers.
+    """Returns the algorithm, if `adapts` with the mean's momentum and extra step (boost) derived from the optimizers.
 
     Raises ConfigurationError if the combination of local and outer momentum is unstable.
     """

@@ -1,7 +1,7 @@
 """The exceptions of lasgd, organized by cause, and helpers for their messages.
 
     LasgdError
-    ├── ConfigurationError      an invalid option, folder, model or condition
+    ├── ConfigurationError      an invalid option, folder, model or cluster description
     │   └── DataError           a dataset that cannot be used
     ├── DivergenceError         every rank holds NaN or Inf
     ├── PeerError               another rank was lost, timed out, or has a different configuration

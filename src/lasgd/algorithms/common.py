@@ -1,4 +1,4 @@
-"""Building blocks shared by the algorithms: local steps, header-only rounds, the final average and weighted means."""
+"""Building blocks of the algorithms: local steps, rounds that send only status, the final average, weighted means."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def local_steps(count: int) -> Requests:
 def final_average(replica: Replica, run_state: RunState) -> Requests:
     """Averages all replicas in full precision at the end of the run, for `replica.apply_final_average()` to apply.
 
-        x <- mean_j (x_j + r_j) ;  r <- 0          computed fragment by fragment, applied at once
+        x <- mean_j (x_j + r_j) ;  r <- 0          x: weights, r: unapplied corrections; applied all at once
 
     All ranks start it after the same round, and local steps that finish meanwhile are discarded. It is skipped after an
     early stop or divergence, and a Failure leaves the model unchanged. A rank that holds NaN or Inf receives the other
@@ -49,7 +49,7 @@ def final_average(replica: Replica, run_state: RunState) -> Requests:
 
 
 def header_rounds(replica: Replica, run_state: RunState) -> Requests:
-    """All-reduces only the header in the background, so point-to-point algorithms share progress and finish
+    """All-reduces only per-rank status in the background, so point-to-point algorithms share progress and end together.
     together."""
     while run_state.end is None:
         if isinstance((yield NextRound(run_state.due_s)), Stop):
@@ -61,7 +61,7 @@ class WeightedMean:
     """Accumulates the weighted mean of a few ranks' tensors as they arrive, ignoring those of weight 0."""
 
     def __init__(self, sent: Contribution, weight: float):
-        """Starts with this rank's contribution `sent`, whose weight is multiplied by `weight`."""
+        """Starts the weighted mean with this rank's values `sent`, whose weight is multiplied by `weight`."""
         self.weight = 0.0
         """The sum of the weights added so far."""
         self._sum = sent.values.clone().zero_()

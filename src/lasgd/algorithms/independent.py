@@ -13,7 +13,7 @@ from lasgd.core.run_state import INITIAL_ROUND_INTERVAL_S, RunState
 
 
 def compute(replica: Replica, run_state: RunState) -> Requests:
-    """Takes local steps and tracks the run's progress from this rank's counters alone."""
+    """Takes local steps and tracks the run's progress from this rank's own sample count and elapsed time alone."""
     while True:
         yield Gradient()
         yield Update()

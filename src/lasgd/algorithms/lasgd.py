@@ -51,7 +51,7 @@ class Settings:
             raise ConfigurationError(f"boost should be 'auto' or a number from 0 to 10, got {self.boost!r}")
 
     def strength(self, run_state: RunState) -> float:
-        """Returns the boost strength for this round. It is 0 while a joining rank lacks the previous mean."""
+        """Returns the strength of the boost (an extra whitened step of the mean); 0 while a rank is joining."""
         return (
             0.0
             if run_state.has_joining_ranks
@@ -60,12 +60,12 @@ class Settings:
 
     @property
     def keeps_mean(self) -> bool:
-        """True if replicas must store the latest mean, because outer momentum or the boost is enabled."""
+        """True if replicas must store the latest mean, to apply momentum or an extra step (the boost) to it."""
         return self.outer_momentum > 0 or self.boost not in (0, "auto")
 
 
 def compute(replica: Replica, run_state: RunState) -> Requests:
-    """Takes local steps without blocking, and applies pending corrections after each. Runs on the training thread."""
+    """Takes local steps on the training thread without blocking, applying pending averaging corrections after each."""
     while True:
         yield Gradient()
         yield Update()
@@ -73,7 +73,7 @@ def compute(replica: Replica, run_state: RunState) -> Requests:
 
 
 def communicate(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
-    """Averages one fragment per round in the background until the run ends, then computes the final average."""
+    """Averages one model slice per round in the background until the run ends, then computes the final average."""
     while run_state.end is None:
         if isinstance((yield NextRound(run_state.due_s)), Stop):
             return

@@ -39,7 +39,7 @@ class Settings:
 
 
 def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
-    """Overlaps each all-reduce with local steps, then updates the anchor model and pulls the replica towards it."""
+    """Overlaps each all-reduce with local steps, then pulls the replica towards the anchor, a mean with momentum."""
     (fragment,) = replica.fragments
     anchor = velocity = None
     yield from local_steps(run_state.local_steps_between_rounds)

@@ -68,11 +68,11 @@ class Algorithm:
     """True if ranks exchange models point-to-point, and all-reduce only the header and the final average."""
 
     def fragments(self, requested: int | Literal["auto"]) -> int | Literal["auto"]:
-        """Returns the `requested` fragment count, or 1 if the algorithm always averages the whole model."""
+        """Returns the `requested` number of model fragments, or 1 if the algorithm always averages the whole model."""
         return requested if self.supports_fragments else 1
 
     def initial_fragments(self, requested: int | Literal["auto"]) -> int:
-        """Returns the number of fragments that a run begins with."""
+        """Returns the number of fragments (separately averaged model slices) that a run begins with."""
         count = self.fragments(requested)
         return self.min_fragments if count == "auto" else count
 
@@ -111,7 +111,7 @@ class Algorithm:
 
     @property
     def keeps_mean(self) -> bool:
-        """True if replicas must store the latest mean, for outer momentum or the boost."""
+        """True if replicas must store the latest mean, to apply momentum or an extra step (the boost) to it."""
         return getattr(self.settings, "keeps_mean", False)
 
     @property
@@ -121,12 +121,12 @@ class Algorithm:
 
     @property
     def boost(self) -> BoostStrength:
-        """The configured strength of the boost (core/boost.py); 0 for algorithms without one."""
+        """The configured strength of the boost (an extra whitened step of the mean); 0 if there is none."""
         return getattr(self.settings, "boost", 0.0)
 
     @property
     def min_fragments(self) -> int:
-        """The number of fragments that `fragments="auto"` begins with and never goes below."""
+        """The number of model fragments that `fragments="auto"` begins with and never goes below."""
         return MIN_FRAGMENTS if self.keeps_mean else 1
 
     @property
@@ -136,7 +136,7 @@ class Algorithm:
 
 
 def _p2p_algorithm(module: Any) -> Algorithm:
-    """Builds the registry entry for the module of a point-to-point algorithm."""
+    """Builds the `Algorithm` description for the module of a point-to-point algorithm."""
     exchange = getattr(module, "exchange", None)
     return Algorithm(
         module.__name__.rpartition(".")[2],

@@ -1,4 +1,4 @@
-"""The `lasgd compare` command, which trains with several algorithms, conditions and seeds and writes a report."""
+"""The `lasgd compare` command, which trains with several algorithms, cluster speeds and seeds and writes a report."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ StringList = Annotated[list[str], Parameter(show_default=",".join)]
 
 
 class ComparisonOptions(BaseModel):
-    """The options of `lasgd compare` that select the algorithms, conditions, seeds and learning rates to compare."""
+    """The options of `lasgd compare` that select the algorithms, cluster speeds, seeds and learning rates."""
 
     algorithms: StringList = Field(
         default=[DEFAULT_ALGORITHMS],
@@ -185,7 +185,7 @@ def _shared_settings(settings: Settings | None, config: Path | None, preset: str
 
 
 def _parse_conditions(specs: Sequence[str]) -> tuple[str, ...]:
-    """Returns the normalized names of the --condition values. Raises ConfigurationError if two are equivalent."""
+    """Returns the normalized cluster descriptions of --condition. Raises ConfigurationError for equivalent ones."""
     names: dict[Any, str] = {}
     for spec in specs:
         name = "+".join(token.strip() for token in spec.casefold().split("+"))
@@ -241,7 +241,7 @@ def _check_target(target: float | None) -> float | None:
 
 
 def _choose_reference(requested: str | None, entries: Sequence[ComparisonEntry], out: Path) -> str:
-    """Returns the label of the reference algorithm, chosen from `entries` and those already stored in `out`."""
+    """Returns the label of the reference algorithm, chosen from the algorithms in `entries` or stored in `out`."""
     labels = [entry.label for entry in entries]
     stored: Mapping[str, Any] = read_plan_file(out) if (out / PLAN_FILE).exists() else {}
     known = labels + [entry["label"] for call in stored.get("asked", ()) for entry in call["entries"]]

@@ -34,7 +34,7 @@ class FragmentCountTuner:
     """The latency estimate is discarded when the transfer time of the model changes by this factor."""
 
     def __init__(self, min_fragments: int = 1) -> None:
-        """Creates a tuner that never chooses fewer than `min_fragments` fragments."""
+        """Creates a tuner that splits the model into at least `min_fragments` separately averaged fragments."""
         self.min_fragments = min_fragments
         self.steps = 0.0
         """The estimated time D to average the whole model in one round, in local steps; 0 until it is known."""
@@ -47,8 +47,8 @@ class FragmentCountTuner:
     def fragments(self, requested: int, actual: int, round_steps: float) -> int:
         """Records a round that took `round_steps` local steps and returns the fragment count to request next.
 
-        The `actual` count in that round may differ from the `requested` one, because a change takes effect only between
-        cycles and because long rows may allow fewer fragments.
+        The `actual` count in that round may differ from the `requested` one, because a change takes effect only once
+        the whole model has been averaged and because long tensor rows may allow fewer fragments.
         """
         if actual != self._count:
             if len(self._recent) >= self.MIN_ROUNDS:

@@ -55,20 +55,20 @@ _ITERATIONS = 5  # enough to bring every singular value of U within 10% of its t
 
 
 class TileStack(NamedTuple):
-    """Vertically adjacent tiles of one weight matrix, which are whitened in one batched operation."""
+    """Vertically adjacent tiles (blocks of rows) of one weight matrix, which are whitened in one batched operation."""
 
     begin: int  # of the first element, within the fragment
     row_size: int  # of the matrix
     shape: tuple[int, int, int]  # tiles, rows, columns
 
     def view(self, values: Tensor) -> Tensor:
-        """Returns a (tiles, rows, columns) view of these tiles in a fragment's flat `values`."""
+        """Returns a (tiles, rows, columns) view of these weight matrix blocks in a model slice's flat `values`."""
         strides = (self.shape[1] * self.row_size, self.row_size, 1)
         return values[self.begin :].as_strided(self.shape, strides)
 
 
 def tile_stacks(fragment: Fragment, max_elements: int, max_tiles: int) -> Iterator[TileStack]:
-    """Yields tile stacks that cover a fragment's weight matrices. A convolution has one row per output channel."""
+    """Yields stacks of row blocks that cover a model slice's weight matrices. Convolution rows are output channels."""
     for rows in fragment.rows:
         row_size = (rows.end - rows.begin) // rows.n_rows
         if rows.slot.section is TensorCategory.BUFFER or row_size < MIN_COLUMNS:
@@ -85,7 +85,7 @@ def tile_stacks(fragment: Fragment, max_elements: int, max_tiles: int) -> Iterat
 
 
 class SignFlipCounter:
-    """Detects oscillation by counting, per tile, how often the whitened update changes sign between cycles.
+    """Detects oscillation by counting, per weight matrix block, sign changes between whitened updates of the mean.
 
     If only noise moves a mean with momentum beta, successive updates have correlation beta and so differ in sign with
     probability arccos(beta) / pi (Sheppard's formula). A higher rate indicates overshooting.
@@ -96,7 +96,7 @@ class SignFlipCounter:
         self._compared, self._unchanged = torch.zeros(2, tiles, dtype=torch.float64, device=device)
 
     def steadiness(self, whitened: Tensor, momentum: float) -> Tensor:
-        """Counts the sign flips in this cycle's update and returns the boost's scale rho in [0, 1], (tiles, 1, 1)."""
+        """Counts sign flips since the last whitened update and returns a damping factor in [0, 1], (tiles, 1, 1)."""
         flat = whitened.flatten(1)
         sample = flat[:, :: flat.shape[1] // SAMPLED_SIGNS + 1]  # + 1, so that they lie in different columns
         signs = (sample > 0).to(torch.int8) - (sample < 0).to(torch.int8)
@@ -112,7 +112,7 @@ class SignFlipCounter:
 class Boost:
     """Adds a whitened (Shampoo-like) copy of the mean's latest update to the mean. Communicator thread only.
 
-    It uses up to 5 MB of scratch memory on a CPU and 20 MB on a GPU, plus 80 bytes per tile.
+    It uses up to 5 MB of scratch memory on a CPU and 20 MB on a GPU, plus 80 bytes per tile (block of a weight matrix).
     """
 
     def __init__(self, fragments: Sequence[Fragment], device: torch.device):
@@ -127,7 +127,7 @@ class Boost:
         self._flips = [[SignFlipCounter(stack.shape[0], device) for stack in stacks] for stacks in self._stacks]
 
     def add(self, fragment: Fragment, mean: Tensor, previous: Tensor, *, strength: float, momentum: float) -> None:
-        """Computes the boost from `mean - previous` of one fragment and adds it to both tensors in place.
+        """Adds the boost, a whitened copy of a model slice's update `mean - previous`, to both tensors in place.
 
         `momentum` is the outer momentum. The first call adds zero, because there are no sign statistics yet.
         """
@@ -144,7 +144,7 @@ class Boost:
                 values.copy_(update.copy_(values).add_(boost))
 
     def _inverse_root(self, update: Tensor) -> Tensor:
-        """Returns the whitening matrix (W W^T / |W|^2 + DAMPING / ROWS)^(-1/2) of each tile W, in fixed point."""
+        """Returns the whitening matrix (W W^T / |W|^2 + DAMPING / ROWS)^(-1/2) of weight blocks W, in fixed point."""
         tiles, rows, _ = update.shape
         gram, root, step, spare = (_view(scratch, (tiles, rows, rows)) for scratch in self._gram_scratch)
         torch.bmm(update, update.mT, out=gram)

@@ -203,7 +203,7 @@ class QuantizedAllReduce:
         return mean_codes
 
     def finish(self, values: Tensor, weight: float, begin: int, chunks: Tensor) -> Tensor:
-        """Decodes the gathered `chunks` and returns the mean. Leaves this rank's effective contribution in `values`."""
+        """Decodes the gathered `chunks` and returns the mean. Leaves what this rank effectively sent in `values`."""
         latest = self.latest[begin : begin + values.numel()]
         if weight:
             local_chunk = self._chunk(values, self.position)

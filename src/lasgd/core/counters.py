@@ -1,4 +1,4 @@
-"""Per-rank counters and step timing. The training thread updates them, and the communicator sends them to all ranks."""
+"""Per-rank step counts, sample counts and step times, which training updates and each round sends to all ranks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ RECENT_MERGES = 10
 
 @dataclass(slots=True)
 class Staleness:
-    """Statistics of staleness: the number of local steps between taking a snapshot and applying its correction."""
+    """Statistics of staleness: the number of local steps between sending weights and applying their average."""
 
     merges: int = 0
     total_steps: int = 0
@@ -27,7 +27,7 @@ class Staleness:
     """Maps each staleness, in local steps, to the number of merges that had it."""
 
     def add(self, steps: int) -> None:
-        """Records that a correction was applied `steps` local steps after its snapshot."""
+        """Records that an averaging correction was applied `steps` local steps after the weights were read."""
         self.histogram[steps] = self.histogram.get(steps, 0) + 1
         self.recent_steps += (steps - self.recent_steps) / min(self.merges + 1, RECENT_MERGES)
         self.merges += 1
@@ -36,13 +36,13 @@ class Staleness:
 
     @property
     def mean_steps(self) -> float:
-        """The average staleness in local steps, or 0 before the first merge."""
+        """The mean delay, in local steps, with which averaging corrections were applied, or 0 before the first."""
         return self.total_steps / self.merges if self.merges else 0.0
 
 
 @dataclass(slots=True)
 class RankCounters:
-    """One rank's progress counters and status flags. They are plain values that any thread may read without a lock."""
+    """One rank's step and sample counts, timings and status flags, which any thread may read without a lock."""
 
     batch_size: int
     rank: int = 0
@@ -107,7 +107,7 @@ class RankCounters:
         return self.earlier_s + (0.0 if self.started_s is None else self.boundary_s - self.started_s)
 
     def resume(self, local_steps: int, samples: int, checkpoint: int, elapsed_s: float = 0.0) -> None:
-        """Restores the counters from a checkpoint."""
+        """Restores the rank's step count, sample count, checkpoint number and elapsed time from a checkpoint."""
         self.local_steps, self.samples, self.saved_checkpoint = local_steps, samples, checkpoint
         self.earlier_s = elapsed_s
 
@@ -131,8 +131,8 @@ class StepTimer:
     def record_wait(self, begin_s: float, end_s: float, before: str | None = None, *, drops_step: bool = False) -> None:
         """Records the time from `begin_s` to `end_s` as waiting. A wait between two steps belongs to neither.
 
-        `before` overrides the kind of the preceding interval, which is "compute" before a step's first wait and
-        "update" after it. `drops_step` means that the current local step will not be completed.
+        `before` overrides the kind of the preceding timeline interval, which is "compute" before a step's first wait
+        and "update" after it. `drops_step` means that the current local step will not be completed.
         """
         self.counters.waited_s += end_s - begin_s
         if self.has_gradient:

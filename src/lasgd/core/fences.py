@@ -1,10 +1,11 @@
 """CUDA stream synchronization between the training and communicator threads, and buffers for host-device copies.
 
-On a CPU, program order and the replica's lock are sufficient, so every fence is a no-op. On a GPU both threads only
-enqueue work. The communicator uses a side stream, and events order the two streams without a device-wide synchronize.
+On a CPU, program order and the replica's lock are sufficient, so every fence (synchronization point) is a no-op. On a
+GPU both threads only enqueue work. The communicator uses a side stream, and events order the two streams without a
+device-wide synchronize.
 
-If the residual and the latest mean are offloaded to host memory, the communicator's arithmetic is synchronous, but the
-training thread's copies to and from that memory are still asynchronous.
+If the residual (corrections not yet applied) and the latest mean are offloaded to host memory, the communicator's
+arithmetic is synchronous, but the training thread's copies to and from that memory are still asynchronous.
 """
 
 from __future__ import annotations
@@ -29,19 +30,19 @@ class StreamFences:
         return contextlib.nullcontext()
 
     def after_residual_access(self) -> None:
-        """Records an event after the communicator has read or written the residual. Call it under the lock."""
+        """Records a CUDA event after the communicator has accessed the pending corrections. Call it under the lock."""
 
     def before_merge(self) -> None:
-        """Makes the training stream wait for the communicator's last access to the residual. Call it under the lock."""
+        """Makes the training stream wait for the last access to the pending corrections. Call it under the lock."""
 
     def after_training(self) -> None:
         """Records an event on the training stream after a backward pass or an optimizer step."""
 
     def after_merge(self) -> None:
-        """Records an event on the training stream after it has applied the residual. Call it under the lock."""
+        """Records an event after the training stream has applied averaging corrections. Call it under the lock."""
 
     def before_saving(self) -> None:
-        """Orders a checkpoint's read of the residual after all enqueued writes to it. Call it under the lock."""
+        """Orders a checkpoint's read of the pending corrections after all enqueued writes. Call it under the lock."""
 
     def before_reading(self) -> None:
         """Makes the communicator's stream wait for the last event recorded on the training stream."""
@@ -55,7 +56,7 @@ class StreamFences:
 
 
 class _CudaFences(StreamFences):
-    """Orders the training and communicator streams with CUDA events, for a model and residual on one GPU."""
+    """Orders the training and communicator streams with CUDA events, if all averaging state is on the GPU."""
 
     is_on_host = False
 
@@ -99,7 +100,7 @@ class _CudaFences(StreamFences):
 
 
 class _OffloadFences(_CudaFences):
-    """Stream synchronization for a GPU model whose residual and latest mean are offloaded to host memory."""
+    """Stream synchronization for a GPU model whose pending corrections and latest mean are in host memory."""
 
     is_on_host = is_offloaded = True
 
@@ -114,7 +115,7 @@ class _OffloadFences(_CudaFences):
             yield
 
     def after_residual_access(self) -> None:
-        """Records no event, because the communicator accesses a residual in host memory synchronously."""
+        """Records no CUDA event, because averaging corrections in host memory are accessed synchronously."""
 
     def before_merge(self) -> None:
         """Waits for no event, because the communicator's writes to host memory are already complete."""
@@ -150,7 +151,7 @@ class StagingBuffer:
 
 
 def create_fences(device: torch.device, averages_on_host: bool = False) -> StreamFences:
-    """Returns the stream fences for a model on `device`. `averages_on_host` means that its residual is offloaded."""
+    """Returns the stream synchronization for a model on `device`. `averages_on_host` means averaging on the CPU."""
     if device.type != "cuda":
         return StreamFences()
     return _OffloadFences(device) if averages_on_host else _CudaFences(device)

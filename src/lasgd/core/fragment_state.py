@@ -1,4 +1,4 @@
-"""The state machine and the arithmetic of one fragment's residual.
+"""The state machine and the arithmetic of one model slice's residual (averaging corrections not yet applied).
 
                  correct                 apply
     empty     ────────────> correction ─────────> empty, or remainder if low-precision parameters cannot absorb all of r
@@ -23,7 +23,7 @@ from lasgd.errors import ProtocolError
 
 
 class ResidualState(Enum):
-    """How to interpret a fragment's residual r, relative to the parameters x and the rank's contribution z."""
+    """What a model slice's residual (unapplied update) holds: nothing, a correction, rounding error or new weights."""
 
     EMPTY = "r counts as 0, whatever its memory contains"
     CORRECTION = "z = x + r, and the latest correction has not been applied to x yet"
@@ -50,7 +50,7 @@ _PENDING = (ResidualState.CORRECTION, ResidualState.REPLACEMENT)
 
 @dataclass(slots=True)
 class FragmentState:
-    """One fragment of a replica: the state of its residual and the operations that read or update it."""
+    """One slice of a model: its residual (averaging corrections not yet applied) and the operations on it."""
 
     views: FragmentViews
     state: ResidualState = ResidualState.EMPTY
@@ -63,7 +63,7 @@ class FragmentState:
 
     @property
     def is_pending(self) -> bool:
-        """True if the residual holds an update that the next step boundary can apply to the model."""
+        """True if averaging has produced an update that can be applied to the model after the next optimizer step."""
         return self.state in _PENDING
 
     def move(self, event: str) -> None:
@@ -78,7 +78,7 @@ class FragmentState:
         self.state = next_state
 
     def read_sum(self, saved: SavedWeights) -> None:
-        """Writes parameters plus a non-empty residual into the send buffer. Buffers get the newer of the two."""
+        """Writes parameters plus unapplied corrections into the send buffer. Model buffers use their newest value."""
         views = self.views
         if self.state is ResidualState.REPLACEMENT:
             views.sent.copy_(views.residual)
@@ -91,7 +91,7 @@ class FragmentState:
             views.read_model(views.buffer_groups, saved)
 
     def add_correction(self, mean: Tensor) -> None:
-        """Adds the difference between `mean` and the snapshot to the residual: r <- r + (m - s). Buffers get m."""
+        """Adds `mean` minus the sent parameters to the pending corrections. Model buffers will be set to `mean`."""
         views = self.views
         parameter_mean = mean[: views.parameter_end] if views.buffer_groups else mean
         if self.state is ResidualState.EMPTY:
@@ -103,7 +103,7 @@ class FragmentState:
         self.move("correct")
 
     def replace(self, mean: Tensor) -> None:
-        """Stores `mean` in the residual, to overwrite the model's values when it is applied."""
+        """Stores `mean` in the residual (the pending update), to overwrite the model's values when applied."""
         self.views.residual.copy_(mean)
         self.move("replace")
         self.awaits_mean = False
@@ -111,8 +111,9 @@ class FragmentState:
     def catch_up(self, mean: Tensor, previous_mean: Tensor, fraction: float, saved: SavedWeights) -> None:
         """Moves a returning rank to the current `mean`, plus a `fraction` of its progress since `previous_mean`.
 
-        z <- m + fraction (z - m'). Outer momentum beta amplifies every change of the mean by 1 / (1 - beta), so a
-        fraction of 1 - beta makes the progress made while disconnected count exactly once (docs/experiments.md).
+        The weights z, with pending corrections, become mean + fraction (z - previous_mean). Outer momentum beta
+        amplifies every change of the mean by 1 / (1 - beta), so a fraction of 1 - beta makes the progress made while
+        disconnected count exactly once (docs/experiments.md).
         """
         views = self.views
         if self.state is ResidualState.EMPTY:
@@ -127,13 +128,13 @@ class FragmentState:
 
     @torch.no_grad()
     def apply(self) -> None:
-        """Applies the pending correction or replacement to the model, in place."""
+        """Applies the pending averaging correction or replacement weights to the model, in place."""
         replace = self.state is ResidualState.REPLACEMENT
         self.views.write_model(replace=replace)
         self.move("apply partially" if self.views.has_low_precision and not replace else "apply")
 
     def continue_from(self, previous: Sequence[FragmentState]) -> None:
-        """Inherits the state of the fragments that covered these elements before the model was repartitioned."""
+        """Inherits the pending-update state of the model slices that covered these elements before a repartition."""
         states = {old.state for old in previous}
         # If only some fragments hold a replacement, the rank is recovering and will receive the mean of every new
         # fragment anyway. An empty fragment can be combined with others because its r has been zeroed.

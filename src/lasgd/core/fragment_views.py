@@ -1,4 +1,4 @@
-"""Tensor views of one fragment in the model, the residual and the send buffer, and the copies between them."""
+"""Views of one model slice in the model, the residual (unapplied corrections) and the send buffer, and their copies."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ class ForeachGroup(NamedTuple):
 
 
 class FragmentViews:
-    """Precomputed views of one fragment in the model, the residual and the send buffer. Owns no memory."""
+    """Views of one model slice in the model, the unapplied corrections and the send buffer. Owns no memory."""
 
     def __init__(self, fragment: Fragment, residual: Tensor, send_buffer: Tensor, device_buffer: Tensor | None = None):
-        """Builds the views. A `residual` offloaded to the host reaches the model through `device_buffer`."""
+        """Builds the views. A `residual` (unapplied corrections) on the host is applied through `device_buffer`."""
         self.fragment = fragment
         self.residual = residual[fragment.begin : fragment.end]
         self.sent = send_buffer[: fragment.size]
@@ -68,7 +68,7 @@ class FragmentViews:
         return ForeachGroup(ranges[0].slot.section, ranges, views(self.sent), residual, on_device)
 
     def read_model(self, groups: Sequence[ForeachGroup], saved: SavedWeights, *, into_residual: bool = False) -> None:
-        """Copies the model's tensors in `groups`, or their `saved` copies, into the send buffer or the residual."""
+        """Copies the model's tensors in `groups`, or `saved` copies, into the send or the pending-update buffer."""
         for group in groups:
             try:
                 torch._foreach_copy_(group.residual if into_residual else group.sent, group.tensors(saved))
@@ -77,7 +77,7 @@ class FragmentViews:
                 raise
 
     def write_model(self, *, replace: bool) -> None:
-        """Adds the residual r to the parameters x in place, or overwrites them with it. Buffers are always overwritten.
+        """Adds the pending update r to the parameters x in place, or overwrites them. Buffers are always overwritten.
 
         Low-precision parameters leave their rounding error in r:  x <- round(x + r) ; r <- (x + r) - round(x + r).
         In a fragment without such parameters, r is not zeroed: the caller marks it as empty.

@@ -9,7 +9,7 @@ from lasgd.core.health import Health
 
 
 class HeaderColumn(IntEnum):
-    """The header columns from which all ranks derive the shared run state."""
+    """The columns of the per-rank status header, from which all ranks derive the run's progress and schedule."""
 
     SAMPLES = 0  # samples processed since the start of the run
     LOCAL_STEPS = 1  # local steps taken since the start of the run
@@ -25,7 +25,7 @@ class HeaderColumn(IntEnum):
 
 
 class RankRequest(IntFlag):
-    """Bit flags with which one rank requests an action from all ranks through the round header."""
+    """Bit flags with which one rank requests an action from all ranks through the status header of a round."""
 
     END = 1  # stop the run early
     CHANGE = 2  # reconfigure the group after this round, because a rank wants to join or leave
@@ -33,7 +33,7 @@ class RankRequest(IntFlag):
 
 
 class StatsColumn(IntEnum):
-    """Additional header columns for monitoring. They never affect training, and simulated ranks do not send them."""
+    """Monitoring columns of the per-rank status header. They never affect training; simulated ranks omit them."""
 
     STALENESS_STEPS = len(HeaderColumn)  # local steps between snapshot and merge, average of the latest merges
     WAITED_S = len(HeaderColumn) + 1  # seconds for which its training thread has waited since the start of the run
@@ -49,7 +49,7 @@ HEADER_COLUMNS = len(HeaderColumn) + len(StatsColumn)
 def header_row(
     counters: RankCounters, weight: float, health: Health, round_s: float, num_fragments: int
 ) -> tuple[float, ...]:
-    """Returns one rank's row of the round header, in the order of `HeaderColumn`."""
+    """Returns one rank's row of the status header that each round all-reduces, in the order of `HeaderColumn`."""
     return (
         counters.samples,
         counters.local_steps,
@@ -70,6 +70,6 @@ def header_row(
 def full_row(
     counters: RankCounters, weight: float, health: Health, round_s: float, num_fragments: int
 ) -> tuple[float, ...]:
-    """Returns one rank's row of the round header, followed by the monitoring columns (`StatsColumn`)."""
+    """Returns one rank's row of the all-reduced status header, followed by the monitoring columns (`StatsColumn`)."""
     stats = (counters.staleness.recent_steps, counters.waited_s, counters.loss, counters.first_batch, counters.checksum)
     return header_row(counters, weight, health, round_s, num_fragments) + stats

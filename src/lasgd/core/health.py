@@ -1,9 +1,9 @@
 """Health states of a replica, and early detection of divergence.
 
 A diverging rank eventually holds NaN or Inf, but a few rounds with its large, finite values in the mean already damage
-all ranks. Its drift, the distance of a fragment's snapshot from the previous mean, reveals the problem in time. Drift
-is compared with earlier values of the same rank: ranks may differ in speed, batch size and data, but one rank's drift
-rarely changes much from one cycle to the next.
+all ranks. Its drift, the distance of the weights that it sends from the previous mean, reveals the problem in time.
+Drift is compared with earlier values of the same rank: ranks may differ in speed, batch size and data, but one rank's
+drift rarely changes much from one average to the next.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:  # displays import this module, and must not load torch for it
 
 
 class Health(IntEnum):
-    """Whether a rank contributes to the mean, and if not, why. It is sent in the round header."""
+    """Whether a rank contributes to the mean, and if not, why. It is sent in the per-rank status header."""
 
     HEALTHY = 0
     NOT_FINITE = 1  # the replica holds NaN or Inf
@@ -69,7 +69,7 @@ class DivergenceDetector:
 
     Drift is divided by the local steps since the fragment's previous round. Some drift is outer momentum from earlier
     steps: after an outage of a thousand steps, the mean keeps moving fast for a while. The divisor is therefore at
-    least `DECAY` times the previous one, and the maximum does not decay in a cycle in which that bound applies. A rank
+    least `DECAY` times the previous one, and the maximum does not decay in a round in which that bound applies. A rank
     that took no local step is never flagged, because only outer momentum has moved it.
 
     A fragment that has barely moved yet, for example behind zero-initialized weights, may drift as far as a typical

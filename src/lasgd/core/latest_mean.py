@@ -1,7 +1,7 @@
-"""The latest mean of every parameter: the reference point for outer momentum, the boost and divergence detection.
+"""The latest all-rank mean of every parameter, from which the mean's updates and each rank's drift are measured.
 
-m is the mean of a fragment that has just arrived, and m' the previous one. All three features are inactive in the first
-cycle, while m' is unknown.
+m is the mean of a fragment that has just arrived, and m' the previous one. Outer momentum, the boost (an extra whitened
+step of the mean) and divergence detection are inactive while m' is unknown.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class LatestMean:
     """A flat vector that holds the most recent all-rank mean of each parameter. Elements of buffers are unused.
 
     The communicator owns it; other threads only copy it for checkpoints, under the replica's lock. Such a copy may
-    include a boost that the residual still lacks, in which case a resumed run has less momentum for one cycle.
+    include a boost (extra step) that the rank's pending corrections lack, so a resumed run briefly has less momentum.
     """
 
     def __init__(self, values: Tensor, is_on_host: bool):
@@ -60,7 +60,7 @@ class LatestMean:
     def apply_boost(
         self, views: FragmentViews, mean: Tensor, shared: dict[str, Any] | None, *, strength: float, momentum: float
     ) -> Tensor:
-        """Adds the boost to the new and the previous mean, and returns the new one. Needs no lock.
+        """Adds the boost (an extra whitened step) to the new and previous mean and returns the new one. Needs no lock.
 
         `mean` is modified in place unless simulated ranks share it (`Mean.shared`). A `strength` of 0 resets the
         boost's history, so that ranks that missed rounds compute the same boost as the others afterwards.
@@ -81,7 +81,7 @@ class LatestMean:
         return mean
 
     def add_momentum(self, views: FragmentViews, mean: Tensor, momentum: float) -> None:
-        """Adds outer momentum, `momentum * (mean - previous mean)`, to a fragment's residual and stores `mean`."""
+        """Adds `momentum * (mean - previous mean)` to a model slice's pending corrections and stores `mean`."""
         if momentum and self.is_known(views):
             views.residual_parameters.add_(mean, alpha=momentum).sub_(self.previous(views), alpha=momentum)
         if self._previous is None:
@@ -97,7 +97,7 @@ class LatestMean:
         return self._slice(views) if self._previous is None else self._previous[: views.parameter_end]
 
     def drift(self, views: FragmentViews) -> float:
-        """Returns the L2 distance between a fragment's snapshot and its previous mean, or NaN if there is none yet."""
+        """Returns the L2 distance of a model slice's sent weights from its previous mean, or NaN without one."""
         if not self.is_known(views):
             return math.nan
         latest, length = self._slice(views), self._scratch.numel()

@@ -185,7 +185,7 @@ class Layout:
         return state
 
     def names(self, model: nn.Module) -> dict[str, TensorSlot]:
-        """Returns the slot of each averaged tensor by its state dict key. Tied tensors appear under several keys."""
+        """Returns each averaged tensor's place in the flat vector by state dict key. Tied ones have several keys."""
         averaged = {memory_key(slot.tensor()): slot for slot in self.slots}
         tensors = model.state_dict(keep_vars=True).items()
         keys = {name: memory_key(tensor) for name, tensor in tensors if isinstance(tensor, Tensor)}

@@ -63,7 +63,7 @@ class MeanCollector:
                 self._latest = _FragmentAssembler(self._size, self._dtype)
 
     def deliver_evaluations(self, callback: Callable[[MeanSnapshot], None]) -> None:
-        """Registers a callback that receives a snapshot on the communicator thread whenever an evaluation is due."""
+        """Registers a callback that gets the averaged model on the communicator thread when an evaluation is due."""
         self._callback = callback
 
     def resume_from(self, evaluation: int) -> None:

@@ -1,8 +1,8 @@
 """The state transition at a membership change, as a pure function that real and simulated ranks share.
 
 A rank that has completed the same rounds as the majority continues unchanged. Any other rank adopts the majority's
-state and receives one cycle of averages before it contributes again. A returning rank keeps the progress that it made
-while disconnected. A joining rank, which is new or was away for too long, replaces its model by the mean.
+state and receives the average of the whole model before it contributes again. A returning rank keeps the progress that
+it made while disconnected. A joining rank, which is new or was away for too long, replaces its model by the mean.
 """
 
 from __future__ import annotations

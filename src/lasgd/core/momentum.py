@@ -15,8 +15,8 @@ SGD: momentum m amplifies a gradient by 1 / (1 - m). Local and outer momentum to
 momentum alone. If a schedule lowers the user's momentum below beta, the local optimizers get no momentum and a lower
 learning rate. An optimizer without momentum is left unchanged.
 
-SGD with many ranks: the boost (boost.py) replaces local momentum, which would drive the ranks twice as far apart and
-delay their response to a boost.
+SGD with many ranks: the boost (an extra whitened step of the mean, boost.py) replaces local momentum, which would drive
+the ranks twice as far apart and delay their response to a boost.
 
 Adam divides by the RMS of the gradient, so its step size barely depends on gradient noise. That noise mostly cancels in
 the mean gradient of n ranks, but each rank divides by all of its own. The mean of the local steps is therefore up to
@@ -83,8 +83,8 @@ def default_outer_settings(
 ) -> dict[str, Any]:
     """Returns `outer_momentum` and `boost` for these optimizer parameter groups. Values in `given` take precedence.
 
-    The boost is off for Adam-like optimizers, which already normalize their steps, and if the outer momentum is low or
-    set by the user.
+    The boost (an extra whitened step of the mean) is off for Adam-like optimizers, which already normalize their steps,
+    and if the outer momentum is low or set by the user.
 
     >>> default_outer_settings([{"momentum": 0.9, "dampening": 0}], ranks=16, fragments="auto")
     {'outer_momentum': 0.8, 'boost': 'auto'}
@@ -97,7 +97,7 @@ def default_outer_settings(
 
 
 def boost_strength(requested: BoostStrength, ranks: int, outer_momentum: float) -> float:
-    """Resolves a boost strength of "auto". Higher outer momentum makes updates larger, so it gets a weaker boost.
+    """Resolves "auto" for the strength of the boost, an extra step of the mean. More outer momentum makes it weaker.
 
     >>> boost_strength("auto", 4, 0.8), boost_strength("auto", 16, 0.8), boost_strength("auto", 16, 0.9)
     (0.0, 3.0, 1.5)

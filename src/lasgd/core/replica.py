@@ -47,7 +47,7 @@ from lasgd.errors import ConfigurationError, PeerError
 
 
 class Replica:
-    """Wraps one rank's model for the averaging algorithms: takes snapshots, stores corrections and applies them.
+    """Wraps one rank's model for averaging: copies weights to send, and stores and applies corrections to them.
 
     The model's tensors are modified in place, and only by `merge`, `apply_final_average` and `set_gradient`.
     """
@@ -61,7 +61,7 @@ class Replica:
         keeps_mean: bool = False,
         averages_on_host: bool = False,
     ):
-        """Allocates the residual and, with `keeps_mean`, a copy of the latest mean, which outer momentum needs.
+        """Allocates the residual (unapplied corrections) and, with `keeps_mean`, the latest mean for outer momentum.
 
         `averages_on_host` offloads both to CPU memory and does the communicator's arithmetic there. Only a buffer for
         one fragment then stays on the GPU.
@@ -131,7 +131,7 @@ class Replica:
     # Communicator thread
 
     def next_fragment(self, fragments: int) -> Fragment:
-        """Returns the next fragment in round-robin order. A new count of `fragments` takes effect between cycles."""
+        """Returns the next model slice in round-robin order. A new count of `fragments` applies after the last one."""
         self._index = (self._index + 1) % len(self.fragments)
         if self._index == 0 and fragments != self._requested_fragments:
             self._repartition(fragments)
@@ -139,7 +139,7 @@ class Replica:
 
     @torch.no_grad()
     def snapshot(self, fragment: Fragment) -> Contribution:
-        """Returns a copy of one fragment's parameters plus residual, or zeros of weight 0 if this rank is recovering.
+        """Returns a copy of a model slice plus its unapplied corrections, or zeros of weight 0 while recovering.
 
         It does not wait for the optimizer step in progress. The module docstring proves that this is safe.
         """
@@ -171,10 +171,10 @@ class Replica:
     ) -> None:
         """Turns a round's mean m into a pending correction: r <- r + (m - s) + momentum (m - m').
 
-        r is the residual, s the snapshot `sent`, and m' the previous mean. If s had weight 0, m replaces the rank's
-        values. Momentum is skipped for buffers and while m' is unknown. `boost` is the strength of the boost
-        (boost.py), which shifts m and m' first and must be equal on all ranks. A Failure changes nothing. If every rank
-        has diverged, there is no mean, and each continues with its own values.
+        r is the sum of unapplied corrections, s the weights `sent`, and m' the previous mean. If s had weight 0, m
+        replaces the rank's values. Momentum is skipped for buffers and while m' is unknown. `boost` is the strength of
+        the boost (an extra whitened step), which shifts m and m' first and must be equal on all ranks. A Failure
+        changes nothing. If every rank has diverged, there is no mean, and each continues with its own values.
         """
         if isinstance(outcome, Failure):
             return
@@ -209,7 +209,7 @@ class Replica:
             self.fences.wait_side_stream()
 
     def empty_contribution(self) -> Contribution:
-        """Returns a contribution without values, for header-only rounds. Its weight is 0 while recovering."""
+        """Returns an empty all-reduce input, for rounds that send only status. Its weight is 0 while recovering."""
         return Contribution(self._residual[:0], weight=float(not self.is_recovering))
 
     def freeze(self) -> None:
@@ -221,7 +221,8 @@ class Replica:
     def adopt(self, fragment: Fragment, outcome: Mean | Failure) -> None:
         """Stores a round's mean for `apply_final_average` to overwrite the model with. A Failure changes nothing.
 
-        Local steps taken since the snapshot are discarded, so this suits the final average and blocking algorithms.
+        Local steps taken since the weights were sent are discarded, so this suits the final average and blocking
+        algorithms.
         """
         if isinstance(outcome, Failure) or outcome.values is None:
             return
@@ -229,7 +230,7 @@ class Replica:
             self._states[fragment.index].replace(outcome.values)  # the host waits for this copy
 
     def _check_health(self, entry: FragmentState) -> None:
-        """Starts a recovery if the snapshot holds NaN or Inf, or has drifted too far from the previous mean."""
+        """Starts a reset to the other ranks' mean if the weights to send hold NaN or Inf, or have drifted too far."""
         if not self._is_finite(entry.views.sent):
             self._set_health(Health.NOT_FINITE)
         elif self.node_health is NodeHealth.UNHEALTHY and self.is_healthy:
@@ -240,7 +241,7 @@ class Replica:
                 self._set_health(Health.DIVERGED)
 
     def _set_health(self, health: Health) -> None:
-        """Starts a recovery for the reason `health`, or cancels it if `health` is HEALTHY."""
+        """Starts a reset to the other ranks' mean for the reason `health`, or cancels it if `health` is HEALTHY."""
         self._divergence.reset()
         with self._lock:
             self._health = health
@@ -260,7 +261,7 @@ class Replica:
         return self._requested_fragments, self._index
 
     def rejoin(self, position: tuple[int, int], health: Health) -> None:
-        """Continues at another member's cycle `position` after missed rounds, and only receives means for one cycle.
+        """Resumes at another rank's `position` in the order of model slices, and only receives each slice's next mean.
 
         A RETURNING rank adds the progress that it made while disconnected to the mean. A JOINING rank just copies it.
         """
@@ -268,7 +269,7 @@ class Replica:
         self._set_health(health)
 
     def resume_from(self, position: tuple[int, int]) -> None:
-        """Sets the fragment count and the round-robin position to another member's `cycle_position`."""
+        """Sets the number of model slices and the round-robin position to another member's `cycle_position`."""
         fragments, index = position
         if fragments != self._requested_fragments:
             self._repartition(fragments)
@@ -396,7 +397,7 @@ class Replica:
             latest_mean     (D,) on the CPU, all NaN until every fragment has one; only with `keeps_mean`
             is_recovering   whether this rank was collecting the other ranks' mean
 
-        Raises PeerError if the communicator does not release the residual within `timeout_s`.
+        Raises PeerError if the communicator does not release the corrections within `timeout_s`.
         """
         begin_s = time.monotonic()
         if not self._lock.acquire(timeout=timeout_s):
@@ -447,7 +448,7 @@ class Replica:
         return self._latest.share(self.max_fragment_size)
 
     def _create_states(self, count: int) -> list[FragmentState]:
-        """Partitions the flat vector into `count` fragments with empty residuals, and allocates their buffers."""
+        """Partitions the flat vector into `count` fragments without pending corrections, and allocates buffers."""
         fragments = self.layout.cut(count)
         largest = max(fragment.size for fragment in fragments)
         buffers = [self._residual, self._allocate(largest, self.layout.dtype)]
@@ -464,7 +465,7 @@ class Replica:
 
     @torch.no_grad()
     def _repartition(self, fragments: int) -> None:
-        """Changes the number of fragments between two cycles, preserving pending corrections."""
+        """Changes the number of model fragments once each has been averaged, preserving pending corrections."""
         with self.fences.side_stream():
             states = self._create_states(fragments)  # outside the lock, because pinning memory is slow
             with self._lock:

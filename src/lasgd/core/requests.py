@@ -49,7 +49,7 @@ class Contribution:
 
 @dataclass(slots=True)
 class AllReduceMean:
-    """Requests the weighted mean of all contributions and the sum of all headers. The response is Mean or Failure."""
+    """Requests the weighted mean of all ranks' values and their status table. The response is Mean or Failure."""
 
     sent: Contribution
     exact: bool = False
@@ -72,7 +72,7 @@ class WaitAllReduce:
 class Mean:
     """The result of an averaging round: the mean values and the header with every rank's status.
 
-    Point-to-point algorithms construct their own from the values of a few ranks, without a header.
+    Point-to-point algorithms construct their own from the values of a few ranks, without a status header.
     """
 
     values: Tensor | None  # (d,) flat, owned by the driver, valid until the next request; None if all weights were 0

@@ -1,4 +1,4 @@
-"""The run state that all ranks share, derived from the header that is all-reduced in every round.
+"""The progress and schedule that all ranks share, derived from the status header that every round all-reduces.
 
 The header is a float64 table (world_size, columns); float32 would lose integers above 2^24. Each rank fills its own row
 (header.py) and leaves the others zero, so the sum gives every rank every row. All decisions are pure functions of the
@@ -202,7 +202,7 @@ class RunState:
     def header(
         self, rank: int, counters: RankCounters, weight: float, health: Health, round_s: float, num_fragments: int
     ) -> Tensor:
-        """Returns the header to all-reduce in the next round, with only this rank's row filled. The tensor is reused.
+        """Returns the status table for the next all-reduce, with only this rank's row filled. The tensor is reused.
 
         `round_s` and `num_fragments` are the duration and the fragment count of the previous round.
         """
@@ -216,7 +216,7 @@ class RunState:
         return self._header
 
     def agree(self, outcome: Mean | Failure) -> None:
-        """Updates progress, schedule, health and the end of the run from a round's summed header. Ignores a Failure.
+        """Updates progress, schedule, health and the run's end from all ranks' status in a round. Ignores a Failure.
 
         Repeated calls with the same Mean have no effect, so simulated ranks can share one RunState.
         """
@@ -240,7 +240,7 @@ class RunState:
         self.change_due = self.end is None and _is_requested(table, RankRequest.CHANGE)
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the JSON-serializable run state that a joining rank needs in place of the rounds that it missed."""
+        """Returns the run's progress and schedule, JSON-serializable, for a joining rank that has missed rounds."""
         return {name: getattr(self, name) for name in _SHARED_ATTRIBUTES} | {
             "members": list(self.members),
             "counted": list(self.samples_by_rank.items()),
@@ -268,7 +268,7 @@ class RunState:
     def set_members(self, members: Sequence[int], has_joining_ranks: bool) -> None:
         """Sets the ranks that participate from the next round on. All of them must call it after the same round.
 
-        `has_joining_ranks` means that some of them missed rounds and spend one cycle catching up.
+        `has_joining_ranks` means that some of them missed rounds and must first receive the whole model.
         """
         counts = self.samples_by_rank
         self._departed = {rank: samples for rank, samples in counts.items() if rank not in members}
@@ -290,7 +290,7 @@ class RunState:
         self.end = EndReason.DIVERGED
 
     def update_locally(self, counters: RankCounters) -> None:
-        """Updates progress and the end of the run from this rank's counters, for algorithms that never communicate."""
+        """Updates progress and the run's end from this rank's samples and time, if ranks never communicate."""
         if self.end is not None:
             return
         self.samples, self.elapsed_s = counters.samples * self.world_size, counters.elapsed_s
@@ -397,5 +397,5 @@ def _is_requested(table: np.ndarray, request: RankRequest) -> bool:
 
 
 def _measured_values(values: np.ndarray) -> list[float]:
-    """Returns the positive values of a header column, in which 0 means "not measured yet"."""
+    """Returns the positive values of a column of the per-rank status table, in which 0 means "not measured yet"."""
     return [value for value in values.tolist() if value > 0]

@@ -32,7 +32,7 @@ MAX_STABLE_GROWTH = 1 - 1e-9
 
 @dataclass(frozen=True)
 class _LinearCycleModel:
-    """A linear model of one averaging cycle: a snapshot every `steps` steps, whose mean arrives `delay` steps later.
+    """A linear model of delayed averaging: weights are sent every `steps` steps, and their mean is `delay` steps late.
 
     The delay is steps / F if F fragments are averaged back to back, and 0 for local SGD, which waits for the mean.
     """
@@ -43,7 +43,10 @@ class _LinearCycleModel:
     """The momentum mu of the ranks' optimizers."""
 
     def event_matrices(self, c: float) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-        """Returns the matrices of a local step, a merge, a snapshot and a correction at step size times curvature c."""
+        """Returns the matrices of a local step, a merge, a snapshot and a correction at step size times curvature c.
+
+        A snapshot reads the weights, a correction stores the update from their mean, and a merge applies that update.
+        """
         correction = self._correction()
         step, merge, snapshot = (torch.eye(len(correction), dtype=torch.float64) for _ in range(3))
         step[_U, _X], step[_U, _U] = c, self.momentum
@@ -53,7 +56,7 @@ class _LinearCycleModel:
         return step, merge, snapshot, correction
 
     def growth(self, c: float) -> float:
-        """Returns the factor by which errors grow per cycle (the spectral radius) at step size times curvature c."""
+        """Returns the error growth per averaging period (the spectral radius) at step size times curvature c."""
         step, merge, snapshot, correction = self.event_matrices(c)
         cycle = correction @ torch.linalg.matrix_power(merge @ step, self.delay) @ snapshot
         if not self.delay:

@@ -97,8 +97,9 @@ class FrameworkRun:
     def use_mean_weights(self) -> Iterator[None]:
         """Context manager that loads the mean of all replicas into the model, and restores the local weights on exit.
 
-        Rounds continue meanwhile and may read either. That is harmless: a rank's snapshot is subtracted from the mean
-        that it receives (core/replica.py), so its local steps are preserved whatever the snapshot holds.
+        Rounds continue meanwhile and may read either. That is harmless: a rank's snapshot (the weights that it sent) is
+        subtracted from the mean that it receives (core/replica.py), so its local steps are preserved whatever the
+        snapshot holds.
         """
         mean = self._evaluated_mean = self.mean()
         local_weights = self.averaging.replica.layout.state_dict(self._model, None)

@@ -36,7 +36,7 @@ class EvalSnapshot:
 
     @property
     def metadata(self) -> dict[str, float | None]:
-        """All fields of the snapshot except the parameter vector."""
+        """All fields of the saved model snapshot except the parameter vector."""
         return {name: value for name, value in vars(self).items() if name != "vector"}
 
     def parameters(self) -> Tensor:
@@ -51,7 +51,7 @@ class EvalSnapshotStore:
         self.folder = out / name
 
     def save(self, snapshot: EvalSnapshot, index: int | None = None) -> None:
-        """Writes a snapshot under `index`, by default its number of samples. Raises LasgdError."""
+        """Writes a model snapshot under `index`, by default its number of samples. Raises LasgdError."""
         self.folder.mkdir(parents=True, exist_ok=True)
         metadata = {name: json.dumps(value) for name, value in snapshot.metadata.items()}
         with atomic_write(self.folder / f"{snapshot.samples if index is None else index:012d}.safetensors") as path:
@@ -61,14 +61,14 @@ class EvalSnapshotStore:
         return len(list(self.folder.glob("*.safetensors")))
 
     def __iter__(self) -> Iterator[EvalSnapshot]:
-        """Loads the snapshots one at a time, ordered by index."""
+        """Loads the saved model snapshots one at a time, ordered by index."""
         for path in sorted(self.folder.glob("*.safetensors")):
             with safetensors.safe_open(path, framework="pt") as file:
                 metadata = {name: json.loads(text) for name, text in file.metadata().items()}
                 yield EvalSnapshot(file.get_tensor("vector"), **metadata)
 
     def remove(self, above: int = -1) -> None:
-        """Deletes the snapshots with an index greater than `above`, and the folder if it becomes empty."""
+        """Deletes the model snapshots with an index greater than `above`, and the folder if it becomes empty."""
         for path in self.folder.glob("*.safetensors"):
             if int(path.stem) > above:
                 path.unlink()
@@ -107,7 +107,7 @@ class EvalSnapshotSaver:
         self._submit(store, replica, self._averaging.rank)
 
     def reduce_replicas(self) -> None:
-        """Reduces each complete set of saved replicas to its consensus distance and mean, then deletes the replicas."""
+        """Reduces each complete set of saved replicas to their mean and RMS distance from it, then deletes them."""
         distances: dict[int | None, float] = {}
         for evaluation, world_size, store in self._replica_stores():
             if len(store) == world_size:

@@ -1,4 +1,4 @@
-"""The recipe's own entry in a checkpoint: the run's settings, its duration, and the rank's position in the data."""
+"""What `lasgd train` adds to a checkpoint: the run's settings, its duration, and the rank's position in the data."""
 
 from __future__ import annotations
 

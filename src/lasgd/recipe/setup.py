@@ -109,7 +109,7 @@ def budget(settings: Settings, data: ImageData | None) -> int | None:
 
 
 def transport_factory(settings: Settings, link_emulation: LinkEmulation, model: nn.Module) -> TransportFactory:
-    """Returns the factory for Gloo transports, with added delays if the condition is emulated in user space."""
+    """Returns the factory for Gloo transports, with added delays if slow links are emulated in user space."""
     condition, in_user_space = settings.condition, link_emulation == "user space"
     if condition.round_s is None and not in_user_space:
         return GlooTransport

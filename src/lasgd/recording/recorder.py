@@ -115,7 +115,7 @@ class Recorder(Component):
         return self._group.policy.survives_lost_rank or self.is_leader()
 
     def add(self, entry: LogEntry) -> None:
-        """Writes one log entry to metrics.jsonl and progress.jsonl if this rank is the leader. Raises LasgdError."""
+        """Writes the latest metrics to metrics.jsonl and progress.jsonl on the leader rank. Raises LasgdError."""
         if time.monotonic() - self._reported_s >= REPORT_INTERVAL_S:
             self._save_report()
         if self._record is None and not self.is_leader():

@@ -43,7 +43,7 @@ class WarningLog:
 
 
 class RankReport(BaseModel):
-    """The counters and warnings that one rank contributes to run.json."""
+    """The statistics (steps, samples, times, traffic) and warnings that one rank contributes to run.json."""
 
     record: RankRecord
     padded_steps: int = 0  # local steps that were padded to an emulated duration
@@ -53,7 +53,7 @@ class RankReport(BaseModel):
 
 
 def rank_record(rank: int, counters: RankCounters, rounds: int, compute_s: float, bytes_sent: int) -> RankRecord:
-    """Returns the entry of one rank in run.json, built from its counters."""
+    """Returns one rank's statistics for run.json, such as its steps, samples, waiting time and bytes sent."""
     return RankRecord(
         rank=rank,
         local_steps=counters.local_steps,

@@ -104,7 +104,7 @@ def lower_ranks(averaging: Averaging) -> Sequence[int]:
 
 
 class TrackerSink:
-    """Forwards log entries to an experiment tracker while this rank is the lowest live rank of the run.
+    """Forwards logged metrics to an experiment tracker while this rank is the lowest live rank of the run.
 
     That rank opens the tracker immediately, so that a broken tracker raises ConfigurationError before training.
     """
@@ -125,7 +125,7 @@ class TrackerSink:
             _call_tracker(self._tracker, "log", {**entry.stats.flat(), **entry.logged}, entry.stats.samples)
 
     def close(self) -> None:
-        """Closes the tracker. Later log entries are ignored."""
+        """Closes the experiment tracker. Metrics that are logged later are ignored."""
         self._is_closed = True
         self._close_tracker()
 

@@ -1,4 +1,4 @@
-"""The rendezvous interface, which decides the members of each generation, and its static implementation."""
+"""The rendezvous interface, which decides which ranks take part in a run at any time, and its static implementation."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ class Rendezvous(ABC):
         """Connects to the initial members. Returns None if training has begun without this rank. Raises PeerError."""
 
     def wait_next(self, has_failed: bool) -> Transport:
-        """Connects to the members of the next generation. Raises PeerError if there is none."""
+        """Connects to the next generation (the ranks after a membership change). Raises PeerError if there is none."""
         raise PeerError("the members of this run cannot change")
 
     def share_startup_value(self, topic: str, value: bytes) -> bytes | None:
-        """Stores an exchanged value for ranks that join later. On such a rank, returns the initial members' value."""
+        """Stores a value all-gathered at startup for ranks that join later. On such a rank, returns that value."""
         return None
 
     def announce_end(self) -> None:
@@ -49,7 +49,7 @@ class Rendezvous(ABC):
 
 
 class StaticRendezvous(Rendezvous):
-    """A rendezvous with a single generation, whose members the launcher has chosen."""
+    """A rendezvous for a fixed set of ranks, which the launcher has chosen."""
 
     def __init__(self, transport: Transport, members: Sequence[int] | None = None):
         """Takes ownership of `transport`. For a subgroup, `members` lists the global rank of each of its ranks."""

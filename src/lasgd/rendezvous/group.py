@@ -65,12 +65,12 @@ class Group:
 
     @property
     def is_connected(self) -> bool:
-        """Whether this rank belongs to a generation in which no collective has failed."""
+        """Whether this rank is connected to the current members, and no collective among them has failed."""
         return self._transport is not None and self._failure is None
 
     @property
     def transport(self) -> Transport:
-        """The transport of the current generation. Raises PeerError if the generation has ended."""
+        """The transport between the current members. Raises PeerError if their connection has ended."""
         transport = self._transport
         if transport is None or self._failure is not None:
             state = "this rank has left the group" if self._has_left else "the group's members are changing"
@@ -79,7 +79,7 @@ class Group:
 
     @property
     def bytes_sent(self) -> int:
-        """The payload bytes that this rank has sent for averaging, over all generations."""
+        """The payload bytes that this rank has sent for averaging, across all membership changes."""
         transport = self._transport
         return self._earlier_bytes_sent + (0 if transport is None else transport.bytes_sent)
 
@@ -118,7 +118,7 @@ class Group:
     def wait_all_to_all(
         self, header: Tensor, chunks: Tensor, received: Tensor, timeout_s: float
     ) -> tuple[float, float]:
-        """Sends one row of `chunks` to each member, receives one from each, and sums the header."""
+        """Sends one row of `chunks` to each member, receives one from each, and sums the per-rank status header."""
         return self._run(self.transport.wait_all_to_all, header, chunks, received, timeout_s)
 
     def wait_all_gather(self, chunk: Tensor, received: Tensor, timeout_s: float) -> float:
@@ -131,7 +131,7 @@ class Group:
             self._run(self.transport.wait_broadcast, tensor, self.members.index(source), timeout_s)
 
     def wait_exchange(self, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
-        """All-gathers a short byte string, in the order of `members`. Each `topic` can be used once per generation.
+        """All-gathers a short byte string, ordered as `members`. A `topic` is usable once between membership changes.
 
         A joining rank that is not admitted yet gets the value that the initial members had, followed by its own.
         """

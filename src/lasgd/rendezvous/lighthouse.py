@@ -1,6 +1,6 @@
 """The client of the lighthouse, the server that tracks the members of an elastic run.
 
-If the lighthouse is unreachable, the current generation keeps training. Only a membership change has to wait for it.
+If the lighthouse is unreachable, the current members keep training. Only a membership change has to wait for it.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def allocate_rank(lighthouse: StoreClient) -> int:
 
 
 class LighthouseRendezvous(Rendezvous):
-    """Sends heartbeats to the lighthouse and requests a new generation whenever ranks join or leave."""
+    """Sends heartbeats to the lighthouse (the membership server) and reconnects whenever ranks join or leave."""
 
     def __init__(
         self, address: str, secret: Secret | None, factory: TransportFactory, rank: int = -1, resumes: bool = False
@@ -100,9 +100,10 @@ class LighthouseRendezvous(Rendezvous):
                     raise
 
     def wait_next(self, has_failed: bool) -> Transport:
-        """Connects to the members of the next generation, retrying until that succeeds.
+        """Connects to the next generation (the ranks after a membership change), retrying until that succeeds.
 
-        Raises PeerError if the run has ended, this rank has left, or the lighthouse is unreachable for ten minutes.
+        Raises PeerError if the run has ended, this rank has left, or the membership server is unreachable for 10
+        minutes.
         """
         failures = 0
         while True:
@@ -116,7 +117,7 @@ class LighthouseRendezvous(Rendezvous):
             self._closed.wait(RETRY_INTERVAL_S)
 
     def share_startup_value(self, topic: str, value: bytes) -> bytes | None:
-        """Stores an exchanged value for ranks that join later. On such a rank, returns the initial members' value."""
+        """Stores a value all-gathered at startup for ranks that join later. On such a rank, returns that value."""
         if self.is_joining and not self.generation:
             try:
                 self._startup_values[topic] = self._store.get(f"startup/{topic}")
@@ -128,7 +129,7 @@ class LighthouseRendezvous(Rendezvous):
         return None
 
     def announce_end(self) -> None:
-        """Notifies the lighthouse that training has finished, so that it admits no more ranks. Idempotent."""
+        """Tells the membership server that training has finished, so that it admits no more ranks. Idempotent."""
         if not self._is_ending:
             self._is_ending = True
             self._notify("end")
@@ -141,7 +142,7 @@ class LighthouseRendezvous(Rendezvous):
         self._client.close()
 
     def _wait_assignment(self, deadline_s: float, **fields: Any) -> dict[str, Any]:
-        """Polls the lighthouse until it assigns this rank to a generation, and returns that reply."""
+        """Polls the membership server until it assigns this rank to a set of members, and returns that reply."""
         while not self._closed.is_set():
             try:
                 reply = self._request(self._client, "next_generation", **fields)
@@ -191,7 +192,7 @@ class LighthouseRendezvous(Rendezvous):
             )
 
     def _request(self, client: StoreClient, command: str, **fields: Any) -> dict[str, Any]:
-        """Sends a request with this rank's full status, from which a restarted lighthouse rebuilds its state."""
+        """Sends a request with this rank's full status, from which a restarted membership server rebuilds its state."""
         status = {"name": self._process_id, "rank": self.rank, "max_rank": self._max_rank, "resumes": self._resumes}
         status |= {"generation": self.generation, "assigned": self._assigned}
         status |= {"has_model": self.has_model, "is_ending": self._is_ending, "is_complete": self.is_complete}
@@ -221,7 +222,7 @@ class LighthouseRendezvous(Rendezvous):
                     logger.warning(f"rank {self.rank} could not send a heartbeat and will retry: {description}")
 
     def _maintain_store(self, store: SharedStore) -> None:
-        """Writes the values for joining ranks if the store lacks them, and deletes the keys of old generations."""
+        """Writes the startup values for joining ranks if the store lacks them, and deletes old member sets' keys."""
         values = {f"startup/{topic}": value for topic, value in self._startup_values.copy().items()}
         if not store.check(list(values)):
             store.multi_set(list(values), list(values.values()))

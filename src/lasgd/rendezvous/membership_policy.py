@@ -55,5 +55,5 @@ class MembershipPolicy(Enum):
         return 0 if self is MembershipPolicy.ABORT else None
 
     def lighthouse(self, address: str) -> str:
-        """Returns the lighthouse address that ranks connect to: `address`, or "" for a static run, which needs none."""
+        """Returns the address of the lighthouse (the membership server): `address`, or "" if the ranks are fixed."""
         return "" if self is MembershipPolicy.ABORT else address

@@ -65,12 +65,12 @@ class _RegisteredProcess:
 
 
 class MembershipService:
-    """Tracks ranks by their heartbeats and assigns them to generations. Runs on the store server's thread."""
+    """Tracks ranks by their heartbeats and decides which ones average together. Runs on the store server's thread."""
 
     operations: Collection[str] = ("allocate_rank", "next_generation", "heartbeat", "unreachable", "leave", "end")
 
     def __init__(self, initial_size: int = 1, now_s: Callable[[], float] = time.monotonic, is_new: bool = False):
-        """The first generation waits for `initial_size` ranks. Pass `is_new` unless this may be a restart."""
+        """The start of the run waits for `initial_size` ranks. Pass `is_new` unless this may be a restart."""
         self._initial_size, self._now_s = initial_size, now_s
         self._processes: dict[str, _RegisteredProcess] = {}  # by name
         self._generation = ""
@@ -134,7 +134,7 @@ class MembershipService:
                 self._enqueue(process, status, answer)
 
     def tick(self, now_s: float) -> None:
-        """Evicts ranks that have missed their heartbeats and starts the next generation if it is ready."""
+        """Evicts ranks that have missed their heartbeats and starts the next generation (member set) if it is ready."""
         reachable = self._reachable()
         for name, process in list(self._processes.items()):
             if now_s - process.last_seen_s > HEARTBEAT_TIMEOUT_S:
@@ -223,7 +223,7 @@ class MembershipService:
         return self._now_s() >= self._ready_s
 
     def _decide(self) -> None:
-        """Starts the next generation if all live ranks have requested it, and answers other pending requests."""
+        """Forms the next set of members if all live ranks have requested it, and answers other pending requests."""
         if not self._is_ready:
             return
         with_model = sorted(process.rank for process in self._processes.values() if process.has_model)
@@ -249,7 +249,7 @@ class MembershipService:
             self._begin_generation(waiting)
 
     def _reject(self, reachable: list[_RegisteredProcess]) -> None:
-        """Sends the reason to each waiting process that cannot be in the next generation."""
+        """Sends the reason to each waiting process that cannot be in the next generation (set of members)."""
         for process in self._processes.values():
             if self._is_too_late(process):
                 _reply(process, {"has_ended": True})
@@ -276,7 +276,7 @@ class MembershipService:
         )
 
     def _must_wait(self, waiting: list[_RegisteredProcess], reachable: list[_RegisteredProcess]) -> bool:
-        """Returns whether the next generation should wait for members that may still be in a round."""
+        """Returns whether a membership change should wait for members that may still be in an averaging round."""
         if not any(process.answer is None and process.generation == self._generation for process in reachable):
             return False
         now_s, members = (

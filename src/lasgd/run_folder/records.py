@@ -57,7 +57,7 @@ class EvalResult(_Record):
 
 
 class StalenessSteps(_Record):
-    """Statistics of staleness, the number of local steps between a snapshot and the merge of its correction."""
+    """Statistics of staleness, the number of local steps between sending weights and applying their average."""
 
     mean: FiniteOrNone
     max: FiniteOrNone
@@ -66,7 +66,7 @@ class StalenessSteps(_Record):
 
 
 class RankRecord(_Record):
-    """The counters of one rank in run.json. `waited_s` is included in the run's `wall_s`.
+    """The step, sample, time and traffic totals of one rank in run.json. `waited_s` is included in the run's `wall_s`.
 
     The ranks' `samples` add up to slightly more than the run's, because each rank also counts the local steps that it
     completed during the last round.
@@ -210,7 +210,7 @@ def write_unfinished(
 ) -> None:
     """Writes the run.json of a run that failed or was interrupted before it had results. Raises LasgdError.
 
-    If the run was being resumed, the counters of the previous attempt are kept. A finished run is left unchanged.
+    If the run was being resumed, the previous attempt's totals are kept. A finished run is left unchanged.
     """
     if is_finished(out):
         return

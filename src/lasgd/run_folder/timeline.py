@@ -39,7 +39,7 @@ class Timeline:
         self._dropped: dict[str, int] = {}
 
     def add(self, kind: str, begin_s: float, end_s: float) -> None:
-        """Adds an interval, given in seconds of this rank's monotonic clock."""
+        """Adds a timeline interval, such as a compute step, given in seconds of this rank's monotonic clock."""
         if len(self._intervals) < self.capacity:
             self._intervals.append((kind, begin_s, end_s))
         else:
@@ -47,16 +47,16 @@ class Timeline:
 
     @property
     def intervals(self) -> list[tuple[str, float, float]]:
-        """A copy of the intervals (kind, begin_s, end_s), in the order in which they were added."""
+        """A copy of the timeline's intervals (kind, begin_s, end_s), such as compute steps, in the order added."""
         return list(self._intervals)
 
     @property
     def dropped(self) -> int:
-        """The number of intervals that were not stored because the timeline was full."""
+        """The number of intervals, such as compute steps, that were not stored because the timeline was full."""
         return sum(self._dropped.copy().values())
 
     def to_bytes(self) -> bytes:
-        """Serializes the timeline to about 5 bytes per interval. Times are rounded to microseconds."""
+        """Serializes the timeline to about 5 bytes per recorded time span. Times are rounded to microseconds."""
         intervals = self.intervals
         begins_us = [round(begin_s * 1e6) for _, begin_s, _ in intervals]
         fields = {

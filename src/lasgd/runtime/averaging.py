@@ -195,7 +195,7 @@ class Averaging:
     # Callbacks
 
     def on_record(self, callback: IntervalCallback) -> None:
-        """Registers `callback(kind, begin_s, end_s)`, which any thread calls for each interval of the timeline."""
+        """Registers `callback(kind, begin_s, end_s)`, which any thread calls for each timed step, wait or round."""
         self._context.interval_callbacks.append(callback)
 
     def on_bucket(self, wait: Callable[[], None]) -> None:
@@ -223,8 +223,8 @@ class Averaging:
             for x, y in averaging.batches(loader):
                 ...                                # an ordinary training step
 
-        Before each pass, `set_epoch` is called on the loader, its samplers and its dataset if they define it. Inside
-        `epochs`, iteration stops at the end of the epoch and continues from there in the next one.
+        Before each pass over the data, `set_epoch` is called on the loader, its samplers and its dataset if they define
+        it. Inside `epochs`, iteration stops at the end of the epoch and continues from there in the next one.
 
         Raises ConfigurationError if the loader is empty or cannot be restarted.
         """
@@ -284,8 +284,8 @@ class Averaging:
     def leave(self) -> None:
         """Makes this rank leave an elastic run, for example before a preemption. Safe to call in a signal handler.
 
-        `finished` becomes true immediately. Finishing then waits for one cycle of rounds, so that the other ranks
-        receive this rank's progress. Raises ConfigurationError in a static run.
+        `finished` becomes true immediately. Finishing then waits until the whole model has been averaged, so that the
+        other ranks receive this rank's progress. Raises ConfigurationError in a static run.
         """
         message = "only a rank of an elastic run can leave alone; stop() ends the run for all ranks"
         self.group.policy.require(MembershipPolicy.CONTINUE, message)
@@ -409,8 +409,8 @@ class Averaging:
     def mean_weights(self, *, copy_frozen: bool = True) -> dict[str, Tensor]:
         """Returns a state dict with the latest mean of all replicas. Tensors that are not averaged are this rank's.
 
-        Unless `keep_mean` is set, the first call waits for one cycle of rounds. The tensors are copies, except that
-        with `copy_frozen=False` frozen parameters share the model's memory.
+        Unless `keep_mean` is set, the first call waits until the whole model has been averaged. The tensors are copies,
+        except that with `copy_frozen=False` frozen parameters share the model's memory.
         """
         return self._mean.weights(copy_frozen)
 

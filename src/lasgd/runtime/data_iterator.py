@@ -38,11 +38,11 @@ class BatchIterator:
         self._stream: Generator[Any, None, None] | None = None
 
     def state(self) -> dict[str, Any]:
-        """Returns the epoch and pass counters for a checkpoint."""
+        """Returns the numbers of completed epochs and of passes over the data loader, for a checkpoint."""
         return {"epochs_done": self._epochs_done, "is_within_epoch": self._is_within_epoch, "passes": self._passes}
 
     def load_state(self, state: dict[str, Any]) -> None:
-        """Restores the epoch and pass counters from a checkpoint."""
+        """Restores the numbers of completed epochs and of passes over the data loader from a checkpoint."""
         self._epochs_done, self._passes = state["epochs_done"], state["passes"]
 
     def epochs(self, n: int) -> Iterator[int]:
@@ -116,7 +116,7 @@ class BatchIterator:
 
 
 def _set_epoch(loader: Any, number: int) -> None:
-    """Calls `set_epoch` on the loader, its samplers and its dataset, so that each pass is shuffled differently."""
+    """Calls `set_epoch` on the loader, its samplers and its dataset, so that each pass over the data is reshuffled."""
     batch_sampler = getattr(loader, "batch_sampler", None)
     samplers = (getattr(loader, "sampler", None), batch_sampler, getattr(batch_sampler, "sampler", None))
     for target in (loader, *samplers, getattr(loader, "dataset", None)):

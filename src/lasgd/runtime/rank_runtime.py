@@ -1,4 +1,4 @@
-"""Creates the components of one rank, and starts, finishes and closes them together."""
+"""Creates the background threads, hooks and monitors of one rank, and starts, finishes and closes them together."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class RankRuntime:
         node_sync: IntraNodeSync | None,
         adapts_steps: bool,
     ):
-        """Creates the components and opens the connections that the algorithm needs. Collective."""
+        """Creates the rank's workers and monitors, and opens the connections that the algorithm needs. Collective."""
         algorithm, config, group = context.algorithm, context.config, context.group
         replica, run_state, peer_stats = context.replica, context.run_state, context.peer_stats
         if config.wait_for_ranks and group.world_size < config.min_ranks:
@@ -150,7 +150,7 @@ class RankRuntime:
             self._warn_of_unused_budget()
 
     def close(self, reason: str | None) -> None:
-        """Stops all components and leaves the group without waiting for the other ranks."""
+        """Stops all background threads and monitors, and leaves the group without waiting for the other ranks."""
         for component in self.components:
             component.close()
         self.context.lifecycle.move("close")

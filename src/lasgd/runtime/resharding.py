@@ -97,9 +97,9 @@ def reshard(
 
     If n equals `world_size`, this is the rank's own shard. Otherwise its entries are:
 
-        model        the mean of weights plus residual over the healthy shards, which includes the local steps taken
+        model        the mean of weights plus unapplied corrections over healthy shards, including local steps
                      since the last average
-        averaging    the newest latest mean and run counters, and the samples and local steps of the saved ranks that
+        averaging    the newest latest mean and run progress, and the samples and local steps of the saved ranks that
                      equal `rank` modulo `world_size`, so that the totals are preserved
         all others   those of the saved rank `rank % n`, or of another rank if that one was unhealthy
 

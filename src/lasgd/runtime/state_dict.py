@@ -24,7 +24,10 @@ class AveragingState:
         self._num_loads = 0
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns this rank's counters, the run's progress, and copies of the residual and the latest mean."""
+        """Returns this rank's step and sample counts, the run's progress, and copies of the averaging tensors.
+
+        These are the residual (averaging corrections not yet applied) and the latest mean of all ranks.
+        """
         counters, run_state, rank = self._replica.counters, self._run_state, self._context.group.rank
         # Ranks have gaps after membership changes, so save the index. The leader adds the samples of departed ranks.
         members = run_state.members
@@ -65,7 +68,7 @@ class AveragingState:
         self._run_state.resume(agreed["round"], samples, checkpoint, agreed["evaluation"], elapsed_s)
 
     def _wait_gather_scalars(self, state: dict[str, Any]) -> list[dict[str, Any]]:
-        """Returns the scalar entries of every rank's state. Raises ConfigurationError on all ranks on a mismatch."""
+        """Returns the scalars in every rank's checkpoint. Raises ConfigurationError on all ranks on a mismatch."""
         mismatch = self._describe_mismatch(state)
         state = self._loop.state() | state
         scalars = {key: value for key, value in state.items() if isinstance(value, int | float)}

@@ -1,6 +1,6 @@
 """The interfaces that a transport implements.
 
-A transport connects a fixed set of ranks, numbered from 0. `lasgd.Group` creates one for each generation of members.
+A transport connects a fixed set of ranks, numbered from 0. `lasgd.Group` creates one after each membership change.
 One thread uses it at a time. Its `wait_...` methods are collectives: all ranks call them in the same order, and they
 raise a PeerError that names the unresponsive ranks after `timeout_s`. Returned times come from `time.monotonic()`.
 """
@@ -46,7 +46,7 @@ class Transport(Protocol):
         ...
 
     def wait_all_reduce(self, header: Tensor, vector: Tensor, timeout_s: float) -> tuple[float, float]:
-        """Sums both tensors over all ranks, in place, with bit-identical results. An empty vector is not sent.
+        """Sums a status header and a vector over all ranks, in place and bit-identically. An empty vector is not sent.
 
         In a header of shape (world_size, columns), each rank may fill only its own row. Returns the times at which
         the header and the vector were complete. The header is never complete before all ranks have made this call.
@@ -58,7 +58,7 @@ class Transport(Protocol):
     ) -> tuple[float, float]:
         """Sends row k of `chunks` (world_size, bytes) to rank k and fills row j of `received` from rank j.
 
-        Both are uint8. The header is summed concurrently. Returns when the header and `received` were complete.
+        Both are uint8. The status header is summed concurrently. Returns when it and `received` were complete.
         """
         ...
 

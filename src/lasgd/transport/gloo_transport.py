@@ -155,7 +155,7 @@ class GlooTransport:
         )
 
     def wait_all_reduce(self, header: Tensor, vector: Tensor, timeout_s: float) -> tuple[float, float]:
-        """Sums header and vector over all ranks, in place. Returns the completion time of each."""
+        """Sums the status header and the vector over all ranks, in place. Returns the completion time of each."""
         chunks = self._process_group.split(vector) if vector.numel() else ()
         options = with_timeout(dist.AllreduceOptions(), timeout_s)
 
@@ -171,7 +171,7 @@ class GlooTransport:
     def wait_all_to_all(
         self, header: Tensor, chunks: Tensor, received: Tensor, timeout_s: float
     ) -> tuple[float, float]:
-        """Sends one chunk to each rank, receives one from each, and sums the header."""
+        """Sends one chunk to each rank, receives one from each, and sums the per-rank status header."""
         options = with_timeout(dist.AllToAllOptions(), timeout_s)
 
         def start(gloo: Any) -> list[dist.Work]:
@@ -184,7 +184,7 @@ class GlooTransport:
         return header_s, arrived_s
 
     def _start_header(self, gloo: Any, header: Tensor, timeout_s: float) -> dist.Work:
-        """Starts summing the header over all ranks.
+        """Starts summing the header, a table with one row of status values per rank, over all ranks.
 
         If each rank fills only its own row, an all-to-all computes the sum in one step instead of 2(n-1).
         """

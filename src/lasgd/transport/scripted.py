@@ -151,7 +151,7 @@ class ScriptedTransport:
         self._network = network
 
     def wait_all_reduce(self, header: Tensor, vector: Tensor, timeout_s: float) -> tuple[float, float]:
-        """Sums header and vector over all ranks, in place and in the order of ranks."""
+        """Sums the status header and the vector over all ranks, in place and in the order of ranks."""
 
         def sum_tensors(values: dict[int, tuple[Tensor, Tensor]]) -> list:
             return [sum(tensors) for tensors in zip(*values.values(), strict=True)]
@@ -167,7 +167,7 @@ class ScriptedTransport:
     def wait_all_to_all(
         self, header: Tensor, pieces: Tensor, received: Tensor, timeout_s: float
     ) -> tuple[float, float]:
-        """Sends one piece to each rank, receives one from each, and sums the header."""
+        """Sends one piece to each rank, receives one from each, and sums the per-rank status header."""
 
         def combine(values: dict[int, tuple[Tensor, Tensor]]) -> tuple:
             return sum(header for header, _ in values.values()), torch.stack([rows for _, rows in values.values()])

@@ -168,7 +168,7 @@ class ClusterSpec:
     def compute_model(self, world_size: int, seed: int, default_step_s: float | None = None) -> ComputeModel:
         """Returns the simulator's model of step times, with the same stragglers and stalls as an emulated run.
 
-        Raises ConfigurationError if neither the spec nor `default_step_s` gives a step time.
+        Raises ConfigurationError if neither this cluster description nor `default_step_s` gives a step time.
         """
         self.check(world_size)
         model, step_s = self.compute, self.step_s or default_step_s

@@ -1,7 +1,7 @@
 """The syntax that --condition, --network, --compute and --faults share.
 
-A spec is a list of terms joined by `+`. A term has the form `name=value,option=value`, and its values are ranks or
-numbers with units, such as 20mbit, 100ms, 1% or 4x. Specs are case-insensitive.
+A spec, the value of such an option, is a list of terms joined by `+`. A term has the form `name=value,option=value`,
+and its values are ranks or numbers with units, such as 20mbit, 100ms, 1% or 4x. Specs are case-insensitive.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from lasgd.errors import ConfigurationError, unknown_name_error
 
 @dataclass(frozen=True)
 class Quantity:
-    """A kind of number in a command-line spec, such as a duration, with its units and its valid range."""
+    """A kind of number in a command-line option's value, such as a duration, with its units and its valid range."""
 
     description: str
     units: Mapping[str, str]
@@ -48,7 +48,7 @@ DECIMAL_PATTERN = r"\d+\.?\d*|\.\d+"
 
 
 class TermParser:
-    """Parses one `name=value` term of a command-line spec. Errors quote the term and give a valid example."""
+    """Parses one `name=value` term of a command-line option. Errors quote the term and give a valid example."""
 
     def __init__(self, option: str, text: str, examples: Mapping[str, str]):
         """`examples` maps the names of terms to valid examples for errors; the key "" holds the fallback."""
@@ -113,7 +113,7 @@ class TermParser:
 
 
 def split_terms(option: str, text: str, examples: Mapping[str, str], empty: str | None = None) -> list[TermParser]:
-    """Splits a spec at `+` and returns a parser for each term. The keyword `empty` stands for a spec without terms."""
+    """Splits an option's value at `+` and returns a parser for each term. The keyword `empty` means no terms."""
     terms = [TermParser(option, term, examples) for term in text.casefold().split("+")]
     for term in terms:
         if term.text == empty and len(terms) > 1:

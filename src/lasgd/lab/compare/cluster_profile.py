@@ -113,7 +113,7 @@ def read_cluster_profile(run_folder: Path, ranks: int | None = None) -> ClusterP
 
 
 def _extract_step_times(path: Path, intervals: Sequence[dict[str, Any]], world_size: int) -> list[list[float]]:
-    """Returns each rank's step times from a timeline: the compute and the update interval, without waits in between."""
+    """Returns each rank's step times from a timeline: gradient computation plus optimizer update, without waits."""
     compute_times = read_step_times(path)  # also validates them
     if len(compute_times) != world_size:
         raise DataError(

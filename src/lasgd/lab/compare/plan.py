@@ -5,8 +5,8 @@
     DIR/tuning/...                                         simulated runs of the learning-rate search
     DIR/results.json, report.html, report.md               the results
 
-All entries run before the next condition or seed starts, and each seed starts with a different entry, so that a drift
-in machine speed affects all entries equally.
+All entries (compared algorithms) run before the next condition (cluster speed) or seed starts, and each seed starts
+with a different entry, so that a drift in machine speed affects all entries equally.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def train_command(settings: Settings, folder: Path) -> list[str]:
 
 
 def simulate_command(settings: Settings, folder: Path) -> list[str]:
-    """Returns the `lasgd simulate` command line for one run. Step times are measured unless the condition sets them."""
+    """Returns the `lasgd simulate` command line for one run. Step times are measured unless --condition sets them."""
     compute_option = [] if settings.condition.step_s is not None else ["--compute", "measured"]
     return [
         sys.executable,
@@ -89,21 +89,21 @@ class ComparisonEntry:
 
     @property
     def slug(self) -> str:
-        """The entry's label, converted to a valid folder name."""
+        """The compared algorithm's label, converted to a valid folder name."""
         return slugify(self.label).strip("-")
 
     @property
     def is_baseline(self) -> bool:
-        """Whether this entry never communicates, so that it can serve as the throughput baseline."""
+        """Whether this algorithm never communicates, so that it can serve as the throughput baseline."""
         return self.algorithm == BASELINE.algorithm and self.overrides.keys() <= {"evaluations"}
 
     def to_dict(self) -> dict[str, Any]:
-        """Returns the entry's JSON representation for compare.json and results.json."""
+        """Returns the compared algorithm's JSON representation for compare.json and results.json."""
         overrides = Settings.model_construct(**self.overrides).model_dump(mode="json", include=set(self.overrides))
         return {"label": self.label, "algorithm": self.algorithm, "own": overrides}
 
     def settings(self, shared: Settings, condition: str, seed: int, lr: float | None = None) -> Settings:
-        """Returns the settings of one run: `shared`, updated with the entry's overrides and the other arguments.
+        """Returns the settings of one run: `shared`, updated with the algorithm's overrides and the other arguments.
 
         Raises pydantic's ValidationError if they conflict.
         """
@@ -118,7 +118,7 @@ BASELINE = ComparisonEntry("independent", "independent", {"evaluations": 0})
 
 @dataclass(frozen=True)
 class PlannedRun:
-    """One training run of a comparison: an algorithm under one cluster condition with one seed."""
+    """One training run of a comparison: an algorithm under one condition (link and step speeds) with one seed."""
 
     entry: ComparisonEntry
     condition: str
@@ -137,7 +137,7 @@ class PlannedRun:
 
 @dataclass(frozen=True)
 class ComparisonPlan:
-    """The algorithms, cluster conditions, seeds and learning-rate grid of a comparison."""
+    """The algorithms, cluster conditions (link and step speeds), seeds and learning-rate grid of a comparison."""
 
     shared: Settings
     entries: tuple[ComparisonEntry, ...]
@@ -164,14 +164,14 @@ class ComparisonPlan:
                 raise ConfigurationError(f"two entries would share the folder {entry.slug!r}: give them other labels.")
 
     def _rotate_entries(self, shift: int) -> tuple[ComparisonEntry, ...]:
-        """Returns the entries, including the no-communication baseline, rotated by `shift` positions."""
+        """Returns the compared algorithms, including the no-communication baseline, rotated by `shift` positions."""
         entries = self.entries if any(entry.is_baseline for entry in self.entries) else (*self.entries, BASELINE)
         start = shift % len(entries)
         return (*entries[start:], *entries[:start])
 
     @property
     def invocations(self) -> list[Mapping[str, Any]]:
-        """The entries, conditions and seeds of every invocation of `lasgd compare` in this folder, oldest first."""
+        """The algorithms, cluster conditions and seeds of each `lasgd compare` call in this folder, oldest first."""
         entries = [entry.to_dict() for entry in self.entries]
         return [
             *self.earlier_invocations,
@@ -179,15 +179,15 @@ class ComparisonPlan:
         ]
 
     def is_tuned(self, entry: ComparisonEntry) -> bool:
-        """Returns whether the entry's learning rate is chosen by the grid search."""
+        """Returns whether a compared algorithm's learning rate is chosen by the grid search."""
         return bool(self.lr_grid) and "lr" not in entry.overrides and entry.algorithm != BASELINE.algorithm
 
     def chosen_lr(self, entry: ComparisonEntry, condition: str) -> float | None:
-        """Returns the learning rate that the grid search chose, or None if the entry is not tuned or not tuned yet."""
+        """Returns the learning rate that the grid search chose, or None if the algorithm is not tuned (yet)."""
         return self.chosen.get(condition, {}).get(entry.label) if self.is_tuned(entry) else None
 
     def inherited_lr(self, entry: ComparisonEntry, condition: str) -> float | None:
-        """Returns an already tuned learning rate that `entry` can reuse, from another entry or condition, or None."""
+        """Returns a reusable learning rate that was tuned for another algorithm or cluster condition, or None."""
         candidates = [self.chosen.get(condition, {})]
         if entry.is_tuned_once:
             candidates += self.chosen.values()
@@ -195,14 +195,14 @@ class ComparisonPlan:
         return next((rates[label] for label in labels for rates in candidates if label in rates), None)
 
     def lr_trials(self, entry: ComparisonEntry, condition: str) -> list[PlannedRun]:
-        """Returns one run of `entry` for each learning rate in the grid."""
+        """Returns one run of the compared algorithm `entry` for each learning rate in the grid."""
         is_virtual = self.tune == "virtual" and entry.can_be_simulated
         return [PlannedRun(entry, condition, self.tuning_seed, lr, is_virtual) for lr in self.lr_grid]
 
     def tuning_runs(self, condition: str) -> Iterator[PlannedRun]:
-        """Yields the runs of the learning-rate search under one condition, for entries that have no rate yet.
+        """Yields the runs of the learning-rate search under one cluster condition, for algorithms without a rate.
 
-        All entries try one grid value before the next. Entries that are not tuned run along with the first value.
+        All algorithms try one grid value before the next. Those that are not tuned run along with the first value.
         """
         tuned = {entry.label for entry in self.entries if self.is_tuned(entry)}
         for index in range(len(self.lr_grid)):
@@ -214,12 +214,12 @@ class ComparisonPlan:
                     yield PlannedRun(entry, condition, self.tuning_seed)
 
     def runs(self, seed: int, condition: str) -> Iterator[PlannedRun]:
-        """Yields the runs of one seed and condition in execution order, with the learning rates chosen so far."""
+        """Yields the runs of one seed and cluster condition in order, with the learning rates chosen so far."""
         for entry in self._rotate_entries(self.seeds.index(seed)):
             yield PlannedRun(entry, condition, seed, lr=self.chosen_lr(entry, condition))
 
     def with_chosen_lr(self, condition: str, label: str, lr: float) -> ComparisonPlan:
-        """Returns a copy of the plan that records `lr` as the tuned learning rate of one entry and condition."""
+        """Returns a copy of the plan with `lr` as the tuned learning rate of one algorithm and cluster condition."""
         return replace(self, chosen={**self.chosen, condition: {**self.chosen.get(condition, {}), label: lr}})
 
 

@@ -116,7 +116,7 @@ class ComparisonProgress:
         return f"about {format_duration(remaining_s)} left"
 
     def _estimate_duration_s(self, run: PlannedRun) -> float:
-        """Estimates a run's duration from completed runs, preferring those with the same condition and entry."""
+        """Estimates a run's duration from completed runs, preferring those of the same cluster and algorithm."""
         groups: dict[int, list[float]] = defaultdict(list)
         for other, took_s in self._durations_s.items():
             same_condition = other.condition == run.condition and other.is_virtual == run.is_virtual

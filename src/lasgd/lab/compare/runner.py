@@ -98,7 +98,7 @@ class ComparisonRunner:
         return list(filter(self._is_remaining, self._all_runs()))
 
     def _choose_lrs(self, condition: str) -> None:
-        """Chooses and saves each entry's learning rate under one condition, from the results of the grid search."""
+        """Chooses and saves each algorithm's learning rate under one cluster condition, from the grid search."""
         if self.interrupts.count:
             return
         for entry in sorted(self.plan.entries, key=lambda entry: entry.tuned_as is not None):

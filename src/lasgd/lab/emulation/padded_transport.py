@@ -24,8 +24,8 @@ from lasgd.transport.gloo_process_group import megabytes
 class EmulatedLink:
     """Computes how long collectives and messages should take on the links of a `ClusterSpec`.
 
-    If the spec has both a bandwidth and a round time, the longer duration applies. `vector_bytes` is the size of all
-    parameters, to which the round time refers.
+    If that cluster description has both a bandwidth and a round time, the longer duration applies. `vector_bytes` is
+    the size of all parameters, to which the round time refers.
     """
 
     def __init__(self, spec: ClusterSpec, world_size: int, vector_bytes: int):
@@ -35,12 +35,12 @@ class EmulatedLink:
         self._world_size, self._round_s_per_byte = world_size, (spec.round_s or 0.0) / vector_bytes
 
     def all_reduce_s(self, n_bytes: int, header_bytes: int) -> float:
-        """Returns the emulated duration of a ring all-reduce of `n_bytes` of parameters and a header."""
+        """Returns the emulated duration of a ring all-reduce of `n_bytes` of parameters and the status header."""
         ring_s = cost.ring_all_reduce_s(header_bytes + n_bytes, self._world_size, self.latency_s, self._bandwidth)
         return max(self._round_s_per_byte * n_bytes, ring_s)
 
     def all_to_all_s(self, n_bytes: int, header_bytes: int) -> float:
-        """Returns the emulated duration of an all-to-all or all-gather: half an all-reduce, with a full header."""
+        """Returns the emulated time of an all-to-all or all-gather: half an all-reduce, but all status bytes."""
         return self.all_reduce_s(n_bytes, 2 * header_bytes) / 2
 
     def message_s(self, values: Tensor | None) -> float:
@@ -82,7 +82,7 @@ class PaddedTransport:
         return self._transport.bytes_sent
 
     def wait_all_reduce(self, header: Tensor, vector: Tensor, timeout_s: float) -> tuple[float, float]:
-        """All-reduces the header and the vector, and then sleeps for the rest of the emulated duration."""
+        """All-reduces the status header and the vector, and then sleeps for the rest of the emulated duration."""
         begin_s = self.clock()
         joined_s, arrived_s = self._transport.wait_all_reduce(header, vector, timeout_s)
         # The emulated time begins when the last member has joined, as on a slow link. If it began when this rank
@@ -124,7 +124,7 @@ class PaddedTransport:
     def wait_end(self, operation: str, arrived_s: float, end_s: float, begin_s: float, timeout_s: float) -> float:
         """Sleeps until `end_s`, the emulated end of a collective that really finished at `arrived_s`.
 
-        Returns the completion time. Raises PeerError if the padding extends beyond `timeout_s` after `begin_s`.
+        Returns the completion time. Raises PeerError if the sleep extends beyond `timeout_s` after `begin_s`.
         """
         if end_s <= arrived_s:
             return arrived_s

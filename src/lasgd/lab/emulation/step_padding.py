@@ -21,7 +21,7 @@ class StepPadding:
 
     With `step=`, the target duration is step_s times the rank's straggler factor. Without it, the target is the compute
     time times that factor. Stalls are added at the start of the step. A step that computes for longer than its target
-    counts as an overrun, and a run with many overruns does not represent the spec.
+    counts as an overrun, and a run with many overruns does not represent the described cluster.
 
     A slow machine is slow throughout a step, so `wait_gradient_ready()` stretches the step proportionally. If a
     gradient is ready after u seconds of a step that computes for c seconds, it is sent after u * target / c seconds.
@@ -48,7 +48,7 @@ class StepPadding:
         clock: Callable[[], float] = time.perf_counter,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
-        """Raises ConfigurationError if the spec names a straggler that is not one of `world_size` ranks.
+        """Raises ConfigurationError if a straggler of the emulated cluster is not one of `world_size` ranks.
 
         `local_step` is the index of the next step, so that a resumed run continues the same sequence of stalls.
         `waited_s` returns the total time for which forward and backward passes have waited for the network.

@@ -124,7 +124,7 @@ def plot_consensus(data: ComparisonData, condition: str, styles: Styles) -> str 
 
 
 def plot_staleness(data: ComparisonData, condition: str, styles: Styles) -> str | None:
-    """Plots a histogram of the staleness of each algorithm's merges. Returns SVG, or None if not measured."""
+    """Plots a histogram of how many steps late each algorithm applied averages. Returns SVG, or None without data."""
     axes = _create_axes("fraction of merges", in_percent=True)
     for label, style in styles.items():
         counts: Counter[str] = Counter()
@@ -140,7 +140,7 @@ def plot_staleness(data: ComparisonData, condition: str, styles: Styles) -> str 
 
 
 def plot_bars(data: ComparisonData, styles: Styles, key: str, y_label: str) -> str | None:
-    """Plots the statistic `key` in percent, with one bar per algorithm and condition. Returns SVG, or None if empty."""
+    """Plots the statistic `key` in percent, one bar per algorithm and cluster condition. Returns SVG, or None."""
     groups = {condition: data.labels(condition) for condition in data.conditions}
     slots = len(groups) * max(map(len, groups.values()), default=0)
     axes = _create_axes(y_label, size=(max(3.6, min(9.5, 0.16 * slots + 2.0)), 2.6), in_percent=True)

@@ -53,19 +53,19 @@ class ComparisonData:
                 run.stats |= cost_to_target(run.metrics, self.targets[run.condition] if run.is_finished else None)
 
     def planned_runs(self, condition: str, label: str) -> list[ComparedRun]:
-        """Returns all runs of one algorithm under one condition, whether or not they finished."""
+        """Returns all runs of one algorithm under one cluster condition, whether or not they finished."""
         return [run for run in self.runs if (run.condition, run.label) == (condition, label)]
 
     def finished_runs(self, condition: str, label: str) -> list[ComparedRun]:
-        """Returns the finished runs of one algorithm under one condition."""
+        """Returns the finished runs of one algorithm under one cluster condition (link and step speeds)."""
         return [run for run in self.planned_runs(condition, label) if run.is_finished]
 
     def labels(self, condition: str) -> list[str]:
-        """Returns the labels of the algorithms that have runs under `condition`."""
+        """Returns the labels of the algorithms that have runs under `condition` (a cluster's speed)."""
         return [label for label in self.entries if self.planned_runs(condition, label)]
 
     def groups(self) -> Iterator[tuple[str, str, list[ComparedRun]]]:
-        """Yields (label, condition, finished runs) for each algorithm and condition that has finished runs."""
+        """Yields (label, condition, finished runs) for each algorithm and cluster condition with finished runs."""
         for condition in self.conditions:
             for label in self.entries:
                 if runs := self.finished_runs(condition, label):

@@ -30,14 +30,14 @@ def describe_setup(data: ComparisonData) -> str:
 
 
 def describe_targets(data: ComparisonData) -> str:
-    """Returns a sentence that states the target accuracy of each condition and how it was chosen."""
+    """Returns a sentence that states the target accuracy of each cluster condition and how it was chosen."""
     accuracies = ", ".join(f"{format_percent(top1)} in {condition}" for condition, top1 in data.targets.items())
     rules = dict.fromkeys(results["target"]["rule"] for results in data.results)
     return f"Target: {'; '.join(rules)}: {accuracies}."
 
 
 def describe_ranking(data: ComparisonData, condition: str) -> str:
-    """Returns a sentence that ranks the algorithms by their time to the target accuracy under one condition."""
+    """Returns a sentence that ranks the algorithms by their time to target accuracy under one cluster condition."""
     if data.targets[condition] is None:
         return f"there is no target, because no run of {data.reference} has finished."
     means, partial, unreached = {}, [], []

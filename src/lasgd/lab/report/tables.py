@@ -20,7 +20,7 @@ def _format_range(runs: Iterable[ComparedRun], key: str, formatter: Callable[[fl
 
 
 def time_to_target_table(data: ComparisonData, condition: str) -> ReportTable:
-    """Returns a table of each algorithm's time to the target accuracy under one condition, fastest first."""
+    """Returns a table of each algorithm's time to the target accuracy under one cluster condition, fastest first."""
     rows, sort_keys = [], {}
     for label in data.labels(condition):
         runs, planned = data.finished_runs(condition, label), data.planned_runs(condition, label)
@@ -43,7 +43,7 @@ def time_to_target_table(data: ComparisonData, condition: str) -> ReportTable:
 
 
 def throughput_table(data: ComparisonData) -> ReportTable:
-    """Returns a table of throughput and waiting time for each algorithm and condition."""
+    """Returns a table of throughput and waiting time for each algorithm and cluster condition."""
     rows = [
         {
             "algorithm": label,
@@ -60,7 +60,7 @@ def throughput_table(data: ComparisonData) -> ReportTable:
 
 
 def traffic_table(data: ComparisonData) -> ReportTable:
-    """Returns a table of staleness and network traffic for each algorithm and condition."""
+    """Returns a table of staleness and network traffic for each algorithm and cluster condition."""
     rows = []
     for label, condition, runs in data.groups():
         staleness = [run.stats["staleness_steps"] for run in runs]

@@ -62,7 +62,7 @@ def _build_row(rank: int, intervals: Sequence[tuple[str, float, float]]) -> Time
 
 
 def column_coverage(intervals: Sequence[tuple[float, float]], columns: int = COLUMNS) -> np.ndarray:
-    """Returns the fraction of each chart column that `intervals` cover. Intervals are measured in columns."""
+    """Returns the fraction of each chart column that the time spans `intervals`, measured in columns, cover."""
     total = np.zeros(columns + 1)
     edges = np.arange(columns + 1, dtype=float)
     for begin, end in intervals:

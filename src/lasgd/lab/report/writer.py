@@ -41,7 +41,7 @@ def write_report(folders: Sequence[Path], out: Path) -> list[Path]:
 
 
 def build_comparison_report(data: ComparisonData) -> ReportDocument:
-    """Returns the report of an algorithm comparison: a summary, a section per condition, and detailed tables."""
+    """Returns the report of an algorithm comparison: a summary, a section per cluster condition, and tables."""
     settings, grid, host = (data.results[0][key] for key in ("settings", "grid", "environment"))
     dataset = Path(settings["data"]).name
     report = ReportDocument(f"{settings['model']} on {dataset}: {len(data.entries)} algorithms compared")

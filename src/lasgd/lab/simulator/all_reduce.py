@@ -41,7 +41,7 @@ class InMemoryAllReduce:
         return self._n_members * chunk_bytes(self._wire, values.numel(), self._n_members)
 
     def mean(self, requests: Sequence[AllReduceMean], header: Tensor) -> Mean:
-        """Returns the weighted mean of the ranks' contributions. Its values are None if all weights are 0."""
+        """Returns the weighted mean of the ranks' tensors. Its values are None if all weights are 0."""
         first, contributions = requests[0], [request.sent for request in requests]
         weight = sum(sent.weight for sent in contributions)
         values: Any = first.sent.values

@@ -12,8 +12,8 @@ requests after the modeled delay. Simultaneous events run in scheduling order, s
     WaitAllReduce     when the background all-reduce has finished
     WaitExchangeEnd   when the rank's `exchange` coroutine has returned
 
-Real ranks compute identical run states, so simulated ranks share one `RunState`, which processes each round once.
-With point-to-point algorithms, steps that would start after the end of the run are skipped and take no time.
+Real ranks compute the same progress and schedule, so simulated ranks share one `RunState`, which processes each round
+once. With point-to-point algorithms, steps that would start after the end of the run are skipped and take no time.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class SimulatedCluster:
         recorded_ranks: int | None = None,
         means: MeanCollector | None = None,
     ):
-        """`run_states` holds one run state for all ranks, or one per rank if the ranks never communicate.
+        """`run_states` tracks progress and schedule: one for all ranks, or one per rank if they never communicate.
 
         `record` receives the timeline of the first `recorded_ranks` ranks (by default, all). `means` receives the mean
         of the replicas for evaluation. Raises ConfigurationError if there are no ranks.

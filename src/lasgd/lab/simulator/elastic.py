@@ -1,12 +1,12 @@
 """Simulates elastic training, in which ranks are killed, hang, are partitioned and join as a fault plan specifies.
 
     a rank is lost        the current round never finishes; after HEARTBEAT_TIMEOUT_S the others continue without it
-    a rank returns        it enters the next generation and recovers for one cycle, keeping its local progress
-    a rank joins          it enters the next generation, adopts the mean of the others, and then starts training
+    a rank returns        it rejoins the group and receives the mean of the whole model, keeping its local progress
+    a rank joins          it enters the group, adopts the mean of the others, and then starts training
     the run ends          ranks that are disconnected at that time are excluded from the final average
 
 As on real ranks, `plan_transition` decides how the members resynchronize. Unlike there, forming a group takes no time,
-an absence shorter than HEARTBEAT_TIMEOUT_S only delays the round, and the shared run state is never rolled back.
+an absence shorter than HEARTBEAT_TIMEOUT_S only delays the round, and the shared progress is never rolled back.
 """
 
 from __future__ import annotations

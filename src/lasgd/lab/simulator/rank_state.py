@@ -99,7 +99,7 @@ class RankCoroutine:
 
 
 class RunStateView(RunState):
-    """One rank's copy of the run state that all simulated ranks share, for ranks that see a round at different times.
+    """One simulated rank's copy of the shared progress and schedule, for ranks that see a round at different times.
 
     The copy lags by at most one round, because the next round cannot finish without this rank.
     """
@@ -109,11 +109,11 @@ class RunStateView(RunState):
         vars(self).update(vars(shared))
 
     def agree(self, outcome: Mean | Failure) -> None:
-        """Applies a round's result to the shared run state, which processes it only once, and refreshes this copy."""
+        """Applies a round's result to the ranks' shared progress and schedule, only once, and refreshes this copy."""
         self._shared.agree(outcome)
         vars(self).update(vars(self._shared))
 
     def diverge(self) -> None:
-        """Marks the run as diverged, both in the shared run state and in this rank's copy."""
+        """Marks the run as diverged, both in the progress record that all ranks share and in this rank's copy."""
         self._shared.diverge()
         self.end = self._shared.end

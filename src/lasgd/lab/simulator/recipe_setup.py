@@ -59,7 +59,7 @@ def load_workload(settings: SimulationSettings) -> SimulatedWorkload:
 
 
 def build_cluster_models(settings: SimulationSettings, default_step_s: float) -> tuple[ComputeModel, NetworkModel]:
-    """Combines --condition, --network and --compute into one spec, and returns its compute and network models.
+    """Returns the models of step times and of the network that --condition, --network and --compute describe.
 
     Raises ConfigurationError for invalid or contradictory options, and DataError for an unreadable trace file.
     """

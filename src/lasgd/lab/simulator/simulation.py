@@ -98,7 +98,7 @@ class SimulationResult:
 
     @property
     def staleness_steps(self) -> float:
-        """The mean number of local steps between a snapshot and the merge of its correction, or 0 without merges."""
+        """The mean number of local steps between sending weights and applying their average, or 0 without any."""
         merges = sum(rank.counters.staleness.merges for rank in self.ranks)
         return sum(rank.counters.staleness.total_steps for rank in self.ranks) / merges if merges else 0.0
 
@@ -125,7 +125,7 @@ def build_cluster(
     recorded_ranks: int | None = None,
     means: MeanCollector | None = None,
 ) -> tuple[SimulatedCluster, list[RunState]]:
-    """Returns a simulated cluster that is ready to run on `replicas`, and its run states (shared, or one per rank)."""
+    """Returns a simulated cluster ready to run on `replicas`, and its progress records (shared, or one per rank)."""
     algorithm, network = simulation.algorithm, simulation.network
     wire = algorithm.wire(simulation.wire)
     run_states = [

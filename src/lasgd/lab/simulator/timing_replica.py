@@ -79,18 +79,18 @@ class TimingReplica:
         return self._requested_fragments, self._fragment_index
 
     def resume_from(self, position: tuple[int, int]) -> None:
-        """Adopts another member's position in the cycle of fragments, so that both average the same one next."""
+        """Adopts another rank's position in the order of model slices, so that both average the same one next."""
         fragments, self._fragment_index = position
         if fragments != self._requested_fragments:
             self._recut(fragments)
 
     def rejoin(self, position: tuple[int, int], health: Health) -> None:
-        """Adopts another member's position in the cycle of fragments, and recovers for one full cycle."""
+        """Adopts another rank's position in the order of model slices, and only receives each slice's next mean."""
         self.resume_from(position)
         self._health, self._fragments_to_recover = health, len(self.fragments)
 
     def next_fragment(self, fragments: int) -> TimingFragment:
-        """Returns the next fragment to average. A new number of `fragments` takes effect at the start of a cycle."""
+        """Returns the next model slice to average. A new number of `fragments` applies after the last slice."""
         self._fragment_index += 1
         if self._fragment_index == len(self.fragments):
             self._fragment_index = 0
@@ -111,7 +111,7 @@ class TimingReplica:
         momentum: float = 0.0,
         boost: float = 0.0,
     ) -> None:
-        """Marks a correction of `fragment` as pending, unless the all-reduce failed."""
+        """Marks an averaging correction of the model slice `fragment` as pending, unless the all-reduce failed."""
         if isinstance(outcome, Failure):
             return
         self._fragments_to_recover = max(0, self._fragments_to_recover - 1)
@@ -120,7 +120,7 @@ class TimingReplica:
             self._pending.append(fragment.index)
 
     def empty_contribution(self) -> Contribution:
-        """Returns an all-reduce input without elements, for rounds that exchange only the header."""
+        """Returns an all-reduce input without elements, for rounds that exchange only the per-rank status header."""
         return _EMPTY_CONTRIBUTION
 
     def gradient(self) -> Contribution:
@@ -131,7 +131,7 @@ class TimingReplica:
         """Ignores the averaged gradient, because a timing simulation has no values."""
 
     def freeze(self) -> None:
-        """Stops merging corrections, in preparation for the final average."""
+        """Stops applying averaging corrections, in preparation for the final average."""
         self._is_frozen = True
 
     def adopt(self, fragment: TimingFragment, outcome: Mean | Failure) -> None:

@@ -20,7 +20,7 @@ from lasgd.runtime.monitoring.checksum import checksum_if_cheap
 
 
 class Averager:
-    """Computes the weighted mean of all ranks' contributions with a full-precision all-reduce."""
+    """Computes the weighted mean of all ranks' tensors with a full-precision all-reduce."""
 
     def __init__(self, group: Group, replica: Replica):
         self._group, self._replica = group, replica
@@ -117,5 +117,5 @@ class QuantizedAverager(Averager):
 
 
 def _total_weight(header: Tensor) -> float:
-    """Returns the sum of all ranks' contribution weights in a summed header."""
+    """Returns the sum of the ranks' weights in the weighted mean, read from the all-reduced status header."""
     return float(header.numpy()[:, HeaderColumn.WEIGHT].sum())

@@ -1,6 +1,6 @@
 """The background thread that runs an algorithm's `communicate` coroutine and all-reduces for the training thread.
 
-It owns the group, the round's flat buffer and the run state.
+It owns the group, the round's flat buffer and the run state (the progress and schedule that all ranks share).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The state and settings that all components of one rank share."""
+"""The state and settings that all runtime components (background threads, hooks and monitors) of one rank share."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from lasgd.runtime.monitoring.stats import PeerStats
 
 @dataclass(eq=False)
 class RankContext:
-    """The objects that the components of one rank share. docs/explanation/concurrency.md lists their owning threads."""
+    """The objects that one rank's threads, hooks and monitors share. docs/explanation/concurrency.md lists owners."""
 
     algorithm: Algorithm
     config: AveragingConfig

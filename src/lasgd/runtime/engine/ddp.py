@@ -42,7 +42,7 @@ class GradientSyncedReplica(Replica):
 
     @torch.no_grad()
     def gradient(self) -> Contribution:
-        """Returns an empty contribution, whose weight is 0 if any gradient is NaN or Inf."""
+        """Returns an empty all-reduce input, whose weight is 0 if any gradient is NaN or Inf."""
         parameters = [slot.tensor() for slot in self.layout.slots if slot.section is not TensorCategory.BUFFER]
         gradients = [parameter.grad for parameter in parameters if parameter.grad is not None and parameter.numel()]
         return Contribution(_EMPTY, weight=float(_is_finite(gradients)), is_gradient=True)
@@ -171,7 +171,7 @@ class DDPGradientSync(Component):
         ]
 
     def request_handlers(self) -> RequestHandlers:
-        """Returns a handler that all-reduces only the header, because DDP has averaged the gradients.
+        """Returns a handler that all-reduces only the per-rank status header, because DDP has averaged the gradients.
 
         The header is sent after an optimizer step and read at the next gradient, so it overlaps with computation.
         """
@@ -184,7 +184,7 @@ class DDPGradientSync(Component):
         return self._communicator.wait_result()
 
     def step_done(self) -> None:
-        """Starts the all-reduce of the next header, which overlaps with the next forward pass."""
+        """Starts the all-reduce of the next per-rank status header, which overlaps with the next forward pass."""
         if self._header_request is not None:
             self._communicator.submit(self._header_request)
 

@@ -1,4 +1,4 @@
-"""Executes averaging rounds: sends this rank's header and contribution, and returns the mean of all ranks."""
+"""Executes averaging rounds: sends this rank's status and the values to average, and returns the mean of all ranks."""
 
 from __future__ import annotations
 

@@ -4,7 +4,8 @@
     hook                          gradient_done()      step_done()
     completed request                Gradient            Update
 
-The components handle all other requests of the coroutine inside these hooks, and may block.
+Runtime components, such as the communicator, handle all other requests of the coroutine inside these hooks, and may
+block.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ class StepDriver:
     """Advances the algorithm's coroutine before and after each optimizer step."""
 
     def __init__(self, context: RankContext, components: Sequence[Component]):
-        """If several components handle the same type of request, the first one takes precedence."""
+        """If several `components` (such as the communicator) handle one type of request, the first takes precedence."""
         self._replica, self._run_state, self._lifecycle = context.replica, context.run_state, context.lifecycle
         self._components, self._timer, self._means = components, context.step_timer, context.means
         self._coroutine = context.algorithm.compute(context.replica, context.run_state)

@@ -1,1 +1,1 @@
-"""The phases of a run, the component interface and the optimizer hooks."""
+"""The phases of a run, the lifecycle interface of background threads and monitors, and the optimizer hooks."""

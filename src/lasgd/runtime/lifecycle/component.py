@@ -1,4 +1,4 @@
-"""The interface of runtime components, which receive callbacks from the training thread during a run."""
+"""The interface of runtime components, such as background threads and monitors, which the training thread calls."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ RequestHandlers = Mapping[type, Callable[[Any], Answer]]
 
 
 class Component:
-    """Base class for runtime components. The training thread calls these lifecycle hooks, which default to no-ops."""
+    """Base class for a rank's worker threads and monitors. The training thread calls its hooks, no-ops by default."""
 
     def request_handlers(self) -> RequestHandlers:
-        """Returns this component's handlers for the requests that the algorithm's `compute` coroutine yields."""
+        """Returns this object's handlers for the requests that the algorithm's `compute` coroutine yields."""
         return {}
 
     def start(self) -> None:
@@ -41,14 +41,14 @@ class Component:
         """Called on all ranks after the final average and before they disconnect. It may run collectives."""
 
     def close(self) -> None:
-        """Requests that the component shut down as soon as possible, without coordinating with other ranks."""
+        """Requests that this worker or monitor shut down promptly, without coordinating with other ranks."""
 
     def wait_closed(self, timeout_s: float) -> None:
         """Waits for shutdown and releases resources. Called after `close` and after leaving the process group."""
 
 
 class BackgroundComponent(Component):
-    """A component that runs one of the algorithm's coroutines on its own thread.
+    """A background worker that runs one of the algorithm's coroutines on its own thread.
 
     An exception on that thread is raised on the training thread at the next step boundary. `ended` is always set.
     """

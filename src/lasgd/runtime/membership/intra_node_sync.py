@@ -82,7 +82,7 @@ class NodeRunState:
     evaluation: int = 0
 
     def resume_from(self, run_state: RunState) -> None:
-        """Copies the progress from a run state that has just been loaded from a checkpoint."""
+        """Copies the run's progress into this node's view of it, after a checkpoint has been loaded."""
         self.progress, self.evaluation = run_state.progress, run_state.evaluation
         self.checkpoint, self.durable_checkpoint = run_state.checkpoint, run_state.durable_checkpoint
 

@@ -133,7 +133,7 @@ class MembershipManager:
         return next(fragment for fragment in self._replica.fragments if fragment.begin == begin)
 
     def wait_reconfigured(self, final_offset: int = 0) -> None:
-        """Connects to the next generation of members and synchronizes with them.
+        """Connects to the ranks that take part after a membership change and synchronizes with them.
 
         `final_offset` is the number of elements of the final average that this rank has. Raises PeerError if the run
         has ended without this rank, or if no remaining rank has the model.

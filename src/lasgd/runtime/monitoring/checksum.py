@@ -1,6 +1,6 @@
 """Detects data corruption by comparing checksums of the average that each rank received.
 
-Every round must produce the same bytes on all ranks. Each rank sends their checksum in its next header
+Every round must produce the same bytes on all ranks. Each rank sends their checksum in its next status header
 (`StatsColumn.CHECKSUM`). TCP's own checksums have only 16 bits and do not cover memory errors.
 """
 
@@ -24,7 +24,7 @@ PRIME = 9_007_199_254_740_881
 
 
 def checksum_if_cheap(received: Tensor, header: Tensor) -> int:
-    """Returns the checksum of a received average, or 0 if the round times in `header` make it too costly."""
+    """Returns the checksum of a received average, or 0 if that is too slow for the round times that ranks report."""
     rounds_s = [seconds for seconds in header.numpy()[:, HeaderColumn.ROUND_S].tolist() if seconds]
     return checksum(received) if received.nbytes <= MAX_CHECKSUM_BYTES_PER_S * min(rounds_s, default=0.0) else 0
 
@@ -48,7 +48,7 @@ class ChecksumVerifier:
         self._rank, self._warn = rank, warn
 
     def update(self, members: Sequence[int], table: np.ndarray) -> None:
-        """Compares the checksums in one round's header `table`, which has a row for each of `members`."""
+        """Compares the checksums of the received average in the status `table`, which has one row per member rank."""
         checksums = table[:, StatsColumn.CHECKSUM]
         if (checksums == checksums[0]).all() or not checksums.all():  # a rank without a checksum missed that round
             return

@@ -60,10 +60,10 @@ class LogEntry:
 
 
 class MetricsSink(Protocol):
-    """A destination for log entries. It is called on the logger's thread, and its errors only cause a warning."""
+    """A destination for logged metrics. It is called on the logger's thread, and its errors only cause a warning."""
 
     def add(self, entry: LogEntry) -> None:
-        """Writes one log entry. Entries with evaluations may still arrive after `close`."""
+        """Writes the metrics of one logging period. Evaluation results may still arrive after `close`."""
         ...
 
     def close(self) -> None:
@@ -88,7 +88,7 @@ class MetricsLogger(Component):
         self._has_ended = False
 
     def add_sink(self, sink: MetricsSink) -> None:
-        """Registers `sink` to receive all later log entries. Call it before `start`."""
+        """Registers `sink` to receive all metrics that are logged from now on. Call it before `start`."""
         self._sinks.append(sink)
 
     # Training thread
@@ -122,11 +122,11 @@ class MetricsLogger(Component):
             self._start_thread()
 
     def close(self) -> None:
-        """Signals the logging thread to write the last entry and exit."""
+        """Signals the logging thread to write the last metrics and exit."""
         self._closing.set()
 
     def wait_closed(self, timeout_s: float) -> None:
-        """Waits until the last log entry has been written and the sinks are closed."""
+        """Waits until the last metrics have been written and the sinks are closed."""
         if self._thread is not None:
             self._thread.join(max(timeout_s, CLOSE_TIMEOUT_S))
         elif not self._has_ended:

@@ -51,7 +51,7 @@ class StallDetector:
         self._rank, self._warn = rank, warn
 
     def update(self, members: Sequence[int], table: np.ndarray, now_s: float) -> None:
-        """Checks the step counts in the header `table` of a round that ended at `now_s` for stalled `members`."""
+        """Checks the step counts in the status `table` of a round that ended at `now_s` for stalled `members`."""
         steps, step_s = table[:, HeaderColumn.LOCAL_STEPS], table[:, HeaderColumn.STEP_S]
         if members is not self._members:
             self._members, self._steps = members, steps

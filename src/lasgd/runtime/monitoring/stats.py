@@ -1,6 +1,6 @@
 """Live statistics of a run and its ranks, as returned by `averaging.stats()`.
 
-They are derived from the header that every round already all-reduces, so they need no extra communication.
+They are derived from the status header that every round already all-reduces, so they need no extra communication.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ _EMPTY_HEADER = np.zeros((0, HEADER_COLUMNS))
 
 
 class PeerStats:
-    """Stores all ranks' header rows from the latest round and from an earlier one, to compute their throughput.
+    """Stores all ranks' status rows from the latest round and from an earlier one, to compute their throughput.
 
     The communicator updates it after each round. Any thread may read it, because stored tables are never modified.
     """
@@ -129,7 +129,7 @@ class PeerStats:
         self.set_members(members)
 
     def set_members(self, members: Sequence[int]) -> None:
-        """Sets the ranks that participate from the next round on. The counters of new ranks start at zero."""
+        """Sets the ranks that participate from the next round on. New ranks start at zero steps and samples."""
         old_members, _, latest = self.headers
         self._last_rows.update(zip(old_members, latest, strict=True))
         new = np.zeros(HEADER_COLUMNS)
@@ -143,11 +143,11 @@ class PeerStats:
 
     @property
     def latest(self) -> np.ndarray:
-        """The header of the latest round, with one row of counters per member."""
+        """The status table of the latest round, with one row (steps, samples, timings) per member rank."""
         return self.headers[2]
 
     def update(self, header: Tensor) -> None:
-        """Stores a copy of one round's summed header, and checks it for stalled ranks and checksum mismatches."""
+        """Stores a copy of one round's per-rank status table, and checks for stalled ranks and checksum mismatches."""
         latest, now_s = header.numpy().copy(), time.monotonic()
         if now_s - self._history[-1][0] >= WINDOW_S:
             self._history.append((now_s, latest))
@@ -157,7 +157,7 @@ class PeerStats:
 
 
 def stats(rank: int, replica: Replica, run_state: RunState, peer_stats: PeerStats, per_node: bool = False) -> Stats:
-    """Builds the run's statistics from the latest header and this rank's counters. Any thread may call it."""
+    """Builds the run's statistics from all ranks' latest status and this rank's live values, on any thread."""
     (members, earlier, latest), counters = peer_stats.headers, replica.counters
     latest = latest.copy()
     rounds_s = [seconds for seconds in latest[:, HeaderColumn.ROUND_S].tolist() if seconds]
@@ -220,7 +220,7 @@ def _rank_stats(rank: int, earlier: Sequence[float], latest: Sequence[float], st
 
 
 def _speed(earlier: Sequence[float], latest: Sequence[float], column: HeaderColumn) -> float | None:
-    """Returns the increase per second of a counter between two header rows, or None while the counter is 0."""
+    """Returns the steps or samples per second between two status reports of a rank, or None while the count is 0."""
     if not latest[column]:
         return None
     seconds = latest[HeaderColumn.ELAPSED_S] - earlier[HeaderColumn.ELAPSED_S]

@@ -87,7 +87,7 @@ HASHED_ELEMENTS = 4096
 class DuplicateBatchDetector:
     """Warns if another rank starts with the same batch, which usually means that the data is not sharded.
 
-    Each rank hashes the first batch of `Averaging.batches`, or else the model's first inputs, into its header row.
+    Each rank hashes the first batch of `Averaging.batches`, or else the model's first inputs, into its status report.
     """
 
     def __init__(self, model: nn.Module, counters: RankCounters, begin: Callable[[], None]):
@@ -105,7 +105,7 @@ class DuplicateBatchDetector:
                 self.close()
 
     def compare(self, table: np.ndarray) -> None:
-        """Warns once if the header `table` has equal first-batch hashes for several ranks. Called after every step."""
+        """Warns once if the status `table` has equal first-batch hashes for several ranks. Called after every step."""
         if self._is_compared:
             return
         hashes = table[:, StatsColumn.FIRST_BATCH].tolist()
