@@ -8,11 +8,12 @@ import threading
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 
 import lasgd
-from helpers import LIMIT_S, batch, raise_any, small_model, train_step, values, wait_all
+from helpers import LIMIT_S, alone, batch, raise_any, small_model, train_step, values, wait_all
 from lasgd.checkpoint.checkpointer import RngState
 from lasgd.checkpoint.storage import ShardStorage
 from lasgd.config import attach_arguments
@@ -289,3 +290,61 @@ def test_a_busy_disk_neither_blocks_training_nor_sees_later_steps(start, tmp_pat
 def test_the_checkpointer_needs_only_the_core_install():
     code = "import sys; sys.modules.update(pydantic=None, safetensors=None, rich=None); from lasgd import Checkpointer"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
+
+
+@pytest.mark.parametrize("stopped_epoch", [0, 2])
+def test_a_run_that_is_stopped_within_an_epoch_resumes_within_it(start, stopped_epoch):
+    [rank] = start(1)
+    rank.averaging._loop._epochs_done = stopped_epoch
+    with rank.checkpointer:
+        for _ in rank.averaging.epochs(3):
+            for seed in rank.averaging.batches([0]):
+                train_step(rank.model, rank.optimizer, seed)
+                rank.checkpointer.save_if_due()
+                rank.averaging.stop()
+                assert rank.averaging._runtime.communicator.ended.wait(LIMIT_S)
+            rank.scheduler.step()
+    [resumed] = start(1)
+    assert resumed.checkpointer.resume()
+    assert (next(resumed.averaging.epochs(3)), resumed.scheduler.last_epoch) == (stopped_epoch, 0)
+
+
+def test_a_state_saved_after_an_interrupted_last_epoch_still_trains(start):
+    [rank] = start(1)
+    rank.averaging.load_state_dict(rank.averaging.state_dict() | {"epochs_done": 3})
+    assert list(rank.averaging.epochs(3)) == [2]
+
+
+def test_a_model_with_an_infinite_mask_resumes(tmp_path):
+    for resumes in (False, True):
+        model = small_model()
+        model.register_buffer("mask", torch.tensor([0.0, -torch.inf]))
+        averaging = alone(model, torch.optim.SGD(model.parameters()))
+        with lasgd.Checkpointer(tmp_path, averaging, {"model": model}) as checkpointer:
+            assert checkpointer.resume() == resumes
+            averaging.run_state.checkpoint = 1
+        averaging.close()
+
+
+def test_numpy_scalars_are_saved_and_a_state_that_could_not_be_loaded_is_reported_when_saving(start):
+    [rank] = start(1)
+    rank.optimizer.param_groups[0]["lr"] = np.float64(0.25)
+    rank.save(1)
+    rank.optimizer.param_groups[0]["schedule"] = np.ones(3)
+    rank.save(2)
+    assert len(rank.warnings) == 1 and "numpy.ndarray" in rank.warnings[0]
+    [resumed] = start(1)
+    assert resume([resumed]) == [1] and resumed.optimizer.param_groups[0]["lr"] == 0.25
+
+
+def test_a_new_run_does_not_mix_its_checkpoints_with_those_of_an_earlier_one(folder, start):
+    with pytest.raises(lasgd.ConfigurationError, match="checkpoints of an earlier run"):
+        start()[0].checkpointer.save_if_due()
+
+
+def test_a_mistyped_folder_and_an_object_without_state_are_refused(start, tmp_path):
+    [rank] = start(1)
+    with pytest.raises(lasgd.ConfigurationError, match="typo has no checkpoint"):
+        rank.checkpointer.resume(tmp_path / "typo")
+    with pytest.raises(lasgd.ConfigurationError, match="'step' needs the methods"):
+        lasgd.Checkpointer(tmp_path, rank.averaging, {"model": rank.model, "step": 3})

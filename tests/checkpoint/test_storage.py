@@ -155,7 +155,8 @@ def test_nothing_in_a_checkpoint_is_executed(tmp_path):
             return os.mkdir, (str(tmp_path / "sprung"),)
 
     checkpoints = ShardStorage(tmp_path / "checkpoints", index=0, num_shards=3)
-    checkpoints.save(1, {"trap": Trap()})
+    checkpoints.save(1, {})
+    torch.save({"trap": Trap()}, checkpoints.path(1))
     with pytest.raises(ConfigurationError, match="cannot be read"):
         checkpoints.load(1)
     assert not (tmp_path / "sprung").exists()

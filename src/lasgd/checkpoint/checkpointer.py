@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import logging
 import os
@@ -11,12 +12,14 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 
 from lasgd.checkpoint.storage import ShardStorage
 from lasgd.errors import ConfigurationError, format_count
 from lasgd.rendezvous.group import Group
 from lasgd.run_folder.background_writer import BackgroundWriter
+from lasgd.run_folder.files import complete_checkpoints
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.resharding import is_healthy
 
@@ -65,8 +68,13 @@ class Checkpointer:
         is_leader: Callable[[], bool] | None = None,
         warn: Callable[[str], None] | None = None,
     ):
-        if "model" not in objects or objects.keys() & {"averaging", "rng", "version"}:
-            raise ConfigurationError("Checkpointer needs an object named 'model'; averaging, rng, version are reserved")
+        if not isinstance(objects, Mapping) or not isinstance(objects.get("model"), torch.nn.Module):
+            raise ConfigurationError("Checkpointer needs a dict of objects, with a torch.nn.Module named 'model'")
+        for name, stateful in objects.items():
+            if name in ("averaging", "rng", "version"):
+                raise ConfigurationError(f"Checkpointer: the name {name!r} is reserved; choose another one")
+            if not (hasattr(stateful, "state_dict") and hasattr(stateful, "load_state_dict")):
+                raise ConfigurationError(f"Checkpointer: {name!r} needs the methods state_dict and load_state_dict")
         if any(hasattr(parameter, "device_mesh") for parameter in objects["model"].parameters()):
             raise ConfigurationError("save a fully_shard model with torch.distributed.checkpoint: examples/sharded.py")
         if averaging.node is not None and group is None:
@@ -78,6 +86,9 @@ class Checkpointer:
         self._writer = BackgroundWriter(self._warn)
         self._last_trigger = self._trigger()
         self._last_saved = averaging.counters.saved_checkpoint
+        self._averaged = averaging.replica.layout.names(objects["model"])
+        self._must_resume = not averaging.has_joined and bool(complete_checkpoints(self._folder))
+        averaging.on_last_batch(self.save_if_due)  # so that a stopped run resumes within the interrupted epoch
 
     def __enter__(self) -> Checkpointer:
         return self
@@ -98,6 +109,10 @@ class Checkpointer:
         If the write queue is full, the checkpoint is skipped with a warning. Only the last one of a run waits.
         """
         averaging = self._averaging
+        if self._must_resume:
+            raise ConfigurationError(
+                f"{self._folder} has checkpoints of an earlier run. Call resume() or use another folder"
+            )
         averaging.counters.saved_checkpoint = self._last_saved  # the next round sends it to the other ranks
         if (trigger := self._trigger()) == self._last_trigger:
             return
@@ -128,7 +143,7 @@ class Checkpointer:
 
     def _write(self, storage: ShardStorage, number: int, shard: dict[str, Any], durable: int) -> None:
         storage.save(number, shard)
-        if is_healthy(shard):  # otherwise all ranks keep their older checkpoints
+        if is_healthy(shard, self._averaged):  # otherwise all ranks keep their older checkpoints
             self._last_saved = number
         storage.prune(keep=range(durable, sys.maxsize))
 
@@ -138,13 +153,15 @@ class Checkpointer:
         Checkpoints that are incomplete, damaged or unhealthy are skipped and deleted. If `folder` names another
         directory than this checkpointer's own, the checkpoint is read from there and nothing is deleted.
 
-        Returns False if there are no checkpoints, or if this rank has joined a running job and already has its model.
-        Raises ConfigurationError if there are checkpoints but none is usable, or if a state does not fit its object.
+        Returns False if the default folder has no checkpoints, or if this rank has joined a running job.
+        Raises ConfigurationError if no checkpoint is usable otherwise, or if a state does not fit its object.
         """
         if self._averaging.has_joined:
             return False
         storage = self._storage(self._folder if folder is None else Path(folder))
         if not (candidates := self._wait_candidates(storage)):
+            if folder is not None:
+                raise ConfigurationError(f"{folder} has no checkpoint to resume from")
             return False
         number, shard, warnings = self._wait_select(storage, candidates)
         for name, stateful in self._objects.items():
@@ -157,6 +174,7 @@ class Checkpointer:
         self._last_trigger, self._last_saved = self._trigger(), number
         if self._folder.exists() and self._folder.samefile(storage.folder):
             storage.prune(keep=range(number + 1))
+            self._must_resume = False
         if storage.index == 0:
             for warning in warnings:
                 self._warn(warning)
@@ -222,7 +240,7 @@ class Checkpointer:
         def read_shards(*indices: int) -> Iterator[dict[str, Any]]:
             for index in indices:
                 shard = ShardStorage(storage.folder, index, num_shards).load(number)
-                if not is_healthy(shard):
+                if not is_healthy(shard, self._averaged):
                     condition = "was recovering" if shard["averaging"].get("is_recovering") else "held NaN or Inf"
                     problems.append(f"rank {index} {condition}")
                 for name in custom.keys() & shard.keys():
@@ -276,5 +294,5 @@ def _copy_to_cpu(state: Any) -> Any:
     if isinstance(state, Mapping):
         return {key: _copy_to_cpu(value) for key, value in state.items()}
     if isinstance(state, list | tuple):
-        return type(state)(_copy_to_cpu(value) for value in state)
-    return state
+        return (list if isinstance(state, list) else tuple)(map(_copy_to_cpu, state))
+    return state.item() if isinstance(state, np.generic) else copy.deepcopy(state)  # weights_only rejects NumPy types

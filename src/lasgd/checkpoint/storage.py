@@ -40,6 +40,12 @@ class ShardStorage:
             with atomic_write(path) as temporary, _create_file(temporary) as file:
                 # Given a path instead of a file object, torch reports a full disk only as a failed assertion.
                 torch.save({"version": FORMAT_VERSION, **shard}, file)
+                file.flush()
+                if unsafe := torch.serialization.get_unsafe_globals_in_checkpoint(temporary):
+                    raise LasgdError(
+                        f"{path} was not written, because {', '.join(unsafe)} cannot be loaded safely. Keep only "
+                        "tensors and plain Python values in state dicts, or call torch.serialization.add_safe_globals"
+                    )
         except (LasgdError, OSError, RuntimeError) as error:
             with suppress(OSError):
                 path.parent.rmdir()

@@ -33,8 +33,7 @@ class RecipeState:
         if run_folder is None or self._averaging.has_joined:
             return ResumePoint(self._previous_wall_s)
         try:
-            if not checkpointer.resume(run_folder / "checkpoints"):
-                raise ConfigurationError(f"--resume: {run_folder} has no checkpoint")
+            checkpointer.resume(run_folder / "checkpoints")
         except ConfigurationError as error:
             if "size mismatch" not in str(error):
                 raise

@@ -215,6 +215,10 @@ class Averaging:
         """Registers a callback that runs after this rank has diverged and been reset to the mean of the others."""
         self._recovery_callbacks.append(callback)
 
+    def on_last_batch(self, callback: Callable[[], None]) -> None:
+        """Registers a callback that runs when `batches` stops at the end of the run, before the epoch is counted."""
+        self._loop.end_callbacks.append(callback)
+
     # Training loop
 
     def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:

@@ -30,8 +30,9 @@ class BatchIterator:
     ):
         """`on_batch` is called with each batch before it is yielded, and `wait_end` when the run has finished."""
         self._run_state, self._counters, self._on_batch, self._wait_end = run_state, counters, on_batch, wait_end
+        self.end_callbacks: list[Callable[[], None]] = []
         self._passes = 0  # how often this rank has started iterating over its loader
-        self._epochs_done = 0
+        self._epochs_done = self._resumed_epochs = 0
         self._is_within_epoch = False
         self._epoch_ends_at = math.inf  # as a fraction of the budget
         self._loader: Iterable[Any] = ()
@@ -43,12 +44,15 @@ class BatchIterator:
 
     def load_state(self, state: dict[str, Any]) -> None:
         """Restores the numbers of completed epochs and of passes over the data loader from a checkpoint."""
-        self._epochs_done, self._passes = state["epochs_done"], state["passes"]
+        self._epochs_done = self._resumed_epochs = state["epochs_done"]
+        self._passes = state["passes"]
 
     def epochs(self, n: int) -> Iterator[int]:
         """Yields the remaining epoch numbers below `n`. Each epoch covers 1/n of the sample budget."""
         if not isinstance(n, int) or isinstance(n, bool) or n < 1:
             raise ConfigurationError(f"epochs takes an integer of at least 1, got {n!r}")
+        if self._epochs_done == self._resumed_epochs == n and self._run_state.progress < 1 and not self._is_over:
+            self._epochs_done -= 1  # resumed from a run that was stopped in its last epoch
         # After an early stop, the shared progress makes all ranks end in the same epoch.
         while (
             self._epochs_done < n
@@ -82,6 +86,8 @@ class BatchIterator:
                         "needs an attach and a budget of its own",
                         stacklevel=2,
                     )
+            for callback in self.end_callbacks if self._is_over else ():
+                callback()
         finally:
             self._leave_epoch()
         if self._is_over:

@@ -5,7 +5,7 @@ A shard is a dict of one rank's state dicts: `model`, `averaging`, usually `opti
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -47,15 +47,17 @@ def _were_saved_together(states: Sequence[Mapping[str, Any]]) -> bool:
     return max(rounds) - min(rounds) <= max(MAX_ROUNDS_APART, 3 * rounds_per_step)
 
 
-def is_healthy(shard: Mapping[str, Any]) -> bool:
+def is_healthy(shard: Mapping[str, Any], averaged: Container[str] | None = None) -> bool:
     """Returns whether a checkpoint shard is free of NaN and Inf, and its rank was not recovering from divergence.
 
+    If given, only the model tensors named in `averaged` count, because a constant mask may contain Inf.
     This reads every tensor, so do not call it on the training thread.
     """
     averaging = dict(shard.get("averaging") or {})
     if not _has_mean(averaging.get("latest_mean")):
         averaging.pop("latest_mean", None)
-    training_state = (shard.get("model"), shard.get("optimizer"), averaging)
+    model = [value for name, value in shard.get("model", {}).items() if averaged is None or name in averaged]
+    training_state = (model, shard.get("optimizer"), averaging)
     return not averaging.get("is_recovering") and all(map(_is_finite, training_state))
 
 
@@ -117,7 +119,7 @@ def reshard(
             continue
         counters.append({name: value for name, value in averaging.items() if not isinstance(value, Tensor)})
         replica = _flatten(shard["model"], model, layout).add_(averaging["residual"].cpu())
-        if not is_healthy(shard) or is_outlier(replica, averaging.get("latest_mean"), layout):
+        if not is_healthy(shard, layout.names(model)) or is_outlier(replica, averaging.get("latest_mean"), layout):
             continue
         num_healthy += 1
         mean += (replica - mean) / num_healthy  # a running mean is exact if all replicas are equal
