@@ -13,7 +13,7 @@ import pytest
 
 from lasgd.lab.cluster.faults import parse_faults
 from lasgd.recipe.launcher.launch import launch
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 from training_runs import Command, running
 
 FAKE = ("-m", "lasgd.processes.rank_process", "fake_rank")
@@ -143,7 +143,9 @@ class Fakes:
         return {line.who: line for line in new}
 
     def launch(self, world_size: int, faults: str = "none", **settings: Any) -> int:
-        return launch(Settings(ranks=world_size, faults=parse_faults(faults), **settings), self.out, None, command=FAKE)
+        return launch(
+            TrainSettings(ranks=world_size, faults=parse_faults(faults), **settings), self.out, None, command=FAKE
+        )
 
     def parent(self, world_size: int, grace_s: float = 5.0, elastic: bool = False):
         """The launcher in a process of its own, in its own session, so that signals to it reach nobody else."""

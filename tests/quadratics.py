@@ -18,7 +18,7 @@ from torch import Tensor
 
 from lasgd.algorithms import registry
 from lasgd.core.codec import find_codec
-from lasgd.core.counters import RankCounters
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
 from lasgd.lab.cluster.network_model import NetworkModel

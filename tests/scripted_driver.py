@@ -14,11 +14,19 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.algorithms import registry
-from lasgd.core.counters import RankCounters
-from lasgd.core.header import HeaderColumn
+from lasgd.core.algorithm_requests import (
+    AllReduceMean,
+    AllReduceResult,
+    ComputeGradient,
+    RequestFailed,
+    StepOptimizer,
+    StopSignal,
+    WaitNextRound,
+)
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.requests import AllReduceMean, Failure, Gradient, Mean, NextRound, Stop, Update
 from lasgd.core.run_state import RunState
+from lasgd.core.status_header import RankStatusField
 
 
 class Ranks:
@@ -48,7 +56,7 @@ class Ranks:
         self._compute = [text.compute(r, p) for r, p in zip(self.replicas, self.run_states, strict=True)]
         self._communicate = [text.communicate(r, p) for r, p in zip(self.replicas, self.run_states, strict=True)]
         for part in self._compute:
-            assert isinstance(next(part), Gradient)
+            assert isinstance(next(part), ComputeGradient)
         self.pending = [next(part) for part in self._communicate]
         """What each communicator asks for; None where it has finished."""
         self.sent: list[Tensor] = []
@@ -70,7 +78,7 @@ class Ranks:
         """Takes the gradient now; the update and the step boundary when the result is called."""
         parameters = list(self.models[rank].parameters())
         grads = gradient([p.detach().clone() for p in parameters]) if gradient else None
-        assert isinstance(self._compute[rank].send(None), Update)
+        assert isinstance(self._compute[rank].send(None), StepOptimizer)
 
         def finish() -> None:
             if grads is not None:
@@ -79,14 +87,14 @@ class Ranks:
                         p.add_(g, alpha=-self.lr)
             counters = self.tallies[rank]
             counters.count_step(counters.boundary_s + step_s)
-            assert isinstance(self._compute[rank].send(None), Gradient)
+            assert isinstance(self._compute[rank].send(None), ComputeGradient)
 
         return finish
 
     def begin_round(self) -> None:
-        """Answers NextRound on every rank; each then asks for its mean."""
+        """Answers WaitNextRound on every rank; each then asks for its mean."""
         for rank in range(self.n):
-            if isinstance(self.pending[rank], NextRound):
+            if isinstance(self.pending[rank], WaitNextRound):
                 self._answer(rank, None)
         assert all(isinstance(asked, AllReduceMean) for asked in self.pending), self.pending
         self.round_parts = len(self.replicas[0].fragments)
@@ -105,16 +113,16 @@ class Ranks:
             for rank, c in enumerate(contributions)
         ]
         header = sum(headers)
-        assert header[:, HeaderColumn.WEIGHT].sum() == weight
+        assert header[:, RankStatusField.WEIGHT].sum() == weight
         self.trace.append(("mean", (total / max(weight, 1)).tolist()))
         for rank in range(self.n):
-            self._answer(rank, Mean(total / weight if weight else None, header.clone()))
+            self._answer(rank, AllReduceResult(total / weight if weight else None, header.clone()))
 
     def fail(self, error: Exception) -> None:
         """The round fails on every rank."""
         self.faults.append((self.run_states[0].round + 1, error))
         for rank in range(self.n):
-            self._answer(rank, Failure(error))
+            self._answer(rank, RequestFailed(error))
 
     def round(self, round_s: float = 0.0) -> None:
         """A round that nothing interrupts."""
@@ -140,8 +148,8 @@ class Ranks:
 
     def close(self) -> None:
         for rank, asked in enumerate(self.pending):
-            if isinstance(asked, NextRound):
-                self._answer(rank, Stop())
+            if isinstance(asked, WaitNextRound):
+                self._answer(rank, StopSignal())
 
     def z(self, rank: int) -> Tensor:
         """What the rank stands for: x + r of the parameters, float64, (d,)."""

@@ -38,7 +38,7 @@ from lasgd.lab.compare.progress import ComparisonProgress
 from lasgd.lab.compare.results import read_run_output
 from lasgd.lab.compare.runner import ComparisonRunner
 from lasgd.lab.report.writer import write_report
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 from peers import registry
 from shared.comparison_runs import (
     DDP,
@@ -155,12 +155,12 @@ def peer_entry(text: str) -> ComparisonEntry:
     """Parses `NAME[:option=value]...` into a comparison entry that launches peers/run.py."""
     name, *words = text.split(":")
 
-    def command(settings: Settings, folder: Path) -> list[str]:
+    def command(settings: TrainSettings, folder: Path) -> list[str]:
         from peers.run import SHARED
 
         names = settings.model_fields_set & set(SHARED)
         values = settings.model_dump(include=names)
-        shared = to_cli_options(Settings.model_validate(values))
+        shared = to_cli_options(TrainSettings.model_validate(values))
         return [
             *(sys.executable, str(FOLDER / "peers" / "run.py"), name, *shared),
             *(f"--{word}" for word in words),
@@ -173,7 +173,7 @@ def peer_entry(text: str) -> ComparisonEntry:
 
 
 def select_entries(
-    study: Study, selection: str | None, shared: Settings, notes: list[str]
+    study: Study, selection: str | None, shared: TrainSettings, notes: list[str]
 ) -> tuple[ComparisonEntry, ...]:
     """Returns the entries in `selection`, or the study's. Peers that are not installed are listed in `notes`."""
     specs = [*study.entries.split(","), *study.peers] if selection is None else selection.split(",")
@@ -409,9 +409,9 @@ def _measure(arguments: argparse.Namespace, study: Study, folder: Path) -> int:
     return report.finish(out)
 
 
-def shared_settings(study: Study, data: str | None, budget: Mapping[str, float]) -> Settings:
+def shared_settings(study: Study, data: str | None, budget: Mapping[str, float]) -> TrainSettings:
     """Returns the training settings common to all runs of one budget."""
-    return Settings.model_validate(
+    return TrainSettings.model_validate(
         {
             "data": data or study.data,
             "model": "cnn4",

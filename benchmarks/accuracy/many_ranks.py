@@ -36,12 +36,12 @@ from torch.nn import functional
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.algorithms import registry
-from lasgd.core.autotune import QUANTIZE_DELAY_STEPS
+from lasgd.core.communication_tuning import QUANTIZE_DELAY_STEPS
 from lasgd.core.momentum import default_outer_settings
 from lasgd.lab.cluster.compute_models import ConstantStepTime, StepTimesWithStragglers
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.simulation import SimulationConfig, simulate
-from lasgd.lab.simulator.timing_replica import VectorSize
+from lasgd.lab.simulator.size_only_replica import ModelSize
 from lasgd.processes.cores import usable_cores
 from lasgd.recipe.data.dataset import open_data
 from shared.reporting import RESULTS, Bar, Report, make_parser, result_path, run_card
@@ -136,7 +136,7 @@ class Run:
         if self.algorithm == LASGD:
             options = default_outer_settings(template.optimizer.param_groups, self.ranks, "auto")
             delay /= 1 if delay < QUANTIZE_DELAY_STEPS else 4
-        vector = VectorSize(sum(parameter.numel() for parameter in template.model.parameters()))
+        vector = ModelSize(sum(parameter.numel() for parameter in template.model.parameters()))
         all_reduced_bytes = 2 * (self.ranks - 1) / self.ranks * vector.nbytes
         return SimulationConfig(
             registry.find(self.algorithm, options),

@@ -28,14 +28,14 @@ import safetensors.torch
 import torch
 from torch import Tensor, nn
 
-from lasgd.core.layout import Layout
-from lasgd.lab.emulation.step_padding import StepPadding
+from lasgd.core.flat_layout import FlatLayout
+from lasgd.lab.emulation.slow_steps import SlowStepEmulator
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import Batch, training_batches
 from lasgd.recipe.display.live import print_summary
 from lasgd.recipe.eval_snapshots import EvalSnapshot, EvalSnapshotStore
 from lasgd.recipe.evaluation import ResultWriter, recorded_settings
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 from lasgd.recipe.setup import budget, make_model, make_optimizer, open_dataset, rank_seed
 from lasgd.recording.reports import RankReport, build_record
 from lasgd.rendezvous.torchrun import wait_transport
@@ -78,7 +78,7 @@ class PeerCounters:
 class PeerRun:
     """The training harness of one rank of a peer. Only the training thread may use it."""
 
-    def __init__(self, settings: Settings, out: Path, link_emulation: LinkEmulation):
+    def __init__(self, settings: TrainSettings, out: Path, link_emulation: LinkEmulation):
         """Connects to the other ranks and builds the dataset and model. Raises LasgdError on failure."""
         self.process_s = time.monotonic()
         self.settings, self.out, self.link_emulation = settings, out, link_emulation
@@ -88,10 +88,10 @@ class PeerRun:
         self.model: nn.Module = make_model(settings, self.data)
         self.budget = budget(settings, self.data)
         """Samples of all ranks together."""
-        self.layout = Layout(self.model)
+        self.layout = FlatLayout(self.model)
         self.counts = PeerCounters()
         self.timeline = Timeline(self.rank)
-        self.padding = StepPadding(
+        self.padding = SlowStepEmulator(
             settings.condition, self.rank, self.world_size, settings.seed, waited_s=lambda: self._waited_in_passes_s
         )
         self.snapshots: dict[int, ReplicaSnapshot] = {}

@@ -8,7 +8,7 @@ import sys
 from dataclasses import asdict
 from pathlib import Path
 
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 from lasgd.run_folder.records import read_json
 from peers import registry
 from peers.common import PeerRun
@@ -24,7 +24,7 @@ def main(argv: list[str]) -> int:
     arguments = parser.parse_args(argv)
     peer = registry.load(arguments.peer)
     options = peer.Options(**arguments.options)
-    settings = Settings.model_validate(read_json(arguments.out / "settings.json"))
+    settings = TrainSettings.model_validate(read_json(arguments.out / "settings.json"))
     run = PeerRun(settings, arguments.out, arguments.link_emulation)
     peer.train(run, options)
     run.finish(asdict(options))

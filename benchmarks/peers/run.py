@@ -34,7 +34,7 @@ from lasgd.errors import ConfigurationError, LasgdError  # noqa: E402
 from lasgd.lab.emulation import network_namespaces  # noqa: E402
 from lasgd.processes.signals import raise_on_sigint  # noqa: E402
 from lasgd.recipe.launcher.launch import launch  # noqa: E402
-from lasgd.recipe.settings import Settings  # noqa: E402
+from lasgd.recipe.settings import TrainSettings  # noqa: E402
 from lasgd.recipe.setup import budget  # noqa: E402
 from lasgd.run_folder.lock import prepare_run_folder  # noqa: E402
 from lasgd.run_folder.records import read_run  # noqa: E402
@@ -71,7 +71,7 @@ def parser_for(options: type) -> argparse.ArgumentParser:
     return parser
 
 
-def check_condition(settings: Settings, ranks: int) -> None:
+def check_condition(settings: TrainSettings, ranks: int) -> None:
     """Raises ConfigurationError if the condition cannot be emulated for a peer."""
     condition = settings.condition
     condition.check(ranks)
@@ -98,7 +98,7 @@ def run(argv: Sequence[str]) -> int:
     values = {key: arguments[key] for key in SHARED if key in arguments}
     options = {option.name: arguments[option.name] for option in fields(peer.Options)}
     try:
-        settings = Settings.model_validate(
+        settings = TrainSettings.model_validate(
             {"ranks": RANKS, "checkpoints": 0, "device": "cpu"} | values | {"algorithm": f"peer:{name}"}
         )
     except ValidationError as error:
@@ -120,7 +120,7 @@ def run(argv: Sequence[str]) -> int:
         return train(name, settings, out, ranks, options)
 
 
-def train(name: str, settings: Settings, out: Path, ranks: int, options: Mapping[str, Any]) -> int:
+def train(name: str, settings: TrainSettings, out: Path, ranks: int, options: Mapping[str, Any]) -> int:
     """Launches the ranks and returns the exit code. A time budget is first converted into samples."""
     paths = (str(FOLDER.parent), os.environ.get("PYTHONPATH", ""))
     os.environ["PYTHONPATH"] = os.pathsep.join(path for path in paths if path)  # where the ranks find `peers`
@@ -136,7 +136,7 @@ def train(name: str, settings: Settings, out: Path, ranks: int, options: Mapping
 
 
 def measure_throughput(
-    settings: Settings, out: Path, ranks: int, command: Sequence[str], sync_every: int
+    settings: TrainSettings, out: Path, ranks: int, command: Sequence[str], sync_every: int
 ) -> float | None:
     """Returns the total samples per second of a short temporary run, or None if it failed."""
     steps = max(PROBE_STEPS, PROBE_SYNCS * sync_every)
@@ -153,7 +153,7 @@ def measure_throughput(
         shutil.rmtree(out, ignore_errors=True)
 
 
-def with_sample_budget(settings: Settings, seconds: float, samples_per_s: float, ranks: int) -> Settings:
+def with_sample_budget(settings: TrainSettings, seconds: float, samples_per_s: float, ranks: int) -> TrainSettings:
     """Returns the settings with the sample budget that fits into `seconds`, at least one step per rank."""
     min_samples = ranks * settings.batch_size
     return settings.model_copy(update={"seconds": None, "samples": max(min_samples, round(seconds * samples_per_s))})

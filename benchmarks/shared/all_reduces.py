@@ -44,11 +44,11 @@ def rank_main(sizes: Sequence[int], repeats: int, pause_s: float) -> list[Times]
     """Runs the all-reduces on this rank and returns their times, by size."""
     import torch
 
-    from lasgd.core.header import HeaderColumn
+    from lasgd.core.status_header import RankStatusField
     from lasgd.rendezvous.torchrun import wait_transport
 
     group = wait_transport(timeout_s=60.0)
-    header = torch.zeros(group.world_size, len(HeaderColumn), dtype=torch.float64)
+    header = torch.zeros(group.world_size, len(RankStatusField), dtype=torch.float64)
     results: list[Times] = []
     for size in sizes:
         vector = torch.ones(size // 4)

@@ -15,12 +15,12 @@ from torch import Tensor, nn
 
 import lasgd
 from lasgd.config import attach_arguments
-from lasgd.core.boost import Boost
-from lasgd.core.counters import RankCounters
-from lasgd.core.header import HeaderColumn
-from lasgd.core.layout import Layout
+from lasgd.core.algorithm_requests import AllReduceResult
+from lasgd.core.boost_preconditioner import BoostPreconditioner
+from lasgd.core.flat_layout import FlatLayout
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Mean
+from lasgd.core.status_header import RankStatusField
 from lasgd.runtime.averaging import Averaging
 from lasgd.transport.gloo_transport import GlooTransport
 from shared.gpu_jobs import BATCH_SIZE, Job, JobFactory, sgd
@@ -256,11 +256,11 @@ class _ReplicaFixture:
             self.replica.snapshot(self.fragment)
         synchronize_stream(device)
 
-    def mean_above(self, values: Tensor, shift: float) -> Mean:
+    def mean_above(self, values: Tensor, shift: float) -> AllReduceResult:
         """Returns `values + shift` as a mean in pinned memory, which asynchronous copies require."""
         mean = self.replica.fences.host_buffer(values.numel(), values.dtype)
         mean.copy_(values).add_(shift)
-        return Mean(mean, torch.zeros(1, len(HeaderColumn), dtype=torch.float64))
+        return AllReduceResult(mean, torch.zeros(1, len(RankStatusField), dtype=torch.float64))
 
     def has_weights(self, expected: Tensor) -> bool:
         """Returns whether the model's weights equal `expected` up to rounding."""
@@ -424,11 +424,11 @@ def _close(values: Tensor, expected: Tensor) -> bool:
 
 def boost_matches_cpu(device: torch.device) -> Outcome:
     """Checks that the boost is bit-identical on the device and the CPU, so that all ranks keep the same mean."""
-    [fragment] = Layout(torch.nn.Linear(2500, 700)).cut(1)
+    [fragment] = FlatLayout(torch.nn.Linear(2500, 700)).cut(1)
     steady, *noises = torch.randn(6, fragment.size, generator=torch.Generator().manual_seed(0))
 
     def last_mean(target: torch.device, strength: float) -> torch.Tensor:
-        boost, mean = Boost([fragment], target), torch.zeros(fragment.size, device=target)
+        boost, mean = BoostPreconditioner([fragment], target), torch.zeros(fragment.size, device=target)
         for noise in noises:
             before, mean = mean, mean + (steady + 0.7 * noise).to(target)
             boost.add(fragment, mean, before, strength=strength, momentum=0.8)

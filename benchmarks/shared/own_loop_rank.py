@@ -18,7 +18,7 @@ from torch import nn
 import lasgd
 from lasgd.config import attach_arguments
 from lasgd.lab.cluster.spec import ClusterSpec
-from lasgd.lab.emulation.padded_transport import EmulatedLink, PaddedTransport
+from lasgd.lab.emulation.delayed_transport import DelayedTransport, EmulatedLink
 from lasgd.rendezvous.torchrun import wait_transport
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
@@ -101,7 +101,7 @@ def attach_over_slow_links(run_config: RunConfig) -> Any:
         if run_config.round_s is not None:
             n_bytes = sum(parameter.nbytes for parameter in model.parameters())
             link = EmulatedLink(ClusterSpec(round_s=run_config.round_s), group.world_size, n_bytes)
-            group = PaddedTransport(group, link)
+            group = DelayedTransport(group, link)
         return attach(model, *args, group=group, **attach_arguments(**settings, **run_config.attach))
 
     return attach_with_delay

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lasgd.core.counters import RankCounters
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import EndReason
 from lasgd.lab.emulation.fault_injection import match_fault_records, missed_faults_error

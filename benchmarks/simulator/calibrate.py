@@ -39,12 +39,12 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 
 from lasgd.algorithms import registry
-from lasgd.core.header import HeaderColumn
+from lasgd.core.status_header import RankStatusField
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.cluster.spec import parse_condition
-from lasgd.lab.simulator.bandwidth_sharing import FlowSimulator
+from lasgd.lab.simulator.bandwidth_sharing import NetworkFlowSimulator
 from lasgd.lab.simulator.simulation import SimulationConfig, simulate
-from lasgd.lab.simulator.timing_replica import VectorSize
+from lasgd.lab.simulator.size_only_replica import ModelSize
 from lasgd.run_folder.records import RunRecord, read_metrics, read_run
 from shared import all_reduces, messages
 from shared.drawing import BLUE, GREY, IMAGES, pyplot, save
@@ -220,7 +220,7 @@ def predict_stats(algorithm: str, condition: str, samples: int, seed: int, eleme
         ranks=RANKS,
         compute=compute,
         network=network,
-        vector=VectorSize(elements),
+        vector=ModelSize(elements),
         samples=samples,
         batch_size=BATCH_SIZE,
         steps_per_round=STEPS_PER_ROUND.get(algorithm, 1),
@@ -308,7 +308,7 @@ def calibrate_network(report: Report, repeats: int) -> None:
     skip_reason = namespaces_unavailable_reason(world_size=RANKS)
     if skip_reason is not None:
         report.notes.append(f"Network: not measured, because {skip_reason}.")
-    header_bytes = RANKS * len(HeaderColumn) * 8
+    header_bytes = RANKS * len(RankStatusField) * 8
     figures = report.figures["network"] = {}
     for link in LINKS:
         condition = parse_condition(f"link={link}+step=100ms")
@@ -381,7 +381,7 @@ def calibrate_messages(report: Report, repeats: int) -> None:
 
 def simulate_messages(network: NetworkModel, begins_s: Sequence[float], n_bytes: int) -> dict[int, float]:
     """Simulates messages from ranks 1, 2, ... to rank 0 and returns their durations, by index in `begins_s`."""
-    flows, took_s = FlowSimulator(network), {}
+    flows, took_s = NetworkFlowSimulator(network), {}
     for sender, begin_s in enumerate(begins_s, start=1):
         flows.start(begin_s, sender, 0, n_bytes)
     while (turn := flows.next_event()) is not None:
@@ -500,10 +500,10 @@ def samples_for(algorithm: str, condition: str, seconds: float, elements: int) -
 
 def vector_elements() -> int:
     """Returns the number of averaged elements of cnn4 for RGB images and ten classes."""
-    from lasgd.core.layout import Layout
+    from lasgd.core.flat_layout import FlatLayout
     from lasgd.recipe.models import build_model
 
-    return Layout(build_model(MODEL, num_classes=10, channels=3)).size
+    return FlatLayout(build_model(MODEL, num_classes=10, channels=3)).size
 
 
 def calibrate_accuracy(

@@ -23,19 +23,19 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.algorithms import registry
-from lasgd.core.autotune import FragmentCountTuner
-from lasgd.core.header import HeaderColumn
+from lasgd.core.communication_tuning import FragmentCountTuner
+from lasgd.core.status_header import RankStatusField
 from lasgd.lab.cluster.compute_models import ComputeModel, ConstantStepTime, LogNormalStepTime, StepTimesWithStragglers
 from lasgd.lab.cluster.network_model import NetworkModel
-from lasgd.lab.simulator.ddp_buckets import GradientBuckets
+from lasgd.lab.simulator.ddp_buckets import DDPOverlapModel
 from lasgd.lab.simulator.simulation import SimulationConfig, SimulationResult, simulate
-from lasgd.lab.simulator.timing_replica import VectorSize
+from lasgd.lab.simulator.size_only_replica import ModelSize
 from shared.drawing import BLUE, GREEN, IMAGES, ORANGE, PURPLE, pyplot, save
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
-VECTOR = VectorSize(25_557_032)  # ResNet-50's parameters, float32
+VECTOR = ModelSize(25_557_032)  # ResNet-50's parameters, float32
 STEP_S, SIGMA = 0.2, 0.05
-HEADER_BYTES = 8 * len(HeaderColumn)
+HEADER_BYTES = 8 * len(RankStatusField)
 """The size of the round header per rank."""
 METHODS = ("ring", "halving_doubling")
 """On equal links a tree is never faster than both."""
@@ -238,7 +238,7 @@ def crossover_of_equal_steps(ranks: int) -> float:
     A step ends with the later of two transfers: the last bucket, which starts at the end of the backward pass, and the
     whole model, which starts when the first bucket is ready.
     """
-    buckets, header_bytes = GradientBuckets(), HEADER_BYTES * ranks
+    buckets, header_bytes = DDPOverlapModel(), HEADER_BYTES * ranks
     late = 1 / (1 - THROUGHPUT_LOSS) - 1
     last_fraction = (buckets.last_bytes(VECTOR.nbytes) + header_bytes) / (VECTOR.nbytes + header_bytes)
     return min(late / last_fraction, late + buckets.overlap_s(VECTOR.nbytes, 1.0))

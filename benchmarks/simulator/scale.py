@@ -68,13 +68,13 @@ def measure(cell: Cell, ranks: int, steps: int, seed: int) -> dict[str, Any]:
     from lasgd.algorithms import registry
     from lasgd.lab.cluster.spec import parse_compute, parse_network
     from lasgd.lab.simulator.simulation import SimulationConfig, simulate
-    from lasgd.lab.simulator.timing_replica import VectorSize
+    from lasgd.lab.simulator.size_only_replica import ModelSize
 
     def run(ranks: int, steps: int) -> dict[str, Any]:
         compute, network = parse_compute(cell.compute, ranks, seed), parse_network(cell.network, ranks)
         samples = ranks * BATCH_SIZE * steps
         simulation = SimulationConfig(
-            registry.find("lasgd"), ranks, compute, network, VectorSize(ELEMENTS), samples, BATCH_SIZE
+            registry.find("lasgd"), ranks, compute, network, ModelSize(ELEMENTS), samples, BATCH_SIZE
         )
         cpu_s, wall_s = time.process_time(), time.perf_counter()
         outcome = simulate(simulation)

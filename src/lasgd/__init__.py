@@ -1,11 +1,11 @@
-"""Train one PyTorch model on many unequal machines without any of them ever waiting."""
+"""Data-parallel PyTorch training that averages model replicas in the background, for slow or unequal machines."""
 
 from __future__ import annotations
 
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from lasgd.errors import ConfigurationError, DataError, DivergenceError, LasgdError, PeerError, ProtocolError
+from lasgd.errors import ConfigurationError, DataError, DivergenceError, InternalError, LasgdError, PeerError
 from lasgd.extras import require
 
 if TYPE_CHECKING:
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from lasgd.config import AveragingConfig
     from lasgd.core.mean_collector import MeanSnapshot
     from lasgd.recording.recorder import Recorder
-    from lasgd.rendezvous.group import Group
+    from lasgd.rendezvous.group import RankGroup
     from lasgd.rendezvous.membership_policy import MembershipPolicy
     from lasgd.runtime.averaging import Averaging
 
@@ -27,12 +27,12 @@ __all__ = [
     "ConfigurationError",
     "DataError",
     "DivergenceError",
-    "Group",
+    "InternalError",
     "LasgdError",
     "MeanSnapshot",
     "MembershipPolicy",
     "PeerError",
-    "ProtocolError",
+    "RankGroup",
     "Recorder",
     "__version__",
     "attach",
@@ -43,7 +43,7 @@ _LAZY_MODULES = {
     "Averaging": "runtime.averaging",
     "AveragingConfig": "config",
     "Checkpointer": "checkpoint.checkpointer",
-    "Group": "rendezvous.group",
+    "RankGroup": "rendezvous.group",
     "MeanSnapshot": "core.mean_collector",
     "MembershipPolicy": "rendezvous.membership_policy",
     "Recorder": "recording.recorder",

@@ -15,15 +15,15 @@ import lasgd
 from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
 from lasgd.config import AveragingConfig, check_budget
-from lasgd.core.counters import RankCounters
-from lasgd.core.layout import Layout
+from lasgd.core.flat_layout import FlatLayout
 from lasgd.core.momentum import MIN_FRAGMENTS, check_momentum, default_outer_settings
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
 from lasgd.network.secret import Secret
 from lasgd.recording.trackers import Tracker, TrackerSink, check_trackers
 from lasgd.rendezvous.base import StaticRendezvous
-from lasgd.rendezvous.group import Group
+from lasgd.rendezvous.group import RankGroup
 from lasgd.rendezvous.lighthouse import LighthouseRendezvous
 from lasgd.rendezvous.torchrun import wait_transport
 from lasgd.runtime.averaging import Averaging, close_previous_runs
@@ -31,7 +31,7 @@ from lasgd.runtime.engine.context import RankContext
 from lasgd.runtime.engine.ddp import GradientSyncedReplica
 from lasgd.runtime.membership.initial_sync import check_writable, wait_initial_sync
 from lasgd.runtime.membership.intra_node_sync import IntraNodeSync
-from lasgd.runtime.membership.node import Node
+from lasgd.runtime.membership.multi_gpu_node import MultiGpuNode
 from lasgd.runtime.rank_runtime import RankRuntime
 from lasgd.runtime.seeding import seed_per_rank
 from lasgd.runtime.validation import check_algorithm, check_arguments, check_model, unwrap_optimizers
@@ -54,7 +54,7 @@ def attach(
     run: str | os.PathLike[str] | lasgd.Recorder | None = None,
     trackers: Sequence[str | Tracker] = (),
     config: AveragingConfig | None = None,
-    group: Group | Transport | None = None,
+    group: RankGroup | Transport | None = None,
 ) -> Averaging:
     """Averages `model` with the models of all other ranks, in the background of an ordinary training loop.
 
@@ -96,7 +96,7 @@ def attach(
     check_arguments(samples, seconds, batch_size, timeout_s, config)
     spec = registry.find(algorithm, config.algorithm_settings)
     config = replace(config, wire=spec.wire(config.wire))
-    wrapped, node = model, Node.wait_detected(model, config.start_timeout_s)
+    wrapped, node = model, MultiGpuNode.wait_detected(model, config.start_timeout_s)
     check_algorithm(spec, config, group, has_nodes=node is not None)
     if node is not None:
         model, batch_size = node.module, batch_size * len(node.ranks)
@@ -110,8 +110,8 @@ def attach(
         if node is not None:
             node_transport, group = node.wait_groups(config)
             _on_error(cleanup, node_transport.leave)
-        if not isinstance(group, Group):
-            group = connect(config) if group is None else Group.from_transport(group)
+        if not isinstance(group, RankGroup):
+            group = connect(config) if group is None else RankGroup.from_transport(group)
         _on_error(cleanup, group.leave)
         world_size = group.policy.planned_world_size(group.world_size)
         adapts = adapt_steps and spec.supports_outer_momentum and world_size > 1
@@ -156,7 +156,7 @@ def attach(
         return averaging
 
 
-def connect(config: AveragingConfig | None = None, *, resumes: bool = False) -> Group:
+def connect(config: AveragingConfig | None = None, *, resumes: bool = False) -> RankGroup:
     """Connects to the other ranks. `attach` calls it, unless you need the group earlier and pass it as `group`.
 
     Args:
@@ -173,7 +173,7 @@ def connect(config: AveragingConfig | None = None, *, resumes: bool = False) -> 
         rendezvous = LighthouseRendezvous(config.lighthouse, Secret.from_environment(), config.transport, rank, resumes)
     else:
         rendezvous = StaticRendezvous(wait_transport(config.start_timeout_s, config.transport))
-    return Group(rendezvous, config.policy, config.start_timeout_s)
+    return RankGroup(rendezvous, config.policy, config.start_timeout_s)
 
 
 def _on_error(stack: ExitStack, release: Callable[[str], None]) -> None:
@@ -198,7 +198,7 @@ def _resolve_momentum(
         spec.check_momentum(max((param_group.get("momentum", 0.0) for param_group in param_groups), default=0))
         return spec
     # A very small model cannot be split into the number of fragments that outer momentum needs.
-    possible = min((len(Layout(shard).cut(MIN_FRAGMENTS)) for shard in shards), default=MIN_FRAGMENTS)
+    possible = min((len(FlatLayout(shard).cut(MIN_FRAGMENTS)) for shard in shards), default=MIN_FRAGMENTS)
     fragments = config.fragments if possible == MIN_FRAGMENTS else possible
     settings = default_outer_settings(param_groups, world_size, fragments, config.algorithm_settings)
     spec = registry.find(spec.name, settings)

@@ -5,7 +5,7 @@
     │   └── DataError           a dataset that cannot be used
     ├── DivergenceError         every rank holds NaN or Inf
     ├── PeerError               another rank was lost, timed out, or has a different configuration
-    └── ProtocolError           a bug in lasgd
+    └── InternalError           a bug in lasgd
 
 Each message states what happened, where (rank and round), what was expected, and what to do.
 """
@@ -39,7 +39,7 @@ class PeerError(LasgdError):
     """The ranks that could not be connected to, if that caused the error."""
 
 
-class ProtocolError(LasgdError):
+class InternalError(LasgdError):
     """An event occurred in a state that does not allow it. This is a bug in lasgd: please report it."""
 
 

@@ -14,10 +14,10 @@ import lasgd
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.algorithms import registry
 from lasgd.config import attach_arguments
-from lasgd.core.boost import Boost
-from lasgd.core.health import Health
+from lasgd.core.algorithm_requests import AllReduceResult
+from lasgd.core.boost_preconditioner import BoostPreconditioner
 from lasgd.core.momentum import default_outer_settings
-from lasgd.core.requests import Mean
+from lasgd.core.replica_health import Health
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.lifecycle.optimizer_hooks import HyperparameterOverride
 from lasgd.transport.scripted import ScriptedNetwork
@@ -79,12 +79,12 @@ def test_ranks_that_share_one_mean_get_what_each_would_work_out_whoever_comes_fi
     direction = torch.randn(1024)
     for round_ in range(12):
         values = round_ * direction + torch.randn(1024)
-        shared = Mean(values.clone(), shared={})
+        shared = AllReduceResult(values.clone(), shared={})
         if round_ % 3:
             sharing.reverse()
         for replica in (alone, *sharing):
             fragment = replica.next_fragment(2)
-            mean = Mean(values.clone()) if replica is alone else shared
+            mean = AllReduceResult(values.clone()) if replica is alone else shared
             replica.correct(fragment, replica.snapshot(fragment), mean, momentum=0.8, boost=3.0)
             replica.merge()
         assert torch.equal(shared.values, values)
@@ -93,8 +93,10 @@ def test_ranks_that_share_one_mean_get_what_each_would_work_out_whoever_comes_fi
 
 @pytest.mark.parametrize("wire", ["fp32", "int8"])
 def test_attach_boosts_five_ranks_which_keep_the_same_mean(wire, monkeypatch):
-    strengths, add = set(), Boost.add
-    monkeypatch.setattr(Boost, "add", lambda *given, **named: strengths.add(named["strength"]) or add(*given, **named))
+    strengths, add = set(), BoostPreconditioner.add
+    monkeypatch.setattr(
+        BoostPreconditioner, "add", lambda *given, **named: strengths.add(named["strength"]) or add(*given, **named)
+    )
     network = ScriptedNetwork(5, deliver_at_once=True)
 
     def train(rank: int):

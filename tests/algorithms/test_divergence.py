@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from lasgd.core.health import MAX_DRIFT_GROWTH, Health
+from lasgd.core.replica_health import MAX_DRIFT_GROWTH, Health
 from lasgd.core.run_state import HealthIncident
 from scripted_driver import Point, Ranks, vector
 

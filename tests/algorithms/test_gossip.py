@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from test_topology import mixing_matrix
 
 from lasgd.algorithms import ad_psgd, sgp
-from lasgd.core.counters import RankCounters
+from lasgd.core.algorithm_requests import Receive, ReceivedMessage, Send
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Message, Receive, Send
 from lasgd.core.run_state import RunState
 from lasgd.lab.cluster.network_model import NetworkModel
 from quadratics import Run
@@ -142,22 +142,22 @@ def test_an_even_rank_of_ad_psgd_does_not_wait_for_a_partner_that_computes():
 def test_a_passive_rank_serves_who_has_not_seen_the_end_yet_after_another_one_has_left():
     # Rank 0 sees the end first and leaves; rank 2 asks once more before it does.
     replica = Replica(torch.nn.Linear(1, 1), RankCounters(batch_size=1, rank=1))
-    coroutine = ad_psgd.exchange(replica, RunState(4, samples=10), ad_psgd.Settings())
+    coroutine = ad_psgd.exchange(replica, RunState(4, samples=10), ad_psgd.AlgorithmSettings())
     assert isinstance(next(coroutine), Receive)
-    assert isinstance(coroutine.send(Message(0, None, 1.0, ad_psgd.HandshakeTag.DONE)), Receive)
-    answer = coroutine.send(Message(2, None, 1.0, ad_psgd.HandshakeTag.REQUEST))
-    assert isinstance(answer, Send) and (answer.peer, answer.tag) == (2, ad_psgd.HandshakeTag.ACCEPT)
+    assert isinstance(coroutine.send(ReceivedMessage(0, None, 1.0, ad_psgd.GossipHandshakeTag.DONE)), Receive)
+    answer = coroutine.send(ReceivedMessage(2, None, 1.0, ad_psgd.GossipHandshakeTag.REQUEST))
+    assert isinstance(answer, Send) and (answer.peer, answer.tag) == (2, ad_psgd.GossipHandshakeTag.ACCEPT)
     sent = coroutine.send(None)
     assert isinstance(sent, Send) and sent.values is not None
     assert coroutine.send(None) == Receive(2)
-    assert isinstance(coroutine.send(Message(2, torch.zeros(2), 1.0, 0)), Receive)
+    assert isinstance(coroutine.send(ReceivedMessage(2, torch.zeros(2), 1.0, 0)), Receive)
     with pytest.raises(StopIteration):
-        coroutine.send(Message(2, None, 1.0, ad_psgd.HandshakeTag.DONE))
+        coroutine.send(ReceivedMessage(2, None, 1.0, ad_psgd.GossipHandshakeTag.DONE))
 
 
 def test_what_a_rank_of_sgp_gives_away_is_a_share_of_the_weight_that_it_has():
     replica = Replica(torch.nn.Linear(1, 1), RankCounters(batch_size=1, rank=0))
-    coroutine = sgp.compute(replica, RunState(2, samples=10), sgp.Settings())
+    coroutine = sgp.compute(replica, RunState(2, samples=10), sgp.AlgorithmSettings())
     given = []
     request = next(coroutine)
     while len(given) < 3:
@@ -165,7 +165,7 @@ def test_what_a_rank_of_sgp_gives_away_is_a_share_of_the_weight_that_it_has():
         if isinstance(request, Send):
             given.append(request.weight)
         elif isinstance(request, Receive):
-            answer = Message(1, torch.zeros(2), 0.8, 0)
+            answer = ReceivedMessage(1, torch.zeros(2), 0.8, 0)
         request = coroutine.send(answer)
     # It keeps as much as it gives, and is given 0.8: 1 -> 0.5 + 0.8 -> 0.65 + 0.8
     assert given == pytest.approx([0.5, 0.65, 0.725])

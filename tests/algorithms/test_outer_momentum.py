@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from lasgd.algorithms import registry
-from lasgd.core.counters import RankCounters
+from lasgd.core.algorithm_requests import AllReduceResult
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Mean
 from lasgd.errors import ConfigurationError
 from quadratics import Run, decaying
 from scripted_driver import Point
@@ -95,7 +95,7 @@ def corrected(replica: Replica, means: list[float], fragments: int = 1) -> None:
         fragment = replica.next_fragment(fragments)
         sent = replica.snapshot(fragment)
         mean = torch.tensor(means, dtype=torch.float64)[fragment.begin : fragment.end]
-        replica.correct(fragment, sent, Mean(mean), 0.5)
+        replica.correct(fragment, sent, AllReduceResult(mean), 0.5)
     replica.merge()
 
 
@@ -129,7 +129,7 @@ def test_a_resumed_replica_keeps_its_momentum():
 def test_what_is_not_known_of_all_elements_is_not_resumed_from():
     first, second = replica_with([0.0, 0.0], fragments=2), replica_with([0.0, 0.0])
     fragment = first.next_fragment(2)
-    first.correct(fragment, first.snapshot(fragment), Mean(torch.ones(1, dtype=torch.float64)), 0.5)
+    first.correct(fragment, first.snapshot(fragment), AllReduceResult(torch.ones(1, dtype=torch.float64)), 0.5)
     state = first.wait_state(1.0)
     assert all(map(math.isnan, state["latest_mean"].tolist()))
     second.load_state(state)
@@ -176,9 +176,9 @@ def test_a_mean_that_is_shared_with_its_maker_gives_the_same_momentum_also_when_
                 part = slice(fragment.begin, fragment.end)
                 if replica is sharing:
                     made[part].copy_(means[part])  # as its maker does: before the correction, where it lies
-                    replica.correct(fragment, sent, Mean(made[part]), 0.5)
+                    replica.correct(fragment, sent, AllReduceResult(made[part]), 0.5)
                 else:
-                    replica.correct(fragment, sent, Mean(means[part].clone()), 0.5)
+                    replica.correct(fragment, sent, AllReduceResult(means[part].clone()), 0.5)
                 replica.merge()
         assert x_of(sharing) == x_of(alone)
         assert torch.equal(sharing.wait_state(1.0)["latest_mean"], alone.wait_state(1.0)["latest_mean"])

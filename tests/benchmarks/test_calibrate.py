@@ -104,14 +104,14 @@ def test_a_real_run_that_went_as_predicted_is_measured_as_predicted(algorithm, t
 
 
 def test_an_all_reduce_of_cnn4_is_predicted_with_frames_and_header():
-    from lasgd.core.header import HeaderColumn
+    from lasgd.core.status_header import RankStatusField
     from simulator.calibrate import predict_stats, vector_elements
 
     elements = vector_elements()
     assert elements == 391_466
     prediction = predict_stats("local_sgd", LINK, 6400, 0, elements)
     assert prediction.all_reduce_s == pytest.approx(
-        1.5 * (4 * elements + 4 * len(HeaderColumn) * 8) / 2.5e6 * 9014 / 8948
+        1.5 * (4 * elements + 4 * len(RankStatusField) * 8) / 2.5e6 * 9014 / 8948
     )
     assert prediction.s_per_round == pytest.approx(1.0 + prediction.all_reduce_s)
     assert prediction.staleness == {} and predict_stats("sync_sgd", LINK, 6400, 0, elements).all_reduce_s is None

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from lasgd.errors import ConfigurationError
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 
 
 def run(label, condition="slow", seed=0, seconds=10.0, top1=0.8, status="finished", budget="900 samples"):
@@ -125,7 +125,7 @@ def test_a_peer_is_started_with_what_all_share_and_its_own():
     from accuracy.comparison import peer_entry
 
     entry = peer_entry("torchft_diloco:delay=0:fragments=1")
-    settings = entry.settings(Settings(samples=1000, ranks=4, checkpoints=0, device="cpu"), "slow", 3, lr=0.1)
+    settings = entry.settings(TrainSettings(samples=1000, ranks=4, checkpoints=0, device="cpu"), "slow", 3, lr=0.1)
     command = entry.command(settings, Path("here"))
     assert Path(command[1]).parts[-2:] == ("peers", "run.py")
     assert command[2] == "torchft_diloco"
@@ -172,7 +172,7 @@ def test_every_studys_entries_can_be_read():
     from accuracy.comparison import STUDIES, select_entries
 
     for study in STUDIES.values():
-        assert select_entries(study, None, Settings(samples=1000), [])
+        assert select_entries(study, None, TrainSettings(samples=1000), [])
 
 
 def test_lasgd_is_compared_with_the_first_powersgd_entry_to_reach_the_best_synchronous_accuracy():

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from safetensors.torch import load_file
 
 from lasgd.errors import ConfigurationError
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 from lasgd.run_folder.records import RunRecord, read_metrics, read_run
 from training_runs import Command, running
 from wide_model import WIDE
@@ -92,16 +92,16 @@ def test_hiveminds_groups_are_counted_from_what_it_logs():
 
 
 def test_a_condition_that_a_peer_cannot_have_is_refused(monkeypatch):
-    from lasgd.recipe.settings import Settings
+    from lasgd.recipe.settings import TrainSettings
     from peers import run
 
     with pytest.raises(ConfigurationError, match="round= is emulated in lasgd's transport"):
-        run.check_condition(Settings(condition="round=1s"), 4)
+        run.check_condition(TrainSettings(condition="round=1s"), 4)
     monkeypatch.setattr(run.links, "namespaces_unavailable_reason", lambda *_: "network namespaces need root")
     with pytest.raises(ConfigurationError, match=r"network namespaces only.*need root"):
-        run.check_condition(Settings(condition="link=20mbit"), 4)
-    run.check_condition(Settings(condition="link=20mbit"), 1)
-    run.check_condition(Settings(condition="straggler=last:4x+step=100ms"), 4)
+        run.check_condition(TrainSettings(condition="link=20mbit"), 4)
+    run.check_condition(TrainSettings(condition="link=20mbit"), 1)
+    run.check_condition(TrainSettings(condition="straggler=last:4x+step=100ms"), 4)
 
 
 def test_a_peer_of_another_version_says_what_to_install(monkeypatch):
@@ -138,7 +138,7 @@ def test_wrong_options_are_reported_without_a_traceback(tmp_path, capsys):
 def test_a_budget_in_seconds_is_as_many_samples_as_take_so_long():
     from peers.run import with_sample_budget
 
-    settings = Settings(seconds=30.0, batch_size=16)
+    settings = TrainSettings(seconds=30.0, batch_size=16)
     assert with_sample_budget(settings, 30.0, 62.4, ranks=4).samples == 1872
     assert with_sample_budget(settings, 30.0, 62.4, ranks=4).seconds is None
     assert with_sample_budget(settings, 30.0, 0.1, ranks=4).samples == 64  # a step of every rank at least
@@ -270,7 +270,7 @@ def test_powersgd_compresses_gradients_to_the_matrix_rank_from_the_third_step(ma
         gradient_ranks.append(int(torch.linalg.matrix_rank(model.weight.grad)))
 
     run = Mock(
-        model=model, settings=Settings(), budget=32, global_batch_size=8, gradient=gradient, counts=Mock(rounds=0)
+        model=model, settings=TrainSettings(), budget=32, global_batch_size=8, gradient=gradient, counts=Mock(rounds=0)
     )
     run.batches, run.padded_hook = lambda: iter(torch.randn(4, 8, 32)), lambda hook: hook
     torch_powersgd.train(run, torch_powersgd.Options(matrix_rank))

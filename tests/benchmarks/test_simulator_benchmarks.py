@@ -93,7 +93,7 @@ def test_fragments_settle_where_auto_does_in_a_run():
     from lasgd.lab.cluster.compute_models import ConstantStepTime
     from lasgd.lab.cluster.network_model import NetworkModel
     from lasgd.lab.simulator.simulation import SimulationConfig, simulate
-    from lasgd.lab.simulator.timing_replica import VectorSize
+    from lasgd.lab.simulator.size_only_replica import ModelSize
     from simulator.clusters import settled_fragments
 
     for latency_s, bytes_per_s in ((0.0, 1e4), (0.0, 1e3), (0.2, 1e4), (0.0, 1e9)):
@@ -107,7 +107,7 @@ def test_fragments_settle_where_auto_does_in_a_run():
             2,
             ConstantStepTime(1.0),
             network,
-            VectorSize(10_000),
+            ModelSize(10_000),
             samples=2 * 2_000,
             batch_size=1,
         )
@@ -126,12 +126,12 @@ def test_the_method_is_the_one_that_suits_the_message():
 
 
 def test_a_network_that_takes_so_many_steps_takes_them():
-    from lasgd.core.header import HeaderColumn
+    from lasgd.core.status_header import RankStatusField
     from simulator.clusters import STEP_S, VECTOR, network_with_delay, round_s
 
     network = network_with_delay(16, 2.5)
     assert round_s(network) == pytest.approx(2.5 * STEP_S)
-    assert network.all_reduce_s(VECTOR.nbytes + 8 * len(HeaderColumn) * 16, range(16)) == pytest.approx(2.5 * STEP_S)
+    assert network.all_reduce_s(VECTOR.nbytes + 8 * len(RankStatusField) * 16, range(16)) == pytest.approx(2.5 * STEP_S)
 
 
 @pytest.mark.parametrize("ranks", [2, 4])

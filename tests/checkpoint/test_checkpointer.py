@@ -17,8 +17,8 @@ from helpers import LIMIT_S, alone, batch, raise_any, small_model, train_step, v
 from lasgd.checkpoint.checkpointer import RngState
 from lasgd.checkpoint.storage import ShardStorage
 from lasgd.config import attach_arguments
-from lasgd.recipe.resume import RecipeState
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.resume import RecipeCheckpointState
+from lasgd.recipe.settings import TrainSettings
 from lasgd.run_folder.files import complete_checkpoints
 from lasgd.transport.scripted import ScriptedNetwork
 
@@ -32,7 +32,7 @@ class Rank:
         self.scheduler = torch.optim.lr_scheduler.MultiStepLR(self.optimizer, [5])
         options = {"samples": 10**9, "batch_size": 1, "timeout_s": LIMIT_S, **options}
         self.averaging = lasgd.attach(self.model, self.optimizer, group=group, **attach_arguments(**options))
-        self.recipe = RecipeState(Settings(), self.averaging)
+        self.recipe = RecipeCheckpointState(TrainSettings(), self.averaging)
         objects = {name: getattr(self, name) for name in ("model", "optimizer", "scheduler", "recipe")}
         self.checkpointer = lasgd.Checkpointer(folder, self.averaging, objects, warn=self.warnings.append)
 
@@ -232,9 +232,9 @@ def test_independent_replicas_cannot_be_resharded(start, folder):
 def test_the_recipe_resumes_only_with_the_same_training_settings(start):
     (rank,) = start(1)
     saved = rank.recipe.state_dict()
-    RecipeState(Settings(workers=8, ranks=3), rank.averaging).load_state_dict(saved)
+    RecipeCheckpointState(TrainSettings(workers=8, ranks=3), rank.averaging).load_state_dict(saved)
     with pytest.raises(lasgd.ConfigurationError, match=r"lr=0\.1, but this run has lr=0\.2"):
-        RecipeState(Settings(lr=0.2), rank.averaging).load_state_dict(saved)
+        RecipeCheckpointState(TrainSettings(lr=0.2), rank.averaging).load_state_dict(saved)
 
 
 def test_no_two_ranks_resume_with_the_same_random_state(start):

@@ -22,7 +22,7 @@ from lasgd.algorithms import registry
 from lasgd.cli.app import main
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.recipe.launcher.launch import TRAIN
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 from lasgd.run_folder.records import RunRecord, write_run
 
 
@@ -45,7 +45,7 @@ class Launched:
         return self.returns
 
     @property
-    def settings(self) -> Settings:
+    def settings(self) -> TrainSettings:
         return self.calls[-1][0]
 
 
@@ -78,7 +78,7 @@ def test_trackers_are_checked_before_any_rank_starts(launched, capsys):
 def test_train_without_options_starts_four_ranks_in_a_new_folder(launched, capsys):
     assert main(["train"]) == 0
     settings, out, resume = launched.calls[0]
-    assert (settings, resume) == (Settings(ranks=4), None)
+    assert (settings, resume) == (TrainSettings(ranks=4), None)
     assert out.parent == Path("runs")
     assert out.name.startswith("digits-resnet20-lasgd-")
     assert str(out) in capsys.readouterr().out
@@ -93,7 +93,7 @@ def test_two_runs_in_one_second_get_two_folders(launched):
 def test_options_reach_the_settings(launched, tmp_path):
     options = "--ranks 2 --lr 0.2 --fragments 5 --batch-size 8 --samples 999 --condition step=10ms --out there"
     assert main(["train", *options.split()]) == 0
-    wanted = Settings(ranks=2, lr=0.2, fragments=5, batch_size=8, samples=999, condition="step=10ms")
+    wanted = TrainSettings(ranks=2, lr=0.2, fragments=5, batch_size=8, samples=999, condition="step=10ms")
     assert launched.calls == [(wanted, Path("there"), None)]
     assert (tmp_path / "there" / "logs").is_dir()
 
@@ -101,7 +101,7 @@ def test_options_reach_the_settings(launched, tmp_path):
 def test_the_command_line_wins_over_the_config_file(launched, tmp_path):
     (tmp_path / "c.toml").write_text("lr = 0.2\nseed = 3\nranks = 2\n")
     assert main(["train", "--config", "c.toml", "--lr", "0.4"]) == 0
-    assert launched.settings == Settings(lr=0.4, seed=3, ranks=2)
+    assert launched.settings == TrainSettings(lr=0.4, seed=3, ranks=2)
 
 
 @pytest.mark.parametrize(
@@ -152,7 +152,7 @@ def test_a_folder_with_something_in_it_is_not_written_over(launched, capsys, tmp
     assert launched.calls == []
 
 
-def started_run(folder: Path, settings: Settings) -> Path:
+def started_run(folder: Path, settings: TrainSettings) -> Path:
     cut = folder / "checkpoints" / "000001"
     cut.mkdir(parents=True)
     ranks = settings.ranks or 4
@@ -163,14 +163,14 @@ def started_run(folder: Path, settings: Settings) -> Path:
 
 
 def test_a_resumed_run_continues_in_its_folder_with_its_settings(launched, tmp_path):
-    settings = Settings(ranks=3, lr=0.3)
+    settings = TrainSettings(ranks=3, lr=0.3)
     started_run(tmp_path / "run", settings)
     assert main(["train", "--resume", "run"]) == 0
     assert launched.calls == [(settings, Path("run"), Path("run"))]
     assert main(["train", "--resume", "run", "--out", "elsewhere", "--workers", "0"]) == 0
-    assert launched.calls[1] == (Settings(ranks=3, lr=0.3, workers=0), Path("elsewhere"), Path("run"))
+    assert launched.calls[1] == (TrainSettings(ranks=3, lr=0.3, workers=0), Path("elsewhere"), Path("run"))
     assert main(["train", "--resume", "run", "--ranks", "5"]) == 0
-    assert launched.calls[2] == (Settings(ranks=5, lr=0.3), Path("run"), Path("run"))
+    assert launched.calls[2] == (TrainSettings(ranks=5, lr=0.3), Path("run"), Path("run"))
 
 
 def test_a_run_folder_cannot_choose_the_code_that_resuming_imports(launched, capsys, tmp_path, monkeypatch):
@@ -179,14 +179,14 @@ def test_a_run_folder_cannot_choose_the_code_that_resuming_imports(launched, cap
         "from torch import nn\nopen('imported', 'w').close()\n"
         "def net(num_classes): return nn.Sequential(nn.Flatten(), nn.Linear(64, num_classes))\n"
     )
-    started_run(tmp_path / "run", Settings(ranks=3, model="planted_model:net"))
+    started_run(tmp_path / "run", TrainSettings(ranks=3, model="planted_model:net"))
     assert "repeat it with --model" in refused(capsys, "--resume", "run")
     assert not (tmp_path / "imported").exists()
     assert main(["train", "--resume", "run", "--model", "planted_model:net"]) == 0
 
 
 def test_resuming_otherwise_or_from_nothing_is_refused(launched, capsys, tmp_path):
-    started_run(tmp_path / "run", Settings(ranks=3))
+    started_run(tmp_path / "run", TrainSettings(ranks=3))
     assert "--lr: 0.2 differs from the resumed run's 0.1" in refused(capsys, "--resume", "run", "--lr", "0.2")
     (tmp_path / "run" / "checkpoints" / "000001" / "rank-2-of-3.pt").unlink()
     assert "holds no checkpoint of all its ranks" in refused(capsys, "--resume", "run")
@@ -194,7 +194,7 @@ def test_resuming_otherwise_or_from_nothing_is_refused(launched, capsys, tmp_pat
 
 
 def test_a_finished_run_is_not_resumed_and_stays_as_it_is(launched, capsys, tmp_path):
-    run = started_run(tmp_path / "run", Settings(ranks=3))
+    run = started_run(tmp_path / "run", TrainSettings(ranks=3))
     record = RunRecord(
         status="finished", algorithm="lasgd", condition="fast", settings={}, environment={}, world_size=3, samples=77
     )
@@ -211,7 +211,7 @@ def test_a_finished_run_is_not_resumed_and_stays_as_it_is(launched, capsys, tmp_
 
 
 def test_a_start_that_failed_does_not_block_the_next_attempt(launched, capsys, tmp_path):
-    started_run(tmp_path / "run", Settings())
+    started_run(tmp_path / "run", TrainSettings())
     assert "run is not empty" in refused(capsys, "--out", "run")
     shutil.rmtree(tmp_path / "run" / "checkpoints")
     record = RunRecord(
@@ -243,7 +243,7 @@ def test_names_that_are_not_utf8_are_refused(launched, capsys):
 
 
 def test_an_interrupted_run_says_how_to_resume(launched, capsys, tmp_path):
-    started_run(tmp_path / "my run", Settings())
+    started_run(tmp_path / "my run", TrainSettings())
     launched.returns = 130
     assert main(["train", "--resume", "my run"]) == 130
     assert "resume with: lasgd train --resume 'my run'" in capsys.readouterr().err
@@ -280,8 +280,8 @@ def torchrun(monkeypatch, launched):
 def test_under_torchrun_the_process_is_a_rank_and_starts_none(torchrun, launched):
     assert main(["train", "--out", "there"]) == 0
     assert main(["train", "--out", "there", "--condition", "link=20mbit", "--ranks", "3"]) == 0
-    slow = Settings(ranks=3, condition="link=20mbit")
-    asked = [(Settings(ranks=3), Path("there"), None, "none", ()), (slow, Path("there"), None, "user space", ())]
+    slow = TrainSettings(ranks=3, condition="link=20mbit")
+    asked = [(TrainSettings(ranks=3), Path("there"), None, "none", ()), (slow, Path("there"), None, "user space", ())]
     assert torchrun == asked
     assert launched.calls == []
 
@@ -307,7 +307,7 @@ def test_help_names_every_setting_within_the_width(capsys, monkeypatch, width):
     monkeypatch.setenv("COLUMNS", str(width))
     assert main(["train", "--help"]) == 0
     text = capsys.readouterr().out
-    for field in (*Settings.model_fields, "out", "config", "resume"):
+    for field in (*TrainSettings.model_fields, "out", "config", "resume"):
         assert f"--{field.replace('_', '-')} " in text
     assert "Peak learning rate" in text  # the settings' docstrings show
     assert "train/<class>/*" in text
@@ -323,7 +323,7 @@ def test_help_puts_every_option_in_a_section_with_the_common_ones_first(capsys, 
 
 
 def test_help_names_every_algorithm():
-    text = Settings.model_fields["algorithm"].description or ""
+    text = TrainSettings.model_fields["algorithm"].description or ""
     assert sorted(re.findall(r"\w+", text.partition(":")[2].partition("(")[0])) == sorted([*registry.names(), "or"])
 
 

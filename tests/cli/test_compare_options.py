@@ -14,7 +14,7 @@ from lasgd.cli.app import main
 from lasgd.cli.compare import ComparisonOptions, _describe_plan, build_plan, parse_entries
 from lasgd.errors import ConfigurationError
 from lasgd.lab.compare.plan import ComparisonEntry, PlannedRun
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 from lasgd.run_folder.records import read_json
 
 
@@ -97,10 +97,10 @@ def test_under_torchrun_it_refuses(capsys, monkeypatch):
 def test_settings_come_from_file_and_command_line(tmp_path):
     Path("c.toml").write_text("lr = 0.3\nbatch-size = 8\nepochs = 3.0\n")
     asked = build_plan(
-        tmp_path, ComparisonOptions(), config=Path("c.toml"), settings=Settings(batch_size=16, samples=1000)
+        tmp_path, ComparisonOptions(), config=Path("c.toml"), settings=TrainSettings(batch_size=16, samples=1000)
     )
     wanted = {"lr": 0.3, "batch_size": 16, "samples": 1000, "ranks": 4, "evaluations": 20, "checkpoints": 0}
-    assert asked.shared == Settings(**wanted)
+    assert asked.shared == TrainSettings(**wanted)
 
 
 def test_what_differs_from_run_to_run_is_refused_in_the_file(tmp_path):
@@ -118,7 +118,7 @@ def test_the_reference_is_sync_sgd_if_it_is_there_and_else_the_first(tmp_path):
 
 
 def test_the_same_entry_twice_gets_two_names():
-    entries = parse_entries(["lasgd, lasgd ,local_sgd:steps-per-round=10:lr=0.10", "lasgd"], Settings())
+    entries = parse_entries(["lasgd, lasgd ,local_sgd:steps-per-round=10:lr=0.10", "lasgd"], TrainSettings())
     assert [entry.label for entry in entries] == [
         *("lasgd", "lasgd (2)", "local_sgd:steps-per-round=10:lr=0.1", "lasgd (3)")
     ]
@@ -127,7 +127,7 @@ def test_the_same_entry_twice_gets_two_names():
 
 
 def test_a_setting_may_be_spelt_with_underscores():
-    [entry] = parse_entries(["local_sgd:steps_per_round=5"], Settings())
+    [entry] = parse_entries(["local_sgd:steps_per_round=5"], TrainSettings())
     assert entry.label == "local_sgd:steps-per-round=5"
 
 

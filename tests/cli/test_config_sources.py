@@ -9,7 +9,7 @@ import pytest
 from lasgd.cli.config import combine_settings, read_config, read_resumed_settings, validate_settings
 from lasgd.errors import ConfigurationError
 from lasgd.lab.cluster.spec import parse_condition
-from lasgd.recipe.settings import Settings, SimulationSettings
+from lasgd.recipe.settings import SimulationSettings, TrainSettings
 
 
 def config_file(tmp_path, text: str):
@@ -73,7 +73,7 @@ def test_a_condition_is_parsed_with_the_settings_and_written_as_it_was_given(tmp
     settings = combine_settings({}, read_config(config_file(tmp_path, 'condition = "slow"\n')))
     assert settings.condition == parse_condition("link=20mbit+step=100ms")
     assert settings.model_dump(mode="json")["condition"] == "slow"
-    assert Settings.model_validate_json(settings.model_dump_json()) == settings
+    assert TrainSettings.model_validate_json(settings.model_dump_json()) == settings
     assert combine_settings({"condition": parse_condition("link=20mbit+step=100ms")}, {}, stored=settings) == settings
 
 
@@ -117,20 +117,20 @@ def test_each_problem_is_one_line_with_its_option():
     ]
 
 
-def stored_run(tmp_path, settings: Settings):
+def stored_run(tmp_path, settings: TrainSettings):
     (tmp_path / "settings.json").write_text(settings.model_dump_json())
     return tmp_path
 
 
 def test_a_resumed_run_keeps_its_settings(tmp_path):
-    settings = Settings(lr=0.3, epochs=2, ranks=4, fragments=3)
+    settings = TrainSettings(lr=0.3, epochs=2, ranks=4, fragments=3)
     stored = read_resumed_settings(stored_run(tmp_path, settings))
     assert combine_settings({}, {}, stored) == settings
     assert combine_settings({"lr": 0.3, "epochs": 2.0}, {}, stored) == settings
 
 
 def test_another_value_for_a_resumed_run_is_refused_with_both(tmp_path):
-    stored = read_resumed_settings(stored_run(tmp_path, Settings(lr=0.3)))
+    stored = read_resumed_settings(stored_run(tmp_path, TrainSettings(lr=0.3)))
     with pytest.raises(ConfigurationError, match=r"--lr: 0\.2 differs from the resumed run's 0\.3"):
         combine_settings({"lr": 0.2}, {}, stored)
     with pytest.raises(ConfigurationError, match="--seed: 5 differs from the resumed run's 0"):
@@ -138,7 +138,7 @@ def test_another_value_for_a_resumed_run_is_refused_with_both(tmp_path):
 
 
 def test_per_rank_settings_may_change_when_resuming(tmp_path):
-    stored = read_resumed_settings(stored_run(tmp_path, Settings(lr=0.3, workers=1)))
+    stored = read_resumed_settings(stored_run(tmp_path, TrainSettings(lr=0.3, workers=1)))
     settings = combine_settings({"workers": 3, "timeout_s": 9.0}, {}, stored)
     assert (settings.workers, settings.timeout_s, settings.lr) == (3, 9.0, 0.3)
 

@@ -9,13 +9,13 @@ import pytest
 
 from lasgd.cli import doctor
 from lasgd.cli.app import main
-from lasgd.diagnostics.host_checks import CheckResult, failure
+from lasgd.diagnostics.host_checks import DiagnosticResult, failure
 from training_runs import wait_until
 from two_hosts import two_hosts
 
 
 def test_the_exit_code_is_1_only_if_something_is_wrong(monkeypatch, capsys):
-    found = [CheckResult("cores", "2"), CheckResult("host name", "localhost", "On several hosts, rename it.")]
+    found = [DiagnosticResult("cores", "2"), DiagnosticResult("host name", "localhost", "On several hosts, rename it.")]
     monkeypatch.setattr(doctor, "check_host", lambda _: found)
     assert main(["doctor"]) == 0
     found.append(failure("disk", "0 GB free", "Free some space."))
@@ -24,7 +24,7 @@ def test_the_exit_code_is_1_only_if_something_is_wrong(monkeypatch, capsys):
 
 
 def test_text_from_another_host_is_escaped(capsys):
-    assert doctor.print_results([CheckResult("host", "\x1b[2J\x9b1m", "Rename \x1b[8mit.")])
+    assert doctor.print_results([DiagnosticResult("host", "\x1b[2J\x9b1m", "Rename \x1b[8mit.")])
     assert capsys.readouterr().out == "note  host: \\x1b[2J\\x9b1m\n      -> Rename \\x1b[8mit.\n"
 
 

@@ -9,12 +9,12 @@ from helpers import wait_all
 from lasgd.cli.nodes import collapse_nodes, reject_nodes, resolve_nodes
 from lasgd.errors import ConfigurationError
 from lasgd.recipe.nodes import _wait_check_gpus, wait_agreed_nodes
-from lasgd.recipe.settings import Settings, SimulationSettings
+from lasgd.recipe.settings import SimulationSettings, TrainSettings
 from lasgd.transport.scripted import ScriptedNetwork
 
 
 def nodes(environment: dict[str, str] | None = None, **settings) -> int | None:
-    return resolve_nodes(Settings(**settings), environment or {}).nodes
+    return resolve_nodes(TrainSettings(**settings), environment or {}).nodes
 
 
 def test_every_rank_trains_by_itself_unless_nodes_are_asked_for():
@@ -84,7 +84,7 @@ def test_with_unequal_machines_every_rank_trains_by_itself(monkeypatch):
 
 def agreed(nodes_of_ranks: Sequence[int | None], within_node: str = "sync") -> list[object]:
     network = ScriptedNetwork(len(nodes_of_ranks), deliver_at_once=True)
-    settings = [Settings(nodes=nodes, within_node=within_node) for nodes in nodes_of_ranks]
+    settings = [TrainSettings(nodes=nodes, within_node=within_node) for nodes in nodes_of_ranks]
     return wait_all([partial(wait_agreed_nodes, network.group(rank), own) for rank, own in enumerate(settings)])
 
 
@@ -97,16 +97,16 @@ def test_ranks_choose_nodes_by_themselves_only_where_machines_are_alike():
 def test_a_resumed_run_keeps_its_nodes(monkeypatch):
     monkeypatch.setattr("torch.cuda.device_count", lambda: 4)
     environment = {"LOCAL_WORLD_SIZE": "4"}
-    begun = resolve_nodes(Settings(ranks=8), environment)
+    begun = resolve_nodes(TrainSettings(ranks=8), environment)
     assert begun.nodes == 2 and resolve_nodes(begun, environment, resumes=True) == begun
-    alone = Settings(ranks=8)  # as it was on machines that differed
+    alone = TrainSettings(ranks=8)  # as it was on machines that differed
     assert resolve_nodes(alone, environment, resumes=True) == alone
-    asked = resolve_nodes(Settings(ranks=8, nodes=4), environment)
+    asked = resolve_nodes(TrainSettings(ranks=8, nodes=4), environment)
     assert resolve_nodes(asked, environment, resumes=True) == asked
 
 
 def test_explicit_nodes_are_distinguished_from_automatic_ones():
-    assert resolve_nodes(Settings(ranks=4, nodes=2), {}).within_node == "sync"
+    assert resolve_nodes(TrainSettings(ranks=4, nodes=2), {}).within_node == "sync"
     errors = agreed([2, None], "sync")
     assert all("ranks disagree" in str(error) for error in errors)
 
@@ -137,4 +137,4 @@ def test_a_simulation_takes_a_node_for_one_rank_with_all_its_samples():
 
 def test_other_commands_say_what_to_do_instead():
     with pytest.raises(ConfigurationError, match="Use one rank per node"):
-        reject_nodes(Settings(nodes=2))
+        reject_nodes(TrainSettings(nodes=2))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lasgd.core.autotune import QUANTIZE_DELAY_STEPS, WireFormatTuner
+from lasgd.core.communication_tuning import QUANTIZE_DELAY_STEPS, WireFormatTuner
 
 
 def formats(*delays):

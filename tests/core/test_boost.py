@@ -6,9 +6,9 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from lasgd.core import boost as boost_module
-from lasgd.core.boost import DAMPING, ROWS, Boost, tile_stacks
-from lasgd.core.layout import Layout
+from lasgd.core import boost_preconditioner as boost_module
+from lasgd.core.boost_preconditioner import DAMPING, ROWS, BoostPreconditioner, tile_stacks
+from lasgd.core.flat_layout import FlatLayout
 
 
 def noise(*shape: int, seed: int = 0) -> Tensor:
@@ -17,8 +17,8 @@ def noise(*shape: int, seed: int = 0) -> Tensor:
 
 def booster(rows: int, columns: int):
     """A function that boosts the mean of one matrix, and the mean before it, in place."""
-    (whole,) = Layout(nn.Linear(columns, rows, bias=False)).cut(1)
-    boost = Boost([whole], torch.device("cpu"))
+    (whole,) = FlatLayout(nn.Linear(columns, rows, bias=False)).cut(1)
+    boost = BoostPreconditioner([whole], torch.device("cpu"))
     return lambda mean, before: boost.add(whole, mean.view(-1), before.view(-1), strength=3.0, momentum=0.8)
 
 
@@ -71,7 +71,7 @@ def test_the_bits_depend_neither_on_the_order_of_sums_nor_on_how_many_tiles_are_
 def test_tiles_cover_each_weight_matrix_once_and_nothing_else(fragments):
     model = nn.Sequential(nn.Conv2d(3, 70, 3), nn.BatchNorm2d(70), nn.Linear(4099, 40), nn.Linear(15, 40))
     model.register_buffer("table", torch.zeros(40, 40))
-    layout = Layout(model)
+    layout = FlatLayout(model)
     covered = torch.zeros(layout.size)
     for fragment in layout.cut(fragments):
         for stack in tile_stacks(fragment, 1 << 16, 4):

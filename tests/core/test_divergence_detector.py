@@ -6,8 +6,8 @@ import math
 
 import pytest
 
-from lasgd.core.health import MAX_DRIFT_GROWTH, DivergenceDetector
-from lasgd.core.layout import Layout
+from lasgd.core.flat_layout import FlatLayout
+from lasgd.core.replica_health import MAX_DRIFT_GROWTH, DivergenceDetector
 from scripted_driver import Point
 
 
@@ -77,7 +77,7 @@ def test_a_warm_up_from_nothing_is_no_divergence():
 
 @pytest.mark.parametrize("to", [1, 2, 5, 8])
 def test_fragments_repartitioned_are_measured_by_those_they_are_cut_from(to):
-    layout = Layout(Point([0.0] * 40))
+    layout = FlatLayout(Point([0.0] * 40))
     watch, before, after = DivergenceDetector(), layout.cut(4), layout.cut(to)
     for cycle in range(3):
         for fragment in before:

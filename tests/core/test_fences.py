@@ -20,12 +20,12 @@ from torch import nn
 import lasgd
 from fake_gpu import NONSENSE, FakeGpu
 from lasgd.core import replica as replica_module
+from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult
 from lasgd.core.codec import find_codec
-from lasgd.core.counters import RankCounters
-from lasgd.core.fences import StreamFences, _CudaFences, _OffloadFences
-from lasgd.core.header import HEADER_COLUMNS, HeaderColumn
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.requests import AllReduceMean, Contribution, Mean
+from lasgd.core.status_header import HEADER_COLUMNS, RankStatusField
+from lasgd.core.stream_fences import StreamFences, _CudaFences, _OffloadFences
 from lasgd.runtime.engine.averager import QuantizedAverager
 from lasgd.transport.scripted import ScriptedNetwork
 
@@ -123,9 +123,9 @@ class Run:
         self.communicator_is = "between"
         self.arrived.fill_(NONSENSE)  # the next round's bytes
 
-    def mean_of(self, sent: Contribution) -> Mean:
+    def mean_of(self, sent: AllReduceInput) -> AllReduceResult:
         self.above += STRIDE
-        return Mean(torch.add(sent.values, self.above, out=self.arrived[: sent.values.numel()]))
+        return AllReduceResult(torch.add(sent.values, self.above, out=self.arrived[: sent.values.numel()]))
 
     def check_state(self) -> None:
         """At a step boundary, x and what a checkpoint holds beside it are complete."""
@@ -206,8 +206,8 @@ class WaitingRun:
         self.replica.fences.after_training()
         self.expected += change or 0
 
-    def mean_of(self, sent: Contribution) -> Mean:
-        return Mean(torch.add(sent.values, STRIDE, out=self.arrived))
+    def mean_of(self, sent: AllReduceInput) -> AllReduceResult:
+        return AllReduceResult(torch.add(sent.values, STRIDE, out=self.arrived))
 
     def end(self) -> None:
         self.gpu.settle()
@@ -305,7 +305,7 @@ def test_averages_in_a_wire_format_lose_no_step_wherever_they_are_quantized(kind
         gpu.installed(monkeypatch)
         monkeypatch.setattr(replica_module, "create_fences", lambda device, averages_on_host: kind(device))
         header = gpu.host_zeros(HEADER_COLUMNS).view(1, -1)
-        header[0, HeaderColumn.WEIGHT] = 1.0
+        header[0, RankStatusField.WEIGHT] = 1.0
         run_state: Any = SimpleNamespace(wire=gpu.random.choice(("int8", "bf16")))
         wire = find_codec(run_state.wire)
         assert wire is not None

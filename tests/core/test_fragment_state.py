@@ -6,29 +6,29 @@ from itertools import product
 
 import pytest
 
-from lasgd.core.fragment_state import MOVES, FragmentState, ResidualState
+from lasgd.core.flat_layout import FlatLayout
+from lasgd.core.fragment_state import MOVES, FragmentState, PendingCorrectionKind
 from lasgd.core.fragment_views import FragmentViews
-from lasgd.core.layout import Layout
-from lasgd.errors import ProtocolError
+from lasgd.errors import InternalError
 from scripted_driver import Point
 
 EVENTS = {event for _, event in MOVES}
 
 
-def record(holds: ResidualState = ResidualState.EMPTY) -> FragmentState:
-    layout = Layout(Point([0.0]))
+def record(holds: PendingCorrectionKind = PendingCorrectionKind.EMPTY) -> FragmentState:
+    layout = FlatLayout(Point([0.0]))
     [fragment] = layout.cut(1)
     return FragmentState(FragmentViews(fragment, *[Point([0.0]).x.detach() for _ in range(2)]), holds)
 
 
-@pytest.mark.parametrize("holds, event", sorted(product(ResidualState, EVENTS), key=str))
+@pytest.mark.parametrize("holds, event", sorted(product(PendingCorrectionKind, EVENTS), key=str))
 def test_a_move_is_in_the_table_or_raises_and_changes_nothing(holds, event):
     one = record(holds)
     if (holds, event) in MOVES:
         one.move(event)
         assert one.state is MOVES[holds, event]
     else:
-        with pytest.raises(ProtocolError, match=f"{event!r} cannot happen when its residual is {holds.name}"):
+        with pytest.raises(InternalError, match=f"{event!r} cannot happen when its residual is {holds.name}"):
             one.move(event)
         assert one.state is holds
 
@@ -48,10 +48,10 @@ def test_a_correction_is_as_old_as_the_first_that_has_not_been_applied():
 @pytest.mark.parametrize(
     "before, after",
     [
-        ((ResidualState.EMPTY, ResidualState.EMPTY), ResidualState.EMPTY),
-        ((ResidualState.EMPTY, ResidualState.REMAINDER), ResidualState.REMAINDER),
-        ((ResidualState.REMAINDER, ResidualState.CORRECTION), ResidualState.CORRECTION),
-        ((ResidualState.REPLACEMENT, ResidualState.CORRECTION), ResidualState.REPLACEMENT),
+        ((PendingCorrectionKind.EMPTY, PendingCorrectionKind.EMPTY), PendingCorrectionKind.EMPTY),
+        ((PendingCorrectionKind.EMPTY, PendingCorrectionKind.REMAINDER), PendingCorrectionKind.REMAINDER),
+        ((PendingCorrectionKind.REMAINDER, PendingCorrectionKind.CORRECTION), PendingCorrectionKind.CORRECTION),
+        ((PendingCorrectionKind.REPLACEMENT, PendingCorrectionKind.CORRECTION), PendingCorrectionKind.REPLACEMENT),
     ],
 )
 def test_a_fragment_of_a_new_partition_holds_what_it_was_cut_from(before, after):
@@ -61,7 +61,11 @@ def test_a_fragment_of_a_new_partition_holds_what_it_was_cut_from(before, after)
 
 
 def test_a_fragment_of_a_new_partition_is_as_old_as_the_oldest_correction_within():
-    old = [record(ResidualState.CORRECTION), record(ResidualState.CORRECTION), record(ResidualState.EMPTY)]
+    old = [
+        record(PendingCorrectionKind.CORRECTION),
+        record(PendingCorrectionKind.CORRECTION),
+        record(PendingCorrectionKind.EMPTY),
+    ]
     for one, step in zip(old, (8, 5, 1), strict=True):
         one.pending_since_step = step
     one = record()

@@ -10,13 +10,13 @@ from torch import nn
 
 from fake_gpu import FakeGpu
 from lasgd.core import replica as replica_module
-from lasgd.core.boost import Boost
+from lasgd.core.algorithm_requests import AllReduceResult
+from lasgd.core.boost_preconditioner import BoostPreconditioner
 from lasgd.core.codec import find_codec
-from lasgd.core.counters import RankCounters
-from lasgd.core.fences import _CudaFences, _OffloadFences
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Mean
 from lasgd.core.run_state import RunState
+from lasgd.core.stream_fences import _CudaFences, _OffloadFences
 from lasgd.runtime.engine.averager import QuantizedAverager
 
 
@@ -51,7 +51,7 @@ def allocations(monkeypatch) -> list[int]:
 def run_round(replica: Replica, fragments: int = 1, **options: float) -> None:
     fragment = replica.next_fragment(fragments)
     sent = replica.snapshot(fragment)
-    replica.correct(fragment, sent, Mean(sent.values), **options)
+    replica.correct(fragment, sent, AllReduceResult(sent.values), **options)
 
 
 def test_a_replica_that_quantizes_on_the_device_allocates_no_staging_buffers(gpu, allocations):
@@ -98,7 +98,7 @@ def foreach_operands(model: nn.Module, monkeypatch) -> list[list[torch.Tensor]]:
     replica = Replica(model, RankCounters(1))
     run_round(replica)
     replica.merge()
-    replica.adopt(replica.fragments[0], Mean(replica.parameters()))
+    replica.adopt(replica.fragments[0], AllReduceResult(replica.parameters()))
     replica.apply_final_average()
     return operands
 
@@ -133,7 +133,7 @@ def test_a_correction_becomes_pending_only_after_its_boost_has_run(gpu, monkeypa
     def boost_kernel():
         was_pending.append(replica._states[0].is_pending)
 
-    monkeypatch.setattr(Boost, "add", lambda *args, **kwargs: gpu.current.queue.append(boost_kernel))
+    monkeypatch.setattr(BoostPreconditioner, "add", lambda *args, **kwargs: gpu.current.queue.append(boost_kernel))
     with gpu:
         replica = Replica(model, RankCounters(1), keeps_mean=True)
         for _ in range(2):

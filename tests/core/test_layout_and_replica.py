@@ -11,11 +11,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
-from lasgd.core.counters import RankCounters
-from lasgd.core.fragment_state import ResidualState
-from lasgd.core.layout import Layout, TensorCategory
+from lasgd.core.algorithm_requests import AllReduceResult, RequestFailed
+from lasgd.core.flat_layout import FlatLayout, TensorCategory
+from lasgd.core.fragment_state import PendingCorrectionKind
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Failure, Mean
 from lasgd.errors import ConfigurationError
 from scripted_driver import Point, Ranks, towards, vector
 
@@ -81,7 +81,7 @@ def test_mixed_dtypes_share_one_vector_of_the_finest(fragments):
         z = ranks.z(rank)
         within = torch.cat([torch.zeros(e.end - e.begin) + (e.name < "2") for e in ranks.replicas[0].layout.slots])
         assert z[within.bool()].unique().tolist() == [1.00390625]
-    assert Layout(nn.ModuleList([nn.Linear(2, 2), nn.Linear(2, 2).double()])).dtype == torch.float64
+    assert FlatLayout(nn.ModuleList([nn.Linear(2, 2), nn.Linear(2, 2).double()])).dtype == torch.float64
 
 
 def test_small_bf16_progress_of_many_rounds_is_not_lost_to_rounding():
@@ -89,7 +89,7 @@ def test_small_bf16_progress_of_many_rounds_is_not_lost_to_rounding():
     ranks = Ranks(models)
     for _ in range(8):  # 8 x 1/1024 is one bf16 step at 1; each alone would be rounded away
         ranks.replicas[0]._residual.add_(1 / 1024)
-        ranks.replicas[0]._states[0].state = ResidualState.REMAINDER
+        ranks.replicas[0]._states[0].state = PendingCorrectionKind.REMAINDER
         ranks.round()
         ranks.boundary()
     assert ranks.sum_of_z().item() == pytest.approx(2 + 8 / 1024, abs=1e-6)
@@ -121,7 +121,7 @@ def test_one_huge_row_is_never_cut_and_costs_fragments_instead():
             super().__init__()
             self.small, self.row = nn.Parameter(torch.zeros(4)), nn.Parameter(torch.zeros(1, 1000))
 
-    fragments = Layout(Huge()).cut(10)
+    fragments = FlatLayout(Huge()).cut(10)
     assert [f.size for f in fragments if any(p.slot.name == "row" for p in f.rows)] in ([1000], [1004])
     assert sum(f.size for f in fragments) == 1004
 
@@ -130,7 +130,7 @@ def test_one_huge_row_is_never_cut_and_costs_fragments_instead():
 @given(st.lists(st.lists(st.integers(1, 5), max_size=3), min_size=1, max_size=6), st.integers(1, 40))
 def test_every_cut_covers_every_element_once_along_rows(shapes, fragments):
     model = nn.ParameterList([nn.Parameter(torch.zeros(shape)) for shape in shapes])
-    layout = Layout(model)
+    layout = FlatLayout(model)
     cut = layout.cut(fragments)
     assert 1 <= len(cut) <= fragments
     assert [f.index for f in cut] == list(range(len(cut)))
@@ -147,12 +147,12 @@ def test_every_cut_covers_every_element_once_along_rows(shapes, fragments):
 
 
 def test_more_fragments_than_rows_is_as_many_as_rows():
-    assert len(Layout(Point([0.0] * 5)).cut(100)) == 5
+    assert len(FlatLayout(Point([0.0] * 5)).cut(100)) == 5
 
 
 def test_parameters_without_elements_are_ignored():
     model = nn.ParameterList([nn.Parameter(torch.zeros(0, 3)), nn.Parameter(torch.zeros(2))])
-    assert Layout(model).size == 2
+    assert FlatLayout(model).size == 2
 
 
 def test_integer_and_non_persistent_buffers_stay_local():
@@ -171,7 +171,7 @@ def test_integer_and_non_persistent_buffers_stay_local():
 def test_a_buffer_whose_value_is_not_known_yet_is_not_averaged():
     model = nn.Linear(2, 1)
     model.register_buffer("best_loss", torch.tensor(math.inf))
-    assert [place.name for place in Layout(model).slots] == ["weight", "bias"]
+    assert [place.name for place in FlatLayout(model).slots] == ["weight", "bias"]
 
 
 @settings(max_examples=40, deadline=None)
@@ -231,7 +231,7 @@ def test_what_cannot_be_averaged_is_refused_by_name():
         (nn.Linear(2, 2).requires_grad_(False), "no trainable"),
     ):
         with pytest.raises(ConfigurationError, match=words):
-            Layout(model)
+            FlatLayout(model)
 
 
 def test_staleness_counts_local_steps_from_the_snapshot_to_the_merge():
@@ -348,7 +348,7 @@ def test_no_round_allocates_after_the_first_cycle(fragments):
         for _ in range(2 * fragments):
             fragment = replica.next_fragment(fragments)
             sent = replica.snapshot(fragment)
-            replica.correct(fragment, sent, Mean(mean[fragment.begin : fragment.end], torch.zeros(1)))
+            replica.correct(fragment, sent, AllReduceResult(mean[fragment.begin : fragment.end], torch.zeros(1)))
             replica.merge()
     largest = max((e.self_cpu_memory_usage for e in profile.events()), default=0)
     assert largest <= 64  # a flag and a norm, no tensor of the model's size (35 kB)
@@ -371,10 +371,10 @@ def test_content_digest_does_not_depend_on_strides_but_on_every_bit():
     b = nn.Conv2d(3, 4, 3)
     b.load_state_dict(a.state_dict())
     b = b.to(memory_format=torch.channels_last)
-    assert Layout(a).content_digest() == Layout(b).content_digest()
+    assert FlatLayout(a).content_digest() == FlatLayout(b).content_digest()
     with torch.no_grad():
         b.bias[0] = torch.nextafter(b.bias[0], torch.tensor(10.0))
-    assert Layout(a).content_digest() != Layout(b).content_digest()
+    assert FlatLayout(a).content_digest() != FlatLayout(b).content_digest()
     ranks = Ranks([a, b])
     ranks.step(0, towards(0.0))
 
@@ -385,7 +385,7 @@ def test_content_digest_does_not_depend_on_strides_but_on_every_bit():
 def test_a_state_dict_shares_memory_with_the_model_only_in_frozen_parameters_and_not_there_if_they_are_to_be_copied():
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
     model[0].weight.requires_grad_(False)
-    layout, live = Layout(model), model.state_dict()
+    layout, live = FlatLayout(model), model.state_dict()
     for copies_frozen, shared in ((False, ["0.weight"]), (True, [])):
         state = layout.state_dict(model, torch.zeros(layout.size), copies_frozen)
         assert [name for name in state if state[name].data_ptr() == live[name].data_ptr()] == shared
@@ -394,7 +394,7 @@ def test_a_state_dict_shares_memory_with_the_model_only_in_frozen_parameters_and
 def test_a_mean_is_not_written_into_a_frozen_parameter_that_has_been_tied_to_a_trained_one():
     model = nn.Sequential(nn.Linear(2, 2, bias=False), nn.Linear(2, 2, bias=False))
     model[0].requires_grad_(False)
-    layout = Layout(model)
+    layout = FlatLayout(model)
     model[0].weight.data = model[1].weight.data
     layout.state_dict(model, torch.full((4,), 7.0))
     assert not (model[1].weight == 7).any()
@@ -412,7 +412,7 @@ class Pair(nn.Module):
 def test_parameters_that_are_the_same_memory_are_tied_and_averaged_once():
     memory = torch.arange(6.0).view(2, 3)
     model = Pair(memory, memory)
-    layout = Layout(model)
+    layout = FlatLayout(model)
     assert [(place.name, place.begin, place.end) for place in layout.slots] == [("first", 0, 6)]
     state = layout.state_dict(model, torch.full((6,), 7.0))
     assert torch.equal(state["second"], torch.full((2, 3), 7.0)) and state["second"] is state["first"]
@@ -420,27 +420,27 @@ def test_parameters_that_are_the_same_memory_are_tied_and_averaged_once():
 
 def test_parameters_that_lie_side_by_side_in_one_memory_are_two():
     memory = torch.arange(6.0)
-    assert Layout(Pair(memory[:2], memory[2:])).size == 6
+    assert FlatLayout(Pair(memory[:2], memory[2:])).size == 6
 
 
 @pytest.mark.parametrize("second", [slice(1, 4), slice(0, 2)], ids=["shifted", "shorter"])
 def test_parameters_that_share_a_part_of_their_memory_are_refused(second):
     memory = torch.arange(6.0)
     with pytest.raises(ConfigurationError, match=r"'(first|second)' and '(first|second)' share a part"):
-        Layout(Pair(memory[:3], memory[second]))
+        FlatLayout(Pair(memory[:3], memory[second]))
 
 
 def test_an_expanded_buffer_is_refused_by_name():
     model = nn.Linear(2, 2)
     model.register_buffer("scale", torch.ones(1).expand(5))
     with pytest.raises(ConfigurationError, match=r"'scale' \(5,\) is expanded"):
-        Layout(model)
+        FlatLayout(model)
 
 
 def test_a_float64_buffer_does_not_double_the_vector():
     model = nn.Linear(2, 2)
     model.register_buffer("seen", torch.tensor(3.0, dtype=torch.float64))
-    layout = Layout(model)
+    layout = FlatLayout(model)
     assert layout.dtype == torch.float32
     assert [place.section for place in layout.slots] == [
         TensorCategory.EXACT,
@@ -449,7 +449,7 @@ def test_a_float64_buffer_does_not_double_the_vector():
     ]
     replica = Replica(model, RankCounters(1))
     sent = replica.snapshot(replica.next_fragment(1))
-    replica.correct(replica.fragments[0], sent, Mean(sent.values + 1, torch.empty(0)))
+    replica.correct(replica.fragments[0], sent, AllReduceResult(sent.values + 1, torch.empty(0)))
     replica.merge()
     assert model.seen.dtype == torch.float64 and model.seen.item() == 4.0
 
@@ -494,7 +494,7 @@ def test_gradients_are_sent_whole_with_zeros_for_missing_ones_and_the_buffers_be
     sent = replica.gradient()
     assert sent.is_gradient and sent.weight == 1.0
     assert sent.values.tolist() == [0.5, -0.5, 0.0, 2.0, 5.0]  # fine, unused, coarse, buffer
-    replica.set_gradient(Mean(torch.tensor([1.0, 2.0, 3.0, 4.0, 6.0]), torch.empty(0)))
+    replica.set_gradient(AllReduceResult(torch.tensor([1.0, 2.0, 3.0, 4.0, 6.0]), torch.empty(0)))
     assert model.fine.grad.tolist() == [1.0, 2.0]
     assert model.unused.grad.tolist() == [3.0]
     assert (model.coarse.grad.dtype, model.coarse.grad.item()) == (torch.bfloat16, 4.0)
@@ -508,7 +508,7 @@ def test_a_gradient_that_is_not_finite_counts_with_weight_zero_and_is_replaced()
     replica = Replica(model, RankCounters(1))
     sent = replica.gradient()
     assert (sent.weight, sent.values.abs().sum().item()) == (0.0, 0.0)
-    replica.set_gradient(Mean(torch.ones(5), torch.empty(0)))
+    replica.set_gradient(AllReduceResult(torch.ones(5), torch.empty(0)))
     assert model.fine.grad.tolist() == [1.0, 1.0]
 
 
@@ -517,7 +517,7 @@ def test_a_failed_round_leaves_the_gradients_as_they_are():
     model.fine.grad = torch.tensor([0.5, -0.5])
     replica = Replica(model, RankCounters(1))
     replica.gradient()
-    replica.set_gradient(Failure(RuntimeError("lost")))
+    replica.set_gradient(RequestFailed(RuntimeError("lost")))
     assert model.fine.grad.tolist() == [0.5, -0.5] and model.unused.grad is None
 
 
@@ -527,7 +527,7 @@ def test_an_adopted_average_is_applied_bit_for_bit_and_the_next_snapshot_is_of_t
     fragment = replica.next_fragment(1)
     replica.snapshot(fragment)
     mean = torch.tensor([1 / 3, 2 / 3, 1.0])
-    replica.adopt(fragment, Mean(mean, torch.empty(0)))
+    replica.adopt(fragment, AllReduceResult(mean, torch.empty(0)))
     replica.apply_final_average()
     assert torch.equal(model.x, mean)
     with torch.no_grad():

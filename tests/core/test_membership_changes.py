@@ -9,10 +9,10 @@ import torch
 from test_run_state import agree, counters
 from torch import nn
 
-from lasgd.core.counters import RankCounters
-from lasgd.core.health import Health
+from lasgd.core.algorithm_requests import AllReduceResult
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Mean
+from lasgd.core.replica_health import Health
 from lasgd.core.run_state import EndReason, HealthIncident, MembershipChange, RunState
 
 # The agreement
@@ -32,7 +32,7 @@ def round_of(run_states: list[RunState], members: tuple[int, ...], samples: tupl
     ]
     total = torch.stack(headers).sum(0)
     for run_state in run_states:
-        run_state.agree(Mean(None, total.clone()))
+        run_state.agree(AllReduceResult(None, total.clone()))
 
 
 def test_what_lost_ranks_had_counted_stays_counted():
@@ -107,7 +107,7 @@ def average(replica: Replica, mean: float) -> torch.Tensor:
     fragment = replica.next_fragment(1)
     sent = replica.snapshot(fragment)
     was = sent.values.clone() * sent.weight
-    replica.correct(fragment, sent, Mean(torch.full((3,), mean)))
+    replica.correct(fragment, sent, AllReduceResult(torch.full((3,), mean)))
     replica.merge()
     return was
 
@@ -136,7 +136,7 @@ def test_what_it_learns_while_it_comes_back_is_kept_too(replica):
     fragment = replica.next_fragment(1)
     sent = replica.snapshot(fragment)
     learn(replica, 0.25)
-    replica.correct(fragment, sent, Mean(torch.full((3,), 2.0)))
+    replica.correct(fragment, sent, AllReduceResult(torch.full((3,), 2.0)))
     learn(replica, 0.25)
     replica.merge()
     assert values(replica) == [2.5] * 3
@@ -160,7 +160,7 @@ def test_the_jump_of_the_mean_is_no_momentum(health, replica):
     replica.rejoin(replica.cycle_position, health)
     fragment = replica.next_fragment(1)
     sent = replica.snapshot(fragment)
-    replica.correct(fragment, sent, Mean(torch.full((3,), 100.0)), momentum=0.9)
+    replica.correct(fragment, sent, AllReduceResult(torch.full((3,), 100.0)), momentum=0.9)
     replica.merge()
     assert values(replica) == [100.0] * 3
 
@@ -172,7 +172,7 @@ def test_what_a_rank_has_learnt_alone_counts_once_although_the_mean_has_momentum
     fragment = replica.next_fragment(1)
     sent = replica.snapshot(fragment)
     learn(replica, 8.0)
-    replica.correct(fragment, sent, Mean(torch.full((3,), 10.0)), momentum=0.75)
+    replica.correct(fragment, sent, AllReduceResult(torch.full((3,), 10.0)), momentum=0.75)
     replica.merge()
     assert values(replica) == [10.0 + 0.25 * 16.0] * 3
 
@@ -181,6 +181,6 @@ def test_members_that_missed_the_end_get_the_mean_that_others_have_adopted(repli
     [fragment] = replica.fragments
     replica.freeze()
     replica.snapshot(fragment)
-    replica.adopt(fragment, Mean(torch.tensor([1.0, 2.0, 3.0])))
+    replica.adopt(fragment, AllReduceResult(torch.tensor([1.0, 2.0, 3.0])))
     learn(replica, 5.0)
     assert replica.adopted_mean(fragment).values.tolist() == [1.0, 2.0, 3.0]

@@ -4,38 +4,38 @@ from __future__ import annotations
 
 import pytest
 
-from lasgd.core.health import Health
-from lasgd.core.membership import MAX_STEPS_ALONE, MembershipTransition, MemberStatus, plan_transition
+from lasgd.core.membership import MAX_STEPS_ALONE, MembershipTransition, MemberSyncState, plan_transition
+from lasgd.core.replica_health import Health
 
 
 def test_ranks_with_equal_state_continue_unchanged():
-    assert plan_transition([MemberStatus(rank, "a", 7) for rank in (1, 4)]) == MembershipTransition(1, {}, False)
+    assert plan_transition([MemberSyncState(rank, "a", 7) for rank in (1, 4)]) == MembershipTransition(1, {}, False)
 
 
 def test_the_majority_wins_over_a_rank_that_is_ahead():
-    members = [MemberStatus(0, "a", 8), MemberStatus(1, "a", 7), MemberStatus(2, "a", 7)]
+    members = [MemberSyncState(0, "a", 8), MemberSyncState(1, "a", 7), MemberSyncState(2, "a", 7)]
     assert plan_transition(members) == MembershipTransition(1, {0: Health.RETURNING}, True)
 
 
 def test_a_rank_that_knows_of_the_end_wins_over_the_majority():
-    members = [MemberStatus(0, "a", 7), MemberStatus(1, "a", 7), MemberStatus(2, "a", 8, has_ended=True)]
+    members = [MemberSyncState(0, "a", 7), MemberSyncState(1, "a", 7), MemberSyncState(2, "a", 8, has_ended=True)]
     assert plan_transition(members).source == 2
 
 
 def test_a_healthy_rank_is_preferred_as_the_source():
-    assert plan_transition([MemberStatus(0, "a", 7, Health.NOT_FINITE), MemberStatus(1, "a", 7)]).source == 1
+    assert plan_transition([MemberSyncState(0, "a", 7, Health.NOT_FINITE), MemberSyncState(1, "a", 7)]).source == 1
 
 
 @pytest.mark.parametrize(
     ("steps", "health"), [(MAX_STEPS_ALONE, Health.RETURNING), (MAX_STEPS_ALONE + 1, Health.JOINING)]
 )
 def test_a_rank_keeps_its_progress_only_after_a_short_absence(steps, health):
-    assert plan_transition([MemberStatus(0, "a", 3, steps_alone=steps), MemberStatus(1, "b", 9)]).rejoining == {
+    assert plan_transition([MemberSyncState(0, "a", 3, steps_alone=steps), MemberSyncState(1, "b", 9)]).rejoining == {
         0: health
     }
 
 
 def test_new_ranks_are_never_the_source():
-    new = [MemberStatus(rank, "", 0) for rank in (1, 2)]
+    new = [MemberSyncState(rank, "", 0) for rank in (1, 2)]
     assert plan_transition(new) is None
-    assert plan_transition([MemberStatus(0, "a", 5), *new]).rejoining == {1: Health.JOINING, 2: Health.JOINING}
+    assert plan_transition([MemberSyncState(0, "a", 5), *new]).rejoining == {1: Health.JOINING, 2: Health.JOINING}

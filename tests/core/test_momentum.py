@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lasgd.core.momentum import MAX_LOCAL_MOMENTUM, default_outer_momentum, local_hyperparameters
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 from lasgd.recipe.setup import make_algorithm
 
 
@@ -57,7 +57,7 @@ def test_momentum_that_lengthens_no_step_is_left_alone():
     assert local_hyperparameters(muon, 4, 0.8, is_decoupled=True) == {}
 
 
-def outer_momentum(settings: Settings) -> float:
+def outer_momentum(settings: TrainSettings) -> float:
     return getattr(make_algorithm(settings).settings, "outer_momentum", 0.0)
 
 
@@ -79,11 +79,11 @@ def outer_momentum(settings: Settings) -> float:
     ],
 )
 def test_settings_split_momentum_for_lasgd_alone_and_only_where_it_is_cut(given_, ranks, mean):
-    settings = Settings.model_validate(given_)
+    settings = TrainSettings.model_validate(given_)
     assert settings.local_momentum == pytest.approx(ranks)
     assert outer_momentum(settings) == pytest.approx(mean)
 
 
 def test_auto_does_not_go_below_the_least_number_of_fragments_with_it():
-    assert make_algorithm(Settings()).min_fragments == 4
-    assert make_algorithm(Settings(outer_momentum=0)).min_fragments == 1
+    assert make_algorithm(TrainSettings()).min_fragments == 4
+    assert make_algorithm(TrainSettings(outer_momentum=0)).min_fragments == 1

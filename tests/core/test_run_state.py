@@ -9,10 +9,9 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lasgd.core.autotune import MAX_FRAGMENTS, FragmentCountTuner
-from lasgd.core.counters import RankCounters, Staleness
-from lasgd.core.header import HeaderColumn
-from lasgd.core.requests import Failure, Mean
+from lasgd.core.algorithm_requests import AllReduceResult, RequestFailed
+from lasgd.core.communication_tuning import MAX_FRAGMENTS, FragmentCountTuner
+from lasgd.core.rank_counters import RankCounters, StalenessStats
 from lasgd.core.run_state import (
     INITIAL_ROUND_INTERVAL_S,
     MAX_FIRST_STEP_S,
@@ -21,6 +20,7 @@ from lasgd.core.run_state import (
     HealthIncident,
     RunState,
 )
+from lasgd.core.status_header import RankStatusField
 from lasgd.errors import ConfigurationError
 
 
@@ -39,7 +39,7 @@ def agree(
     ]
     total = torch.stack(headers).sum(0)
     for run_state in run_states:
-        run_state.agree(Mean(None, total.clone()))
+        run_state.agree(AllReduceResult(None, total.clone()))
 
 
 def run_states(n: int, samples: int = 100, **options) -> list[RunState]:
@@ -180,7 +180,7 @@ def test_a_failed_round_changes_nothing():
     (run_state,) = run_states(1)
     agree([run_state], [counters(3, step_s=1.0)])
     before = {k: v for k, v in vars(run_state).items() if k != "_header"}
-    run_state.agree(Failure(RuntimeError()))
+    run_state.agree(RequestFailed(RuntimeError()))
     assert {k: v for k, v in vars(run_state).items() if k != "_header"} == before
 
 
@@ -196,7 +196,7 @@ def test_the_header_is_zero_but_for_the_own_row():
     run_state = RunState(3, 10)
     header = run_state.header(1, counters(5), 1.0, False, 0.0, 2)
     assert header[[0, 2]].abs().sum() == 0
-    assert header[1, HeaderColumn.SAMPLES] == 5
+    assert header[1, RankStatusField.SAMPLES] == 5
     assert header.dtype == torch.float64
 
 
@@ -211,7 +211,7 @@ def test_step_time_is_the_median_of_the_latest_nine():
 
 
 def test_staleness_before_the_first_merge_is_zero():
-    staleness = Staleness()
+    staleness = StalenessStats()
     assert (staleness.mean_steps, staleness.max_steps) == (0.0, 0)
     staleness.add(1)
     staleness.add(4)
@@ -358,11 +358,11 @@ def test_ranks_that_ask_for_no_header_hold_no_table_of_all_ranks():
     RunState(10**13, 1)  # the table would be larger than any memory
 
 
-def spent(elapsed_s: list[float], samples: int = 10) -> Mean:
-    table = torch.zeros(len(elapsed_s), len(HeaderColumn), dtype=torch.float64)
-    table[:, HeaderColumn.WEIGHT], table[:, HeaderColumn.SAMPLES] = 1.0, samples
-    table[:, HeaderColumn.ELAPSED_S] = torch.tensor(elapsed_s, dtype=torch.float64)
-    return Mean(torch.zeros(1), table)
+def spent(elapsed_s: list[float], samples: int = 10) -> AllReduceResult:
+    table = torch.zeros(len(elapsed_s), len(RankStatusField), dtype=torch.float64)
+    table[:, RankStatusField.WEIGHT], table[:, RankStatusField.SAMPLES] = 1.0, samples
+    table[:, RankStatusField.ELAPSED_S] = torch.tensor(elapsed_s, dtype=torch.float64)
+    return AllReduceResult(torch.zeros(1), table)
 
 
 def test_a_budget_in_seconds_is_used_up_by_the_rank_that_has_come_furthest():
@@ -412,7 +412,7 @@ def test_a_round_comes_sooner_where_the_time_is_nearly_up():
     run_state = RunState(1, samples=None, seconds=10.0, steps_per_round=100)
     outcome = spent([8.0])
     assert outcome.header is not None
-    outcome.header[:, HeaderColumn.STEP_S] = 0.1
+    outcome.header[:, RankStatusField.STEP_S] = 0.1
     run_state.agree(outcome)
     assert run_state.round_interval_s == pytest.approx(2.0)  # not 100 steps of 0.1 s
 

@@ -10,7 +10,7 @@ import pytest
 
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.diagnostics import network_checks
-from lasgd.diagnostics.host_checks import CheckResult
+from lasgd.diagnostics.host_checks import DiagnosticResult
 from lasgd.diagnostics.network_checks import HostInfo, NetworkCheckServer, check_network
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.network.secret import Secret
@@ -24,7 +24,7 @@ def names(monkeypatch) -> None:
     monkeypatch.setattr(network_checks, "resolve_hostname", lambda name: ["127.0.0.1"])
 
 
-def run_checks(change=lambda listener: None) -> tuple[dict[str, CheckResult], dict[str, CheckResult]]:
+def run_checks(change=lambda listener: None) -> tuple[dict[str, DiagnosticResult], dict[str, DiagnosticResult]]:
     """What a visitor has found, and what the host that listens has found of it, by what it is about."""
     secret = Secret.generate()
     with closing(NetworkCheckServer(secret, 0)) as listener:

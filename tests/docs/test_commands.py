@@ -17,7 +17,7 @@ from lasgd.cli.compare import ComparisonOptions, build_plan
 from lasgd.errors import LasgdError
 from lasgd.extras import EXTRAS
 from lasgd.lab.simulator.recipe_setup import build_cluster_models
-from lasgd.recipe.settings import Settings, SimulationSettings
+from lasgd.recipe.settings import SimulationSettings, TrainSettings
 from training_runs import Command, running
 
 COMMANDS = [
@@ -43,7 +43,7 @@ def check_lasgd(arguments: list[str]) -> None:
         return
     if arguments[0] in ("report", "watch"):
         return
-    settings = bound.kwargs.get("settings") or Settings()
+    settings = bound.kwargs.get("settings") or TrainSettings()
     check_settings(settings)
     if isinstance(settings, SimulationSettings):
         build_cluster_models(settings, 0.1)

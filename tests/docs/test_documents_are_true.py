@@ -12,16 +12,16 @@ import pytest
 from documents import DOCUMENTS, ROOT, anchors, blocks, text_of, without_blocks
 
 from lasgd.core import fragment_state
-from lasgd.core.fragment_state import ResidualState
-from lasgd.core.header import HeaderColumn
+from lasgd.core.fragment_state import PendingCorrectionKind
+from lasgd.core.status_header import RankStatusField
 from lasgd.lab.cluster.compute_models import ConstantStepTime
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.compare.advisor import advise
 from lasgd.lab.compare.cluster_profile import ClusterProfile
-from lasgd.lab.simulator.timing_replica import VectorSize
+from lasgd.lab.simulator.size_only_replica import ModelSize
 from lasgd.recipe.settings import MAY_DIFFER, option
 from lasgd.runtime.lifecycle import phase
-from lasgd.runtime.lifecycle.phase import Phase
+from lasgd.runtime.lifecycle.phase import LifecyclePhase
 
 SOURCES = sorted((ROOT / "src").rglob("*.py"))
 
@@ -38,13 +38,13 @@ def diagram(moves: Mapping[tuple[Enum, str], Enum], first: Enum) -> str:
 
 def test_the_state_diagrams_match_the_transition_tables():
     drawn = [block.text for block in blocks("docs/explanation/concurrency.md", "mermaid")]
-    expected = [diagram(fragment_state.MOVES, ResidualState.EMPTY), diagram(phase.MOVES, Phase.READY)]
+    expected = [diagram(fragment_state.MOVES, PendingCorrectionKind.EMPTY), diagram(phase.MOVES, LifecyclePhase.READY)]
     assert drawn == expected, "put these into docs/explanation/concurrency.md:\n" + "\n".join(expected)
 
 
 def test_the_header_is_described_column_by_column():
     table = text_of("docs/explanation/algorithms.md").split("| column |")[1].split("\n\n")[0]
-    assert re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE) == [column.name.lower() for column in HeaderColumn]
+    assert re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE) == [column.name.lower() for column in RankStatusField]
 
 
 def test_the_module_list_matches_the_module_docstrings():
@@ -118,7 +118,7 @@ def test_the_multi_gpu_throughput_table_matches_the_advisor(model, parameters, s
     row = next(line for line in text_of("docs/how-to/multi-gpu.md").splitlines() if line.startswith(f"| {model}"))
     for gbit_per_s, cell in zip((10, 25, 100), row.split("|")[2:5], strict=True):
         network = NetworkModel(8, gbit_per_s * 1e9 / 8)
-        cluster = ClusterProfile(8, ConstantStepTime(step_s), network, VectorSize(parameters), batch_size=256)
+        cluster = ClusterProfile(8, ConstantStepTime(step_s), network, ModelSize(parameters), batch_size=256)
         retention = {one.algorithm: one.retention for one in advise(cluster, algorithms=("lasgd", "sync_sgd"))}
         assert f"{retention['sync_sgd']:.0%}" == cell.strip().replace(" ", "")
         assert retention["lasgd"] > 0.995
@@ -129,7 +129,7 @@ def test_the_imagenet_training_times_match_the_advisor(algorithm):
     minutes = []
     for bytes_per_s in (1.25e9, 1.25e8):
         cluster = ClusterProfile(
-            4, ConstantStepTime(0.1), NetworkModel(4, bytes_per_s), VectorSize(25_500_000), batch_size=2048
+            4, ConstantStepTime(0.1), NetworkModel(4, bytes_per_s), ModelSize(25_500_000), batch_size=2048
         )
         best = max(advice.samples_per_s for advice in advise(cluster, algorithms=(algorithm,)))
         minutes.append(round(90 * 1_281_167 / best / 60))

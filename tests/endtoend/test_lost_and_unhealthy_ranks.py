@@ -164,7 +164,7 @@ import os
 import torch
 from torch import nn
 
-from lasgd.core.health import DivergenceDetector
+from lasgd.core.replica_health import DivergenceDetector
 
 examined = []  # one entry for each drift of this rank that was examined
 

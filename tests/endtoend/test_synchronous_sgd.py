@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from lasgd.core.header import HEADER_COLUMNS
+from lasgd.core.status_header import HEADER_COLUMNS
 from lasgd.run_folder.records import read_run
 from lasgd.transport.cost import ring_all_reduce_s, ring_bytes_sent
 from training_runs import Ranks, finished, running, wait_checkpoint

@@ -11,7 +11,7 @@ import torch
 
 from helpers import batch, small_model, train_step
 from lasgd.errors import ConfigurationError
-from lasgd.integrations.framework_run import FrameworkRun, ProgressScheduler, UserSteppedScheduler
+from lasgd.integrations.framework_adapter import FrameworkAdapter, ProgressScheduler, UserSteppedScheduler
 from training_runs import wait_until
 
 
@@ -59,7 +59,7 @@ def test_a_schedule_that_advances_with_the_epochs_does_so_on_a_rank_with_a_singl
 
 def run_of(model, **options):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    return optimizer, FrameworkRun(model, optimizer, samples=80, epochs=4, batch_size=4, **options)
+    return optimizer, FrameworkAdapter(model, optimizer, samples=80, epochs=4, batch_size=4, **options)
 
 
 def train(model, optimizer, run, epochs):

@@ -10,7 +10,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from lasgd.processes.console import EscapingConsole
+from lasgd.processes.escaping_console import EscapingConsole
 from lasgd.processes.rank_process import ERROR_FILE, read_error, record_error
 from lasgd.processes.safe_output import escape_controls
 

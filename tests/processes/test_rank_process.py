@@ -12,7 +12,7 @@ from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
 from lasgd.errors import DataError
 from lasgd.processes.rank_process import ERROR_FILE, read_error, record_error
-from lasgd.processes.supervisor import RankCommand, Supervisor
+from lasgd.processes.supervisor import ProcessSupervisor, RankCommand
 
 
 def fail(error: Exception) -> Exception:
@@ -73,7 +73,7 @@ def test_ctrl_c_while_a_rank_s_python_starts_ends_it_without_a_traceback(tmp_pat
         error_file=tmp_path / "error.json",
         log=tmp_path / "log.txt",
     )
-    with Supervisor({0: command}) as ranks:
+    with ProcessSupervisor({0: command}) as ranks:
         outcome = ranks.wait_ended(60)
     assert outcome.ended[0].code == -signal.SIGINT
     assert (tmp_path / "log.txt").read_text() == ""

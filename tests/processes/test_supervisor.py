@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from lasgd.processes.supervisor import RankCommand, Supervisor
+from lasgd.processes.supervisor import ProcessSupervisor, RankCommand
 
 # SIGINT is blocked when a rank starts, so this one gets it when it is ready.
 ENDS_CLEANLY = """
@@ -21,7 +21,7 @@ signal.pause()
 @pytest.fixture
 def supervisor(tmp_path):
     command = RankCommand((sys.executable, "-S", "-c", ENDS_CLEANLY), {}, tmp_path / "error.json", log=None)
-    with Supervisor({0: command}) as supervisor:
+    with ProcessSupervisor({0: command}) as supervisor:
         yield supervisor
 
 

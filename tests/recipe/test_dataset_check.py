@@ -10,7 +10,7 @@ import pytest
 from PIL import Image
 
 from helpers import wait_all
-from lasgd import ConfigurationError, Group
+from lasgd import ConfigurationError, RankGroup
 from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.dataset_check import wait_same_data
 from lasgd.transport.scripted import ScriptedNetwork
@@ -43,7 +43,9 @@ def compare_hosts(hosts: list[Path], names: list[str] | None = None) -> list[obj
     names = names or ["photos"] * len(hosts)
     return wait_all(
         [
-            lambda rank=rank: wait_same_data(Group.from_transport(network.group(rank)), names[rank], data[rank], 10.0)
+            lambda rank=rank: wait_same_data(
+                RankGroup.from_transport(network.group(rank)), names[rank], data[rank], 10.0
+            )
             for rank in range(len(hosts))
         ]
     )

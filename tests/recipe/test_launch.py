@@ -14,9 +14,9 @@ import pytest
 from fake_ranks import FAKE, Fakes
 from lasgd.errors import ConfigurationError, DataError, LasgdError, PeerError
 from lasgd.lab.emulation import network_namespaces
-from lasgd.processes.supervisor import Supervisor
+from lasgd.processes.supervisor import ProcessSupervisor
 from lasgd.recipe.launcher.launch import launch
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 from lasgd.run_folder.records import read_run
 from training_runs import Command, running
 
@@ -47,7 +47,7 @@ def test_ranks_that_end_well_return_zero_and_know_their_rank(fakes, monkeypatch)
         assert line.environment["OMP_NUM_THREADS"] == str(max(1, cores // 3))
     for name in ("LASGD_STORE", "LASGD_SECRET", "MASTER_PORT"):
         assert len({line.environment[name] for line in lines.values()}) == 1
-    assert json.loads((fakes.out / "settings.json").read_text()) == Settings(ranks=3).model_dump(mode="json")
+    assert json.loads((fakes.out / "settings.json").read_text()) == TrainSettings(ranks=3).model_dump(mode="json")
     assert not (fakes.out / "run.json").exists()  # rank 0's to write
 
 
@@ -131,7 +131,7 @@ def test_a_checkpoint_that_cannot_be_resumed_is_not_suggested(fakes):
     make_checkpoint(fakes.out, 2)
     fakes.behave(rank_1="refuse", other="wait")
     with pytest.raises(ConfigurationError, match="cannot be read") as caught:
-        launch(Settings(ranks=2), fakes.out, fakes.out, command=FAKE)
+        launch(TrainSettings(ranks=2), fakes.out, fakes.out, command=FAKE)
     assert "resume with" not in str(caught.value)
 
 
@@ -241,8 +241,8 @@ def test_a_failure_leaves_what_rank_0_wrote_in_run_json_and_adds_the_cause(fakes
         (fakes.out / "run.json").write_text(json.dumps(written))
         return outcome
 
-    original = Supervisor.wait_ended
-    monkeypatch.setattr(Supervisor, "wait_ended", wait_ended)
+    original = ProcessSupervisor.wait_ended
+    monkeypatch.setattr(ProcessSupervisor, "wait_ended", wait_ended)
     with pytest.raises(LasgdError, match="boom"):
         fakes.launch(2)
     run = read_run(fakes.out)
@@ -301,7 +301,7 @@ def use_network(monkeypatch, why_not: str | None) -> None:
 def test_a_shaped_link_puts_each_rank_into_its_namespace(fakes, monkeypatch):
     use_network(monkeypatch, None)
     fakes.behave(other="end")
-    assert launch(Settings(ranks=2, condition="link=20mbit"), fakes.out, fakes.out / "a", command=FAKE) == 0
+    assert launch(TrainSettings(ranks=2, condition="link=20mbit"), fakes.out, fakes.out / "a", command=FAKE) == 0
     for rank, line in fakes.lines(2).items():
         assert line.environment["NAMESPACE"] == rank
         assert line.environment["GLOO_SOCKET_IFNAME"] == f"veth{rank}"
@@ -312,7 +312,7 @@ def test_a_shaped_link_puts_each_rank_into_its_namespace(fakes, monkeypatch):
 def test_without_namespaces_the_reason_is_printed_once_and_the_ranks_throttle_themselves(fakes, monkeypatch, capfd):
     use_network(monkeypatch, "not root")
     fakes.behave(other="end")
-    assert launch(Settings(ranks=2, condition="link=20mbit"), fakes.out, None, command=FAKE) == 0
+    assert launch(TrainSettings(ranks=2, condition="link=20mbit"), fakes.out, None, command=FAKE) == 0
     assert [line.argv[-1] for line in fakes.lines(2).values()] == ["user space"] * 2
     assert capfd.readouterr().err.count("not root") == 1
 

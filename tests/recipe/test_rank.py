@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 from lasgd.processes.rank_process import SUPERVISOR_PID_VARIABLE
 from lasgd.recipe import rank
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 
 
 def test_ctrl_c_does_not_kill_a_rank_that_is_done_while_others_still_write(monkeypatch, tmp_path):
@@ -18,7 +18,7 @@ def test_ctrl_c_does_not_kill_a_rank_that_is_done_while_others_still_write(monke
     monkeypatch.setenv(SUPERVISOR_PID_VARIABLE, "1")
     before = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     try:
-        assert rank.run_rank(Settings(), Path(tmp_path), None, "none") == 0
+        assert rank.run_rank(TrainSettings(), Path(tmp_path), None, "none") == 0
         assert signal.SIGINT in signal.pthread_sigmask(signal.SIG_BLOCK, ())
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)

@@ -13,7 +13,7 @@ from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.models import build_model
 from lasgd.recipe.moving_average import MovingAverage
 from lasgd.recipe.presets import IMAGENET, resolve_preset
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 from lasgd.recipe.setup import make_model, make_optimizer
 
 DIGITS = open_data("digits")
@@ -21,7 +21,7 @@ IMAGES, LABELS = torch.randn(8, 1, 8, 8, generator=torch.Generator().manual_seed
 
 
 def gradient(**settings) -> tuple[float, nn.Module]:
-    chosen = Settings(model="cnn4", **settings)
+    chosen = TrainSettings(model="cnn4", **settings)
     model = make_model(chosen, DIGITS)
     return float(local_step.compute_gradients(model, IMAGES, LABELS, chosen)), model
 
@@ -50,13 +50,13 @@ def test_channels_last_changes_how_filters_lie_in_memory_and_nothing_else():
 
 
 def test_biases_and_norms_are_not_decayed_if_so_asked():
-    chosen = Settings(model="cnn4", decay_biases=False, weight_decay=0.1)
+    chosen = TrainSettings(model="cnn4", decay_biases=False, weight_decay=0.1)
     model = make_model(chosen, DIGITS)
     decay = {
         id(p): group["weight_decay"] for group in make_optimizer(chosen, model).param_groups for p in group["params"]
     }
     assert {p.dim() > 1: decay[id(p)] for p in model.parameters()} == {True: 0.1, False: 0.0}
-    assert len(make_optimizer(Settings(), model).param_groups) == 1
+    assert len(make_optimizer(TrainSettings(), model).param_groups) == 1
 
 
 def test_a_moving_average_follows_the_model_and_goes_on_from_its_state():
@@ -117,7 +117,7 @@ def test_options_take_precedence_over_the_config_file_and_this_over_the_preset(t
     monkeypatch.delenv("WORLD_SIZE", raising=False)
     file = tmp_path / "own.toml"
     file.write_text("samples = 5000\nlabel-smoothing = 0.2\nwarmup = 0.5")
-    merged = config.resolve_settings(Settings(data="x", warmup=0.25), file, preset="imagenet")
+    merged = config.resolve_settings(TrainSettings(data="x", warmup=0.25), file, preset="imagenet")
     assert (merged.samples, merged.epochs, merged.label_smoothing, merged.warmup) == (5000, None, 0.2, 0.25)
     assert merged.model == "resnet50" and merged.weight_decay == IMAGENET["weight_decay"]
 
@@ -134,6 +134,6 @@ def test_a_preset_is_met_by_bad_values_and_changes_nothing_in_a_resumed_run(tmp_
     file = tmp_path / "own.toml"
     file.write_text('batch-size = "64"')
     with pytest.raises(ConfigurationError, match="batch-size"):
-        config.resolve_settings(Settings(data="x"), file, preset="imagenet")
-    stored = Settings(data="x", ranks=8, lr=0.8)
-    assert config.resolve_settings(Settings(data="x"), None, stored, preset="imagenet") == stored
+        config.resolve_settings(TrainSettings(data="x"), file, preset="imagenet")
+    stored = TrainSettings(data="x", ranks=8, lr=0.8)
+    assert config.resolve_settings(TrainSettings(data="x"), None, stored, preset="imagenet") == stored

@@ -6,7 +6,7 @@ import pytest
 
 from lasgd.core.stability_analysis import MeanStabilityModel, ReplicaDriftModel
 from lasgd.recipe.display.live import run_warnings
-from lasgd.recipe.stability_margin import MIN_STABILITY_MARGIN, run_stability_margin, stability_margin
+from lasgd.recipe.lr_headroom import MIN_STABILITY_MARGIN, run_stability_margin, stability_margin
 
 
 def run(staleness: float, rounds: int, cut: int, steps: int = 1000, ranks: int = 2, **settings) -> dict:

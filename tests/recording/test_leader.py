@@ -18,7 +18,7 @@ from lasgd.network.store_server import StoreServer
 from lasgd.recording.reports import member_events
 from lasgd.recording.trackers import TrackerSink
 from lasgd.rendezvous.membership_service import MembershipService
-from lasgd.run_folder.lock import RankRegistration, lock_folder
+from lasgd.run_folder.lock import RankFolderLock, lock_folder
 from lasgd.run_folder.records import read_metrics, read_run
 from lasgd.transport.scripted import ScriptedNetwork
 
@@ -66,10 +66,10 @@ def test_a_rank_that_fails_ends_the_record_only_if_it_is_the_last_one(tmp_path, 
 
 
 def test_the_ranks_of_a_run_share_its_folder_and_other_runs_are_refused(tmp_path):
-    first, second = raise_any(wait_all([lambda r=rank: RankRegistration(tmp_path, r, "here:1") for rank in (0, 1)]))
+    first, second = raise_any(wait_all([lambda r=rank: RankFolderLock(tmp_path, r, "here:1") for rank in (0, 1)]))
     for rank, run_id in ((0, "here:1"), (5, "here:2")):
         with pytest.raises(ConfigurationError, match="another lasgd process is using"):
-            RankRegistration(tmp_path, rank, run_id)
+            RankFolderLock(tmp_path, rank, run_id)
     with pytest.raises(ConfigurationError, match="another lasgd process is using"), lock_folder(tmp_path):
         pass
     first.close()
@@ -78,12 +78,12 @@ def test_the_ranks_of_a_run_share_its_folder_and_other_runs_are_refused(tmp_path
     assert second.is_last()
     with lock_folder(tmp_path):
         pass
-    RankRegistration(tmp_path, 5, "here:2").close()
+    RankFolderLock(tmp_path, 5, "here:2").close()
 
 
 def test_the_next_rank_writes_the_results_only_if_the_leader_exits_without_them(tmp_path):
     members = (0, 1, 2)
-    ranks = [RankRegistration(tmp_path, rank, "") for rank in members]
+    ranks = [RankFolderLock(tmp_path, rank, "") for rank in members]
     with ThreadPoolExecutor() as pool:
         turns = [pool.submit(rank.wait_turn, members) for rank in ranks]
         assert turns[0].result(10) and not turns[1].done()
@@ -133,10 +133,10 @@ def test_a_returning_rank_is_distinguished_from_a_joining_one():
 
 
 def test_a_restarted_run_does_not_inherit_the_reports_of_the_previous_attempt(tmp_path):
-    previous = RankRegistration(tmp_path, 1, "")
+    previous = RankFolderLock(tmp_path, 1, "")
     previous.save_report("{}")
     previous.close()
     assert previous.read_report(1) == b"{}"
-    RankRegistration(tmp_path, 1, "").close()
+    RankFolderLock(tmp_path, 1, "").close()
     with pytest.raises(FileNotFoundError):
         previous.read_report(1)

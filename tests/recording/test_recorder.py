@@ -140,14 +140,14 @@ def test_a_resumed_run_keeps_the_evaluations_from_before_its_checkpoint(tmp_path
     [("timeline", True, "timeline.json.gz contains only this rank"), ("report", None, "could not gather the reports")],
 )
 def test_a_failed_exchange_at_the_end_keeps_the_other_results(tmp_path, monkeypatch, lost_topic, identical, warning):
-    exchange = lasgd.Group.wait_exchange
+    exchange = lasgd.RankGroup.wait_exchange
 
-    def fail(group: lasgd.Group, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
+    def fail(group: lasgd.RankGroup, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
         if topic == lost_topic:
             raise lasgd.PeerError("the link is too slow")
         return exchange(group, topic, value, timeout_s)
 
-    monkeypatch.setattr(lasgd.Group, "wait_exchange", fail)
+    monkeypatch.setattr(lasgd.RankGroup, "wait_exchange", fail)
     raise_any(run_attached(2, "lasgd", until_finished, samples=20, run=tmp_path))
     run = read_run(tmp_path)
     assert (run.status, run.replicas_identical, run.world_size) == ("finished", identical, 2)

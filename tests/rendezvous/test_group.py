@@ -10,7 +10,7 @@ import torch
 
 import lasgd
 from helpers import LIMIT_S, small_model, until_finished
-from lasgd import AveragingConfig, ConfigurationError, Group, MembershipPolicy, PeerError
+from lasgd import AveragingConfig, ConfigurationError, MembershipPolicy, PeerError, RankGroup
 from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
 from lasgd.rendezvous.base import StaticRendezvous
@@ -33,7 +33,7 @@ class ShrinkingRendezvous(StaticRendezvous):
 
 
 def exchange_after_a_loss(policy: MembershipPolicy) -> list[bytes]:
-    group = Group(ShrinkingRendezvous(), policy)
+    group = RankGroup(ShrinkingRendezvous(), policy)
     return group.wait_retrying(lambda: group.wait_exchange("topic", b"value", LIMIT_S), LIMIT_S)
 
 

@@ -11,7 +11,7 @@ from lasgd.errors import PeerError
 from lasgd.network.secret import Secret
 from lasgd.network.store_client import SharedStore, StoreClient
 from lasgd.network.store_server import StoreServer
-from lasgd.rendezvous.group import Group
+from lasgd.rendezvous.group import RankGroup
 from lasgd.rendezvous.lighthouse import RETAINED_GENERATIONS, LighthouseRendezvous
 from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.rendezvous.membership_service import MembershipService
@@ -20,8 +20,8 @@ from lasgd.transport.gloo_transport import GlooTransport
 from training_runs import wait_until
 
 
-def connect(address: str, secret: Secret, timeout_s: float, rank: int = -1, factory=GlooTransport) -> Group:
-    return Group(LighthouseRendezvous(address, secret, factory, rank), MembershipPolicy.CONTINUE, timeout_s)
+def connect(address: str, secret: Secret, timeout_s: float, rank: int = -1, factory=GlooTransport) -> RankGroup:
+    return RankGroup(LighthouseRendezvous(address, secret, factory, rank), MembershipPolicy.CONTINUE, timeout_s)
 
 
 @pytest.mark.timeout(60)

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from lasgd.errors import LasgdError
-from lasgd.run_folder.disk_space import DiskSpaceMonitor, FallbackWriter
+from lasgd.run_folder.disk_space import DiskSpaceMonitor, FullDiskFallbackWriter
 
 MB = 10**6
 PLANNED = {"the model": 100 * MB, "checkpoints": 800 * MB, "evaluations": 0}
@@ -67,7 +67,7 @@ def test_results_fall_back_to_the_home_directory(tmp_path, monkeypatch):
     home.mkdir(), out.mkdir()
     monkeypatch.setenv("HOME", str(home))
     notes: list[str] = []
-    folder = FallbackWriter(out, notes.append)
+    folder = FullDiskFallbackWriter(out, notes.append)
     folder.write(full())
     assert (out / "result").exists()
     folder.write(full(out))
@@ -88,11 +88,11 @@ def test_results_fall_back_to_the_temporary_directory_and_then_fail(tmp_path, mo
     monkeypatch.setenv("HOME", str(home))
     monkeypatch.setattr("tempfile.tempdir", str(temporary))
     notes: list[str] = []
-    FallbackWriter(out, notes.append).write(full(out, home))
+    FullDiskFallbackWriter(out, notes.append).write(full(out, home))
     assert len(list(temporary.glob("lasgd-run-*/result"))) == 1
     assert not any(home.iterdir())
     with pytest.raises(LasgdError, match="No space left"):
-        FallbackWriter(out, notes.append).write(full(tmp_path))
+        FullDiskFallbackWriter(out, notes.append).write(full(tmp_path))
     assert len(notes) == 1
 
 
@@ -105,7 +105,7 @@ def test_the_home_fallback_works_without_a_temporary_directory(tmp_path, monkeyp
         raise FileNotFoundError("No usable temporary directory found")
 
     monkeypatch.setattr("tempfile.gettempdir", refuse)
-    FallbackWriter(out, lambda note: None).write(full(out))
+    FullDiskFallbackWriter(out, lambda note: None).write(full(out))
     assert len(list(home.glob("lasgd-run-*/result"))) == 1
 
 
@@ -113,7 +113,7 @@ def test_the_last_file_is_also_written_to_the_run_folder_after_a_fallback(tmp_pa
     home, out = tmp_path / "home", tmp_path / "run"
     home.mkdir(), out.mkdir()
     monkeypatch.setenv("HOME", str(home))
-    folder = FallbackWriter(out, lambda note: None)
+    folder = FullDiskFallbackWriter(out, lambda note: None)
     folder.write_last(full())
     assert (out / "result").read_text() == "x" and not any(home.iterdir())
     folder.write(full(out))

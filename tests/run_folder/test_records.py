@@ -14,7 +14,7 @@ import stat
 import pytest
 
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 from lasgd.run_folder.records import (
     EvalResult,
     HealthEvent,
@@ -188,7 +188,7 @@ def test_reading_an_invalid_run_folder_raises(tmp_path):
 def test_a_foreign_settings_file_is_not_safe_to_overwrite(tmp_path, content):
     (tmp_path / "logs").mkdir()
     assert is_safe_to_overwrite(tmp_path)
-    (tmp_path / "settings.json").write_text(Settings().model_dump_json())
+    (tmp_path / "settings.json").write_text(TrainSettings().model_dump_json())
     assert is_safe_to_overwrite(tmp_path)
     (tmp_path / "settings.json").write_text(content)
     assert not is_safe_to_overwrite(tmp_path)

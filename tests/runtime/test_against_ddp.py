@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch import nn
 
 import lasgd
-from lasgd.core.header import HEADER_COLUMNS
+from lasgd.core.status_header import HEADER_COLUMNS
 from lasgd.errors import LasgdError
 from warm_python import server
 

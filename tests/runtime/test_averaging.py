@@ -14,12 +14,12 @@ import torch
 import lasgd
 from helpers import LIMIT_S, alone, raise_any, small_model, train_step, wait_all
 from lasgd.config import attach_arguments
-from lasgd.core.header import HeaderColumn
 from lasgd.core.momentum import MIN_FRAGMENTS
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import EndReason
-from lasgd.errors import ConfigurationError, DivergenceError, PeerError, ProtocolError
-from lasgd.runtime.lifecycle.phase import Phase
+from lasgd.core.status_header import RankStatusField
+from lasgd.errors import ConfigurationError, DivergenceError, InternalError, PeerError
+from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.runtime.resharding import is_healthy
 from lasgd.transport.scripted import ScriptedNetwork
 from scripted_driver import Point, vector
@@ -175,7 +175,7 @@ def test_every_planned_fault_fires_on_every_rank_and_its_error_names_rank_and_ro
         wait_until(averaging._runtime.communicator.ended.is_set)
         with pytest.raises(PeerError, match=rf"rank {rank} of 2: round {round_}: planned: silent: 1"):
             ranks.step(rank)
-        assert averaging._lifecycle.phase is Phase.FAILED
+        assert averaging._lifecycle.phase is LifecyclePhase.FAILED
 
 
 def test_a_loop_that_passes_over_errors_of_its_steps_meets_the_failure_at_its_next_batch(two):
@@ -200,7 +200,7 @@ def test_an_exception_inside_the_communicator_is_met_at_the_next_boundary_and_th
         raise ZeroDivisionError("inside")
 
     replica.fences.before_reading = broken
-    with pytest.raises(ProtocolError, match="communicator stopped: ZeroDivisionError: inside") as caught:
+    with pytest.raises(InternalError, match="communicator stopped: ZeroDivisionError: inside") as caught:
         ranks.step_until_it_raises(0)
     assert held == [True] and not replica._lock.locked()
     assert isinstance(caught.value.__cause__, ZeroDivisionError)
@@ -256,7 +256,7 @@ def test_all_replicas_are_equal_bit_for_bit_at_the_agreed_end():
     assert len({m.x.item() for m in models}) == 1
     assert {a.run_state.end for a in ended} == {EndReason.SAMPLES}
     assert len({a.run_state.round for a in ended}) == 1
-    assert {a._lifecycle.phase for a in ended} == {Phase.CLOSED}
+    assert {a._lifecycle.phase for a in ended} == {LifecyclePhase.CLOSED}
 
 
 def test_a_rank_whose_loader_ends_early_goes_on_answering():
@@ -582,7 +582,7 @@ def test_the_first_step_starts_and_finish_ends():
     assert averaging.mean_weights()["0.weight"].equal(model[0].weight)  # after the last exact average
     averaging.finish()
     averaging.finish()
-    assert averaging._lifecycle.phase is Phase.CLOSED
+    assert averaging._lifecycle.phase is LifecyclePhase.CLOSED
 
 
 def test_finish_leaves_at_once_while_an_error_is_on_its_way_and_the_others_have_its_words():
@@ -632,7 +632,7 @@ def test_entering_after_an_explicit_start_does_not_start_twice():
     with averaging:
         while not averaging.finished:
             train_step(model, optimizer, 0)
-    with pytest.raises(ProtocolError, match="'start' cannot happen when closed"):
+    with pytest.raises(InternalError, match="'start' cannot happen when closed"):
         averaging.start()
 
 
@@ -873,8 +873,8 @@ def test_waking_up_and_making_the_snapshot_are_part_of_a_round_so_that_rounds_ke
         step(model, optimizer)
     wait_until(lambda: len(headers) >= 3)
     averaging.close("test over")
-    assert headers[1][0, HeaderColumn.ROUND_S] >= 0.02
-    assert headers[2][0, HeaderColumn.ROUND_S] >= 0.02
+    assert headers[1][0, RankStatusField.ROUND_S] >= 0.02
+    assert headers[2][0, RankStatusField.ROUND_S] >= 0.02
 
 
 def test_a_rank_whose_loop_ends_long_before_the_others_says_so(two):

@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Te
 import lasgd
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, wait_all
 from lasgd.config import attach_arguments
-from lasgd.core.counters import RankCounters
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.data_iterator import WARN_AFTER_BATCHES, BatchIterator

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from helpers import raise_any, run_attached, until_finished
-from lasgd.core.header import HEADER_COLUMNS, HeaderColumn, StatsColumn
+from lasgd.core.status_header import HEADER_COLUMNS, RankMetricField, RankStatusField
 from lasgd.runtime.monitoring.checksum import PRIME, ChecksumVerifier, checksum, checksum_if_cheap
 from lasgd.transport.scripted import ScriptedNetwork, ScriptedTransport
 
@@ -45,7 +45,7 @@ def test_the_rank_that_differs_is_named(told, said):
     notes, received = [], ChecksumVerifier()
     received.set_logger(1, notes.append)
     table = np.zeros((3, HEADER_COLUMNS))
-    table[:, StatsColumn.CHECKSUM] = told
+    table[:, RankMetricField.CHECKSUM] = told
     received.update((1, 3, 7), table)
     assert [note.partition(":")[0] for note in notes] == ([said] if said else [])
 
@@ -91,7 +91,7 @@ def test_rounds_that_are_over_sooner_than_a_checksum_is_worth_have_none():
     header = torch.zeros(2, HEADER_COLUMNS, dtype=torch.float64)
     received = torch.ones(150_000, dtype=torch.uint8)
     assert checksum_if_cheap(received, header) == 0, "nothing is known of the first round"
-    header[:, HeaderColumn.ROUND_S] = torch.tensor([5.0, 0.0009])
+    header[:, RankStatusField.ROUND_S] = torch.tensor([5.0, 0.0009])
     assert checksum_if_cheap(received, header) == 0
-    header[1, HeaderColumn.ROUND_S] = 0.0011
+    header[1, RankStatusField.ROUND_S] = 0.0011
     assert checksum_if_cheap(received, header) == checksum(received)

@@ -16,11 +16,11 @@ from torch import nn
 import lasgd
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, train_step, wait_all
 from lasgd.config import attach_arguments
-from lasgd.core.counters import RankCounters
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.run_state import EndReason
-from lasgd.errors import ConfigurationError, DivergenceError, PeerError, ProtocolError
+from lasgd.errors import ConfigurationError, DivergenceError, InternalError, PeerError
 from lasgd.lab.cluster.spec import ClusterSpec
-from lasgd.lab.emulation.padded_transport import EmulatedLink, PaddedTransport
+from lasgd.lab.emulation.delayed_transport import DelayedTransport, EmulatedLink
 from lasgd.runtime.engine.ddp import GradientSyncedReplica
 from lasgd.transport.gloo_transport import GlooTransport
 
@@ -51,7 +51,7 @@ def run_ranks(loop=until_finished, make=small_model, n=2, slow=None, **options):
         group = GlooTransport(dist.PrefixStore("run", store), r, n, LIMIT_S)
         if slow is not None:
             vector_bytes = 4 * sum(p.numel() for p in models[r].parameters())
-            group = PaddedTransport(group, EmulatedLink(ClusterSpec(**slow), n, vector_bytes))
+            group = DelayedTransport(group, EmulatedLink(ClusterSpec(**slow), n, vector_bytes))
         optimizer = torch.optim.SGD(models[r].parameters(), lr=0.05, momentum=0.9)
         with lasgd.attach(models[r], optimizer, group=group, **attach_arguments(**options)) as averaging:
             loop(r, averaging, models[r], optimizer)
@@ -328,10 +328,10 @@ def test_a_recorder_that_raises_on_the_reducers_thread_is_heard_of_and_nobody_wa
         until_finished(r, averaging, model, optimizer)
 
     stays, fails = run_ranks(loop)
-    assert isinstance(fails, ProtocolError)
+    assert isinstance(fails, InternalError)
     assert "the reducer stopped: ValueError: no more paper" in str(fails)
     assert isinstance(stays, PeerError)
-    assert "Rank 1 left: ProtocolError" in str(stays)
+    assert "Rank 1 left: InternalError" in str(stays)
 
 
 def test_only_algorithms_that_average_gradients_take_it():

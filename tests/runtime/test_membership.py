@@ -11,12 +11,12 @@ import torch
 from torch import nn
 
 from lasgd.algorithms.common import final_average
-from lasgd.core.counters import RankCounters
-from lasgd.core.header import HeaderColumn
-from lasgd.core.health import Health
+from lasgd.core.algorithm_requests import AllReduceMean, AllReduceResult
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.requests import AllReduceMean, Mean
+from lasgd.core.replica_health import Health
 from lasgd.core.run_state import EndReason, RunState
+from lasgd.core.status_header import RankStatusField
 from lasgd.errors import PeerError
 from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.runtime.membership.manager import MembershipManager
@@ -121,7 +121,7 @@ class Member:
         self.membership = MembershipManager(self.group, self.replica, self.run_state, not_averaged, 120.0)  # pyright: ignore
         self.rounds = 0
 
-    def run_round(self, request: AllReduceMean) -> Mean:
+    def run_round(self, request: AllReduceMean) -> AllReduceResult:
         """One round; the members' faults come before it or after it."""
         self.rounds += 1
         self.fault(self.rounds)
@@ -135,8 +135,8 @@ class Member:
             raise
         assert len({begin for begin, _, _ in gathered}) == 1, "all average the same fragment"
         weight = sum(weight for _, weight, _ in gathered)
-        header = torch.zeros(len(gathered), len(HeaderColumn), dtype=torch.float64)
-        return Mean(sum(weight * values for _, weight, values in gathered) / weight, header)
+        header = torch.zeros(len(gathered), len(RankStatusField), dtype=torch.float64)
+        return AllReduceResult(sum(weight * values for _, weight, values in gathered) / weight, header)
 
     def fault(self, round_: int) -> None: ...
 

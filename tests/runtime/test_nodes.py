@@ -11,12 +11,18 @@ import pytest
 import torch
 from torch import nn
 
-from lasgd.core.header import HEADER_COLUMNS
-from lasgd.core.health import NodeHealth
-from lasgd.core.layout import Layout
+from lasgd.core.flat_layout import FlatLayout
+from lasgd.core.replica_health import NodeHealth
+from lasgd.core.status_header import HEADER_COLUMNS
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.membership.intra_node_sync import SyncIntervalTuner
-from lasgd.runtime.membership.node import ModelShard, _check_equal_sizes, _local_tensors, _partition, _with_placeholder
+from lasgd.runtime.membership.multi_gpu_node import (
+    ModelShard,
+    _check_equal_sizes,
+    _local_tensors,
+    _partition,
+    _with_placeholder,
+)
 from training_runs import free_port
 from warm_python import server
 
@@ -178,7 +184,7 @@ def test_what_is_frozen_is_nobodys_work():
 def test_a_rank_with_nothing_to_train_averages_a_single_zero():
     like = nn.Parameter(torch.ones(3, dtype=torch.bfloat16))
     frozen = {"frozen": nn.Parameter(torch.ones(3), requires_grad=False)}
-    layout = Layout(ModelShard(_with_placeholder(frozen, like)))
+    layout = FlatLayout(ModelShard(_with_placeholder(frozen, like)))
     assert (layout.size, layout.slots[0].tensor().tolist(), len(layout.frozen)) == (1, [0.0], 1)
     assert _with_placeholder({"weight": like}, like) == {"weight": like}
 

@@ -13,11 +13,11 @@ import lasgd
 from helpers import LIMIT_S, raise_any, run_attached, small_model, train_step, until_finished, values, wait_all
 from lasgd.algorithms import osgp, registry
 from lasgd.config import attach_arguments
-from lasgd.core.counters import RankCounters
+from lasgd.core.algorithm_requests import MessageChannel, Receive, StopSignal
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Channel, Receive, Stop
 from lasgd.core.run_state import EndReason, RunState
-from lasgd.errors import ConfigurationError, PeerError, ProtocolError
+from lasgd.errors import ConfigurationError, InternalError, PeerError
 from lasgd.runtime.engine.context import RankContext
 from lasgd.runtime.engine.p2p_worker import P2PWorker
 from lasgd.transport.scripted import ScriptedNetwork
@@ -113,7 +113,7 @@ def test_what_the_exchanger_stumbles_over_is_raised_at_the_next_step_boundary(mo
         registry._ALGORITHMS, "osgp", replace(registry.find("osgp"), compute=osgp.compute, exchange=broken)
     )
     (error,) = run_attached(1, "osgp", until_finished, samples=10**6)
-    assert isinstance(error, ProtocolError)
+    assert isinstance(error, InternalError)
     assert "the p2p-worker cannot answer str" in str(error)
 
 
@@ -223,7 +223,7 @@ def make_worker(network: ScriptedNetwork, is_over=lambda: False, timeout_s=LIMIT
     p2p = network.group(0).wait_p2p(LIMIT_S)
     replica, group = (
         Replica(torch.nn.Linear(1, 1, bias=False), RankCounters(1), 1),
-        lasgd.Group.from_transport(network.group(0)),
+        lasgd.RankGroup.from_transport(network.group(0)),
     )
     context = RankContext(registry.find("sgp"), lasgd.AveragingConfig(), timeout_s, group, replica, run_state)
     if is_over():
@@ -241,19 +241,19 @@ def test_after_the_end_only_what_is_there_is_received():
     network = ScriptedNetwork(2)
     worker, run_state = make_worker(network)
     run_state.end = EndReason.SAMPLES
-    network.group(1).wait_p2p(LIMIT_S).send(0, Channel.COMPUTE, torch.ones(1), 1.0, 4)
+    network.group(1).wait_p2p(LIMIT_S).send(0, MessageChannel.COMPUTE, torch.ones(1), 1.0, 4)
     assert worker.wait_receive(Receive(1, until_end=True)).tag == 4
-    assert isinstance(worker.wait_receive(Receive(1, until_end=True)), Stop)
+    assert isinstance(worker.wait_receive(Receive(1, until_end=True)), StopSignal)
 
 
 def test_values_that_do_not_fit_the_model_are_averaged_with_nothing():
     network = ScriptedNetwork(2)
     worker, _ = make_worker(network)
-    network.group(1).wait_p2p(LIMIT_S).send(0, Channel.COMPUTE, torch.ones(3), 1.0, 4)
+    network.group(1).wait_p2p(LIMIT_S).send(0, MessageChannel.COMPUTE, torch.ones(3), 1.0, 4)
     with pytest.raises(PeerError, match=r"rank 0 of 2: round 1: rank 1 has sent 3 values, and the model has 1"):
         worker.wait_receive(Receive(1))
 
 
 def test_who_is_being_closed_waits_for_no_message():
     worker, _ = make_worker(ScriptedNetwork(2), is_over=lambda: True)
-    assert isinstance(worker.wait_receive(Receive(1)), Stop)
+    assert isinstance(worker.wait_receive(Receive(1)), StopSignal)

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from helpers import LIMIT_S, raise_any, run_attached, train_step
-from lasgd.core.header import HEADER_COLUMNS, HeaderColumn
+from lasgd.core.status_header import HEADER_COLUMNS, RankStatusField
 from lasgd.runtime.monitoring import stall_detector
 from lasgd.runtime.monitoring.stall_detector import MIN_STALL_S, StallDetector
 
@@ -23,14 +23,14 @@ class SimulatedRounds:
         self.detector = StallDetector()
         self.detector.set_logger(rank, self.notes.append)
         self.table = np.zeros((3, HEADER_COLUMNS))
-        self.table[:, HeaderColumn.STEP_S] = step_s
+        self.table[:, RankStatusField.STEP_S] = step_s
         self.now_s = 0.0
 
     def rounds(self, seconds: float, moving: tuple[int, ...] = (0, 1, 2)) -> None:
         for _ in range(round(seconds)):
             self.now_s += 1.0
             self.table = self.table.copy()
-            self.table[list(moving), HeaderColumn.LOCAL_STEPS] += 10
+            self.table[list(moving), RankStatusField.LOCAL_STEPS] += 10
             self.detector.update(RANKS, self.table, self.now_s)
 
 
@@ -67,7 +67,7 @@ def test_slow_steps_and_pauses_as_long_as_earlier_ones_are_not_reported():
 def test_a_rank_that_has_left_does_not_stall():
     run = SimulatedRounds()
     run.rounds(10)
-    run.table[2, HeaderColumn.LEFT] = 1
+    run.table[2, RankStatusField.LEFT] = 1
     run.rounds(1000, moving=(0, 1))
     assert run.notes == []
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from helpers import alone, raise_any, run_attached, small_model, train_step
-from lasgd.core.header import HEADER_COLUMNS, HeaderColumn, StatsColumn
+from lasgd.core.status_header import HEADER_COLUMNS, RankMetricField, RankStatusField
 from lasgd.runtime.monitoring import stats as module
 from lasgd.runtime.monitoring.stats import PeerStats
 
@@ -74,11 +74,15 @@ def test_speeds_are_those_of_the_latest_seconds(monkeypatch):
     peer_stats = PeerStats(range(2))
     for now_s in range(1, 101):  # rank 1 takes ten steps a second, and after a minute a single one
         steps = 10 * now_s if now_s <= 60 else 600 + now_s - 60
-        ranks = [{HeaderColumn.LOCAL_STEPS: count, HeaderColumn.ELAPSED_S: now_s} for count in (5 * now_s, steps)]
+        ranks = [{RankStatusField.LOCAL_STEPS: count, RankStatusField.ELAPSED_S: now_s} for count in (5 * now_s, steps)]
         peer_stats.update(header(*ranks))
-    assert 10 <= peer_stats.latest[0, HeaderColumn.ELAPSED_S] - peer_stats.headers[1][0, HeaderColumn.ELAPSED_S] <= 20
+    assert (
+        10
+        <= peer_stats.latest[0, RankStatusField.ELAPSED_S] - peer_stats.headers[1][0, RankStatusField.ELAPSED_S]
+        <= 20
+    )
     speeds = [
-        module._speed(earlier, latest, HeaderColumn.LOCAL_STEPS)
+        module._speed(earlier, latest, RankStatusField.LOCAL_STEPS)
         for earlier, latest in zip(peer_stats.headers[1], peer_stats.latest, strict=True)
     ]
     assert speeds == [5.0, 1.0]
@@ -86,32 +90,34 @@ def test_speeds_are_those_of_the_latest_seconds(monkeypatch):
 
 def test_when_members_change_speeds_are_those_since_then():
     peer_stats = PeerStats((0, 1))
-    peer_stats.update(header(*2 * [{HeaderColumn.LOCAL_STEPS: 500, HeaderColumn.ELAPSED_S: 100.0}]))
+    peer_stats.update(header(*2 * [{RankStatusField.LOCAL_STEPS: 500, RankStatusField.ELAPSED_S: 100.0}]))
     peer_stats.set_members((1,))
     peer_stats.set_members((0, 1, 2))
-    steps = [{HeaderColumn.LOCAL_STEPS: count, HeaderColumn.ELAPSED_S: 102.0} for count in (520, 520, 20)]
+    steps = [{RankStatusField.LOCAL_STEPS: count, RankStatusField.ELAPSED_S: 102.0} for count in (520, 520, 20)]
     peer_stats.update(header(*steps))
     _, earlier, latest = peer_stats.headers
-    assert [module._speed(*rows, HeaderColumn.LOCAL_STEPS) for rows in zip(earlier, latest, strict=True)] == [10.0] * 3
+    assert [module._speed(*rows, RankStatusField.LOCAL_STEPS) for rows in zip(earlier, latest, strict=True)] == [
+        10.0
+    ] * 3
 
 
 def test_a_rank_that_stalls_has_speed_zero_and_one_that_has_not_begun_has_none():
-    told = header({HeaderColumn.LOCAL_STEPS: 7, HeaderColumn.ELAPSED_S: 3.0}, {})
-    assert module._speed(told[0].tolist(), told[0].tolist(), HeaderColumn.LOCAL_STEPS) == 0.0
-    assert module._speed(told[1].tolist(), told[1].tolist(), HeaderColumn.LOCAL_STEPS) is None
+    told = header({RankStatusField.LOCAL_STEPS: 7, RankStatusField.ELAPSED_S: 3.0}, {})
+    assert module._speed(told[0].tolist(), told[0].tolist(), RankStatusField.LOCAL_STEPS) == 0.0
+    assert module._speed(told[1].tolist(), told[1].tolist(), RankStatusField.LOCAL_STEPS) is None
 
 
 @pytest.mark.parametrize(
     ("said", "state"),
     [
         ({}, "training"),
-        ({HeaderColumn.LEFT: 1}, "left"),
-        ({HeaderColumn.UNHEALTHY: 2, HeaderColumn.LEFT: 1}, "recovering"),
+        ({RankStatusField.LEFT: 1}, "left"),
+        ({RankStatusField.UNHEALTHY: 2, RankStatusField.LEFT: 1}, "recovering"),
     ],
 )
 def test_the_state_of_a_rank_has_a_name(said, state):
     row = header(said)[0].tolist()
-    row[StatsColumn.LOSS] = math.nan
+    row[RankMetricField.LOSS] = math.nan
     assert module._rank_stats(0, row, row).state == state
     assert module._rank_stats(0, row, row).loss is None
 

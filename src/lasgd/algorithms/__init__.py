@@ -1,1 +1,1 @@
-"""The training algorithms, one module each, written as coroutines that yield the requests of core/requests.py."""
+"""The training algorithms, one module each, written as coroutines that yield compute and communication requests."""

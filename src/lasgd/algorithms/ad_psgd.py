@@ -27,13 +27,23 @@ from enum import IntEnum
 
 from lasgd.algorithms import topology
 from lasgd.algorithms.common import WeightedMean, final_average
+from lasgd.core.algorithm_requests import (
+    ComputeGradient,
+    MessageChannel,
+    Receive,
+    Requests,
+    Send,
+    StepOptimizer,
+    StopSignal,
+    WaitExchangeEnd,
+    WaitNextExchange,
+)
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Channel, Gradient, NextExchange, Receive, Requests, Send, Stop, Update, WaitExchangeEnd
 from lasgd.core.run_state import RunState
 
 
 @dataclass(frozen=True)
-class Settings:
+class AlgorithmSettings:
     """The settings of AD-PSGD."""
 
     topology: str = "complete"  # only its edges between an even and an odd rank count
@@ -42,7 +52,7 @@ class Settings:
         topology.check(self.topology)
 
 
-class HandshakeTag(IntEnum):
+class GossipHandshakeTag(IntEnum):
     """The tags of the control messages with which two AD-PSGD ranks set up a pairwise average."""
 
     REQUEST = 1  # an active rank requests an average
@@ -50,17 +60,17 @@ class HandshakeTag(IntEnum):
     DONE = 3  # an active rank will send no more requests
 
 
-def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Takes local steps without blocking, and applies the corrections from pairwise averaging after each."""
     while run_state.end is None:
-        yield Gradient()
-        yield Update()
+        yield ComputeGradient()
+        yield StepOptimizer()
         replica.merge()
     yield WaitExchangeEnd()
     yield from final_average(replica, run_state)
 
 
-def exchange(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
+def exchange(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Runs pairwise averaging in the background: even ranks initiate it, and odd ranks respond."""
     rank = replica.counters.rank
     partners = topology.partners(settings.topology, rank, run_state.world_size)
@@ -72,34 +82,34 @@ def exchange(replica: Replica, run_state: RunState, settings: Settings) -> Reque
 
 def _initiate(replica: Replica, run_state: RunState, partners: tuple[int, ...]) -> Requests:
     rng = random.Random(replica.counters.rank)
-    while not isinstance((yield NextExchange(run_state.round_interval_s)), Stop):
+    while not isinstance((yield WaitNextExchange(run_state.round_interval_s)), StopSignal):
         peer = rng.choice(partners)
-        yield Send(peer, Channel.EXCHANGE, tag=HandshakeTag.REQUEST)
-        if isinstance((yield Receive(peer)), Stop):
+        yield Send(peer, MessageChannel.EXCHANGE, tag=GossipHandshakeTag.REQUEST)
+        if isinstance((yield Receive(peer)), StopSignal):
             return
         yield from _average_with(peer, replica)
     for peer in partners:
-        yield Send(peer, Channel.EXCHANGE, tag=HandshakeTag.DONE)
+        yield Send(peer, MessageChannel.EXCHANGE, tag=GossipHandshakeTag.DONE)
 
 
 def _respond(replica: Replica, active_peers: set[int]) -> Requests:
     while active_peers:
         request = yield Receive()
-        if isinstance(request, Stop):
+        if isinstance(request, StopSignal):
             return
-        if request.tag == HandshakeTag.DONE:
+        if request.tag == GossipHandshakeTag.DONE:
             active_peers.discard(request.source)
             continue
-        yield Send(request.source, Channel.EXCHANGE, tag=HandshakeTag.ACCEPT)
+        yield Send(request.source, MessageChannel.EXCHANGE, tag=GossipHandshakeTag.ACCEPT)
         yield from _average_with(request.source, replica)
 
 
 def _average_with(peer: int, replica: Replica) -> Requests:
     (fragment,) = replica.fragments
     sent = replica.snapshot(fragment)
-    yield Send(peer, Channel.EXCHANGE, sent.values, sent.weight)
+    yield Send(peer, MessageChannel.EXCHANGE, sent.values, sent.weight)
     message = yield Receive(peer)
-    if isinstance(message, Stop):
+    if isinstance(message, StopSignal):
         return
     pair = WeightedMean(sent, 0.5)
     pair.add(message, 0.5)

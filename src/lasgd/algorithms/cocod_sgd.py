@@ -15,8 +15,8 @@ ranks wait. Difference from the paper: the run ends with an exact average.
 from __future__ import annotations
 
 from lasgd.algorithms.common import final_average, local_steps
+from lasgd.core.algorithm_requests import AllReduceMean, Requests, StartAllReduce, WaitAllReduce
 from lasgd.core.replica import Replica
-from lasgd.core.requests import AllReduceMean, Requests, StartAllReduce, WaitAllReduce
 from lasgd.core.run_state import RunState
 
 

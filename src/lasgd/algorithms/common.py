@@ -2,27 +2,27 @@
 
 from __future__ import annotations
 
-from lasgd.core.replica import Replica
-from lasgd.core.requests import (
+from lasgd.core.algorithm_requests import (
+    AllReduceInput,
     AllReduceMean,
-    Contribution,
-    Failure,
-    Gradient,
-    Mean,
-    Message,
-    NextRound,
+    AllReduceResult,
+    ComputeGradient,
+    ReceivedMessage,
+    RequestFailed,
     Requests,
-    Stop,
-    Update,
+    StepOptimizer,
+    StopSignal,
+    WaitNextRound,
 )
+from lasgd.core.replica import Replica
 from lasgd.core.run_state import EndReason, RunState
 
 
 def local_steps(count: int) -> Requests:
     """Takes `count` optimizer steps without communication."""
     for _ in range(count):
-        yield Gradient()
-        yield Update()
+        yield ComputeGradient()
+        yield StepOptimizer()
 
 
 def final_average(replica: Replica, run_state: RunState) -> Requests:
@@ -31,7 +31,7 @@ def final_average(replica: Replica, run_state: RunState) -> Requests:
         x <- mean_j (x_j + r_j) ;  r <- 0          x: weights, r: unapplied corrections; applied all at once
 
     All ranks start it after the same round, and local steps that finish meanwhile are discarded. It is skipped after an
-    early stop or divergence, and a Failure leaves the model unchanged. A rank that holds NaN or Inf receives the other
+    early stop or divergence, and a failure leaves the model as it is. A rank that holds NaN or Inf receives the other
     ranks' mean; if all do, the run ends as diverged.
     """
     if run_state.end not in (EndReason.SAMPLES, EndReason.LEFT):
@@ -40,7 +40,7 @@ def final_average(replica: Replica, run_state: RunState) -> Requests:
     for fragment in replica.fragments:
         sent = replica.snapshot(fragment)
         outcome = yield AllReduceMean(sent, exact=True)
-        if isinstance(outcome, Failure):
+        if isinstance(outcome, RequestFailed):
             return
         if outcome.values is None:
             run_state.diverge()
@@ -52,7 +52,7 @@ def header_rounds(replica: Replica, run_state: RunState) -> Requests:
     """All-reduces only per-rank status in the background, so point-to-point algorithms share progress and end together.
     together."""
     while run_state.end is None:
-        if isinstance((yield NextRound(run_state.due_s)), Stop):
+        if isinstance((yield WaitNextRound(run_state.due_s)), StopSignal):
             return
         run_state.agree((yield AllReduceMean(replica.empty_contribution())))
 
@@ -60,21 +60,21 @@ def header_rounds(replica: Replica, run_state: RunState) -> Requests:
 class WeightedMean:
     """Accumulates the weighted mean of a few ranks' tensors as they arrive, ignoring those of weight 0."""
 
-    def __init__(self, sent: Contribution, weight: float):
+    def __init__(self, sent: AllReduceInput, weight: float):
         """Starts the weighted mean with this rank's values `sent`, whose weight is multiplied by `weight`."""
         self.weight = 0.0
         """The sum of the weights added so far."""
         self._sum = sent.values.clone().zero_()
         self._accumulate(sent.values, weight * sent.weight)
 
-    def add(self, message: Message, scale: float = 1.0) -> None:
+    def add(self, message: ReceivedMessage, scale: float = 1.0) -> None:
         """Adds the values in another rank's message, with the message's weight multiplied by `scale`."""
         assert message.values is not None
         self._accumulate(message.values, scale * message.weight)
 
-    def mean(self) -> Mean:
+    def mean(self) -> AllReduceResult:
         """Returns the weighted mean, without values if all weights were 0. Nothing may be added afterwards."""
-        return Mean(self._sum.div_(self.weight) if self.weight else None)
+        return AllReduceResult(self._sum.div_(self.weight) if self.weight else None)
 
     def _accumulate(self, values, weight: float) -> None:
         if weight:

@@ -19,13 +19,24 @@ from dataclasses import dataclass
 
 from lasgd.algorithms import topology
 from lasgd.algorithms.common import WeightedMean, final_average
+from lasgd.core.algorithm_requests import (
+    AllReduceInput,
+    Answer,
+    ComputeGradient,
+    MessageChannel,
+    Receive,
+    Request,
+    Requests,
+    Send,
+    StepOptimizer,
+    StopSignal,
+)
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Answer, Channel, Contribution, Gradient, Receive, Request, Requests, Send, Stop, Update
 from lasgd.core.run_state import RunState
 
 
 @dataclass(frozen=True)
-class Settings:
+class AlgorithmSettings:
     """The settings of D-PSGD."""
 
     topology: str = "ring"  # as in the paper
@@ -34,46 +45,46 @@ class Settings:
         topology.check(self.topology)
 
 
-def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Trains with blocking neighbour averaging until the run ends, then computes the final average."""
     yield from _mixing_steps(replica, run_state, settings)
     yield from final_average(replica, run_state)
 
 
-def _mixing_steps(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
+def _mixing_steps(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Alternates local steps and neighbour averaging until the run ends. An exchange in progress then is dropped."""
     rank = replica.counters.rank
     weights = topology.mixing_weights(settings.topology, rank, run_state.world_size)
     neighbours = [j for j in weights if j != rank]
     (fragment,) = replica.fragments
-    yield Gradient()  # a checkpoint may be loaded until the first gradient, so read the model only after it
+    yield ComputeGradient()  # a checkpoint may be loaded until the first gradient, so read the model only after it
     sent = yield from _send_snapshot(replica, neighbours)
     while True:
         for _ in range(run_state.local_steps_between_rounds - 1):
-            yield Update()
-            yield Gradient()
+            yield StepOptimizer()
+            yield ComputeGradient()
         mixed = WeightedMean(sent, weights[rank])
         for peer in neighbours:
             message = yield Receive(peer, until_end=True)
-            if isinstance(message, Stop):
+            if isinstance(message, StopSignal):
                 return
             mixed.add(message, weights[peer])
         if not sent.weight:  # g_i is NaN or Inf like x_i, so it must not be applied to the neighbours' mean
-            yield Update()
+            yield StepOptimizer()
         replica.correct(fragment, sent, mixed.mean())
         replica.merge()
         replica.counters.exchanges += 1
         if sent.weight:
-            yield Update()
+            yield StepOptimizer()
         if run_state.end is not None:
             return
         sent = yield from _send_snapshot(replica, neighbours)
-        yield Gradient()
+        yield ComputeGradient()
 
 
-def _send_snapshot(replica: Replica, neighbours: Sequence[int]) -> Generator[Request, Answer, Contribution]:
+def _send_snapshot(replica: Replica, neighbours: Sequence[int]) -> Generator[Request, Answer, AllReduceInput]:
     (fragment,) = replica.fragments
     sent = replica.snapshot(fragment)
     for peer in neighbours:
-        yield Send(peer, Channel.COMPUTE, sent.values, sent.weight)
+        yield Send(peer, MessageChannel.COMPUTE, sent.values, sent.weight)
     return sent

@@ -19,14 +19,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from lasgd.algorithms.common import local_steps
+from lasgd.core.algorithm_requests import AllReduceMean, AllReduceResult, ComputeGradient, Requests, StepOptimizer
 from lasgd.core.replica import Replica
-from lasgd.core.requests import AllReduceMean, Gradient, Mean, Requests, Update
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
 
 
 @dataclass(frozen=True)
-class Settings:
+class AlgorithmSettings:
     """The settings of DiLoCo, with the paper's defaults."""
 
     outer_lr: float = 0.7  # alpha, above 0
@@ -39,26 +39,26 @@ class Settings:
             raise ConfigurationError(f"outer_momentum should be from 0 to below 1, got {self.outer_momentum!r}")
 
 
-def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Alternates local steps with a blocking all-reduce and an outer Nesterov step on the averaged update."""
     (fragment,) = replica.fragments
-    yield Gradient()  # a checkpoint may be loaded until the first gradient, so read the model only after it
+    yield ComputeGradient()  # a checkpoint may be loaded until the first gradient, so read the model only after it
     if run_state.round:
         replica.adopt(fragment, (yield AllReduceMean(replica.snapshot(fragment))))
         replica.apply_final_average()
     theta = replica.snapshot(fragment).values.clone()
     velocity = theta.clone().zero_()
-    yield Update()
+    yield StepOptimizer()
     steps = run_state.local_steps_between_rounds - 1
     while run_state.end is None:
         yield from local_steps(steps)
         outcome = yield AllReduceMean(replica.snapshot(fragment))
         run_state.agree(outcome)
-        if isinstance(outcome, Mean) and outcome.values is not None:
+        if isinstance(outcome, AllReduceResult) and outcome.values is not None:
             outer_gradient = theta.clone().sub_(outcome.values)
             velocity.mul_(settings.outer_momentum).add_(outer_gradient)
             outer_gradient.add_(velocity, alpha=settings.outer_momentum)
             theta.sub_(outer_gradient, alpha=settings.outer_lr)
-            replica.adopt(fragment, Mean(theta))
+            replica.adopt(fragment, AllReduceResult(theta))
             replica.apply_final_average()
         steps = run_state.local_steps_between_rounds

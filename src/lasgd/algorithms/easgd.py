@@ -19,14 +19,24 @@ from dataclasses import dataclass
 
 from lasgd.algorithms.common import final_average, local_steps
 from lasgd.algorithms.parameter_server import SERVER
+from lasgd.core.algorithm_requests import (
+    AllReduceResult,
+    ComputeGradient,
+    MessageChannel,
+    Receive,
+    Requests,
+    Send,
+    StepOptimizer,
+    StopSignal,
+    WaitExchangeEnd,
+)
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Channel, Gradient, Mean, Receive, Requests, Send, Stop, Update, WaitExchangeEnd
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
 
 
 @dataclass(frozen=True)
-class Settings:
+class AlgorithmSettings:
     """The settings of EASGD."""
 
     pull: float | None = None  # alpha, above 0 to 1; None: 0.9 / n
@@ -40,24 +50,24 @@ class Settings:
         return 0.9 / world_size if self.pull is None else self.pull
 
 
-def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Runs an EASGD worker: takes local steps, then fetches the central model and moves towards it."""
     (fragment,) = replica.fragments
     alpha = settings.alpha(run_state.world_size)
-    yield Gradient()  # a checkpoint may be loaded until the first gradient, so read the model only after it
+    yield ComputeGradient()  # a checkpoint may be loaded until the first gradient, so read the model only after it
     if replica.counters.rank == SERVER:
-        yield Send(SERVER, Channel.EXCHANGE, replica.snapshot(fragment).values)  # initializes the center
-    yield Update()
+        yield Send(SERVER, MessageChannel.EXCHANGE, replica.snapshot(fragment).values)  # initializes the center
+    yield StepOptimizer()
     steps = run_state.local_steps_between_rounds - 1
     while run_state.end is None:
         yield from local_steps(steps)
         sent = replica.snapshot(fragment)
-        yield Send(SERVER, Channel.EXCHANGE, sent.values, sent.weight)
+        yield Send(SERVER, MessageChannel.EXCHANGE, sent.values, sent.weight)
         message = yield Receive(SERVER, until_end=True)
-        if isinstance(message, Stop):
+        if isinstance(message, StopSignal):
             break
         pulled = sent.values.clone().lerp_(message.values, alpha if sent.weight else 1.0)
-        replica.correct(fragment, sent, Mean(pulled))
+        replica.correct(fragment, sent, AllReduceResult(pulled))
         replica.merge()
         replica.counters.exchanges += 1
         steps = run_state.local_steps_between_rounds
@@ -65,19 +75,19 @@ def compute(replica: Replica, run_state: RunState, settings: Settings) -> Reques
     yield from final_average(replica, run_state)
 
 
-def exchange(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
+def exchange(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Runs the EASGD server on rank 0: replies with the central model and moves it towards each worker's model."""
     if replica.counters.rank != SERVER:
         return
     alpha = settings.alpha(run_state.world_size)
     initial = yield Receive(SERVER, until_end=True)
-    if isinstance(initial, Stop):
+    if isinstance(initial, StopSignal):
         return
     center = initial.values
     while True:
         message = yield Receive(until_end=True)
-        if isinstance(message, Stop):
+        if isinstance(message, StopSignal):
             return
-        yield Send(message.source, Channel.COMPUTE, center)
+        yield Send(message.source, MessageChannel.COMPUTE, center)
         if message.weight:
             center.lerp_(message.values, alpha)

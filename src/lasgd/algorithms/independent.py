@@ -7,21 +7,21 @@ The replicas differ at the end and are not averaged. Each of the n ranks stops b
 
 from __future__ import annotations
 
+from lasgd.core.algorithm_requests import ComputeGradient, Requests, StepOptimizer, StopSignal, WaitNextRound
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Gradient, NextRound, Requests, Stop, Update
 from lasgd.core.run_state import INITIAL_ROUND_INTERVAL_S, RunState
 
 
 def compute(replica: Replica, run_state: RunState) -> Requests:
     """Takes local steps and tracks the run's progress from this rank's own sample count and elapsed time alone."""
     while True:
-        yield Gradient()
-        yield Update()
+        yield ComputeGradient()
+        yield StepOptimizer()
         run_state.update_locally(replica.counters)
 
 
 def communicate(replica: Replica, run_state: RunState) -> Requests:
     """Keeps the communicator thread idle until this rank finishes. Nothing is sent."""
     while run_state.end is None:
-        if isinstance((yield NextRound(INITIAL_ROUND_INTERVAL_S)), Stop):
+        if isinstance((yield WaitNextRound(INITIAL_ROUND_INTERVAL_S)), StopSignal):
             return

@@ -18,7 +18,7 @@ changes only through local steps, outer momentum and the boost.
 With beta = 0, the default here, only the local optimizers have momentum. With beta = 0.9 and no local momentum, the
 mean moves as if each optimizer had momentum 0.9, but one rank's noise moves its replica only a tenth as far before it
 is averaged. `lasgd.attach` splits a momentum of 0.9 into outer momentum 0.8 and local momentum 0.5 (core/momentum.py,
-docs/explanation/theory.md), and from five ranks on replaces the local momentum of SGD with the boost (core/boost.py).
+docs/explanation/theory.md), and from five ranks on replaces the local momentum of SGD with the boost.
 Source of outer momentum: J. Wang, V. Tantia, N. Ballas, M. Rabbat, "SlowMo" (2020), arXiv 1910.00643.
 
 Differences from the paper, of which only the abstract is available to us: averaging in fragments, outer momentum, the
@@ -30,15 +30,22 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from lasgd.algorithms.common import final_average
+from lasgd.core.algorithm_requests import (
+    AllReduceMean,
+    ComputeGradient,
+    Requests,
+    StepOptimizer,
+    StopSignal,
+    WaitNextRound,
+)
 from lasgd.core.momentum import BoostStrength, boost_strength
 from lasgd.core.replica import Replica
-from lasgd.core.requests import AllReduceMean, Gradient, NextRound, Requests, Stop, Update
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
 
 
 @dataclass(frozen=True)
-class Settings:
+class AlgorithmSettings:
     """The settings of LASGD."""
 
     outer_momentum: float = 0.0  # beta, 0 to below 1
@@ -67,15 +74,15 @@ class Settings:
 def compute(replica: Replica, run_state: RunState) -> Requests:
     """Takes local steps on the training thread without blocking, applying pending averaging corrections after each."""
     while True:
-        yield Gradient()
-        yield Update()
+        yield ComputeGradient()
+        yield StepOptimizer()
         replica.merge()
 
 
-def communicate(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
+def communicate(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Averages one model slice per round in the background until the run ends, then computes the final average."""
     while run_state.end is None:
-        if isinstance((yield NextRound(run_state.due_s)), Stop):
+        if isinstance((yield WaitNextRound(run_state.due_s)), StopSignal):
             return
         fragment = replica.next_fragment(run_state.fragments)
         sent = replica.snapshot(fragment)

@@ -12,8 +12,8 @@ its state (momentum) stays with its rank; the run ends with the average at which
 from __future__ import annotations
 
 from lasgd.algorithms.common import local_steps
+from lasgd.core.algorithm_requests import AllReduceMean, Requests
 from lasgd.core.replica import Replica
-from lasgd.core.requests import AllReduceMean, Requests
 from lasgd.core.run_state import RunState
 
 

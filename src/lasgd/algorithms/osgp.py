@@ -20,32 +20,40 @@ from __future__ import annotations
 from itertools import count
 
 from lasgd.algorithms.common import final_average
-from lasgd.algorithms.sgp import Settings, push_sum
+from lasgd.algorithms.sgp import AlgorithmSettings, push_sum
+from lasgd.core.algorithm_requests import (
+    ComputeGradient,
+    MessageChannel,
+    Requests,
+    StepOptimizer,
+    StopSignal,
+    WaitExchangeEnd,
+    WaitNextExchange,
+)
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Channel, Gradient, NextExchange, Requests, Stop, Update, WaitExchangeEnd
 from lasgd.core.run_state import RunState
 
 
-def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Takes local steps without blocking, and applies the corrections from background gossip after each."""
     while run_state.end is None:
-        yield Gradient()
-        yield Update()
+        yield ComputeGradient()
+        yield StepOptimizer()
         replica.merge()
     yield WaitExchangeEnd()
     yield from final_average(replica, run_state)
 
 
-def exchange(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
+def exchange(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Runs push-sum gossip rounds in the background. The round in progress at the end of the run is dropped."""
     (fragment,) = replica.fragments
     w = 1.0
     for round in count():
-        if isinstance((yield NextExchange(run_state.round_interval_s)), Stop):
+        if isinstance((yield WaitNextExchange(run_state.round_interval_s)), StopSignal):
             return
         sent = replica.snapshot(fragment)
         mixture = yield from push_sum(
-            replica, run_state, settings.topology, round=round, channel=Channel.EXCHANGE, sent=sent, w=w
+            replica, run_state, settings.topology, round=round, channel=MessageChannel.EXCHANGE, sent=sent, w=w
         )
         if mixture is None:
             return

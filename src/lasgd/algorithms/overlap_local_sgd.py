@@ -18,14 +18,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from lasgd.algorithms.common import final_average, local_steps
+from lasgd.core.algorithm_requests import AllReduceMean, AllReduceResult, Requests, StartAllReduce, WaitAllReduce
 from lasgd.core.replica import Replica
-from lasgd.core.requests import AllReduceMean, Mean, Requests, StartAllReduce, WaitAllReduce
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
 
 
 @dataclass(frozen=True)
-class Settings:
+class AlgorithmSettings:
     """The settings of overlap local SGD, with the paper's defaults."""
 
     pull: float = 0.6  # alpha, above 0 to 1
@@ -38,7 +38,7 @@ class Settings:
             raise ConfigurationError(f"anchor_momentum should be from 0 to below 1, got {self.anchor_momentum!r}")
 
 
-def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Overlaps each all-reduce with local steps, then pulls the replica towards the anchor, a mean with momentum."""
     (fragment,) = replica.fragments
     anchor = velocity = None
@@ -50,7 +50,7 @@ def compute(replica: Replica, run_state: RunState, settings: Settings) -> Reques
         run_state.agree(outcome)
         if run_state.end is not None:
             break
-        if not isinstance(outcome, Mean) or outcome.values is None:
+        if not isinstance(outcome, AllReduceResult) or outcome.values is None:
             continue
         if anchor is None or velocity is None:
             anchor = outcome.values.clone()
@@ -58,6 +58,8 @@ def compute(replica: Replica, run_state: RunState, settings: Settings) -> Reques
         velocity.mul_(settings.anchor_momentum).add_(outcome.values).sub_(anchor)
         anchor.add_(velocity)
         sent = replica.snapshot(fragment)
-        replica.correct(fragment, sent, Mean(sent.values.clone().lerp_(anchor, settings.pull if sent.weight else 1.0)))
+        replica.correct(
+            fragment, sent, AllReduceResult(sent.values.clone().lerp_(anchor, settings.pull if sent.weight else 1.0))
+        )
         replica.merge()
     yield from final_average(replica, run_state)

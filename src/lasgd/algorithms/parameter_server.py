@@ -23,8 +23,18 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from lasgd.algorithms.common import final_average, local_steps
+from lasgd.core.algorithm_requests import (
+    AllReduceResult,
+    ComputeGradient,
+    MessageChannel,
+    Receive,
+    Requests,
+    Send,
+    StepOptimizer,
+    StopSignal,
+    WaitExchangeEnd,
+)
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Channel, Gradient, Mean, Receive, Requests, Send, Stop, Update, WaitExchangeEnd
 from lasgd.core.run_state import RunState
 
 SERVER = 0
@@ -32,52 +42,52 @@ SERVER = 0
 
 
 @dataclass(frozen=True)
-class Settings:
+class AlgorithmSettings:
     """The settings of the parameter server."""
 
     staleness_aware: bool = False  # divides an update by its staleness
 
 
-def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Runs a worker: takes local steps, pushes its update to the server and waits for the server's model."""
     (fragment,) = replica.fragments
-    yield Gradient()  # a checkpoint may be loaded until the first gradient, so read the model only after it
+    yield ComputeGradient()  # a checkpoint may be loaded until the first gradient, so read the model only after it
     server_model, version = replica.snapshot(fragment).values.clone(), 0
     if replica.counters.rank == SERVER:
-        yield Send(SERVER, Channel.EXCHANGE, server_model)  # initializes X
-    yield Update()
+        yield Send(SERVER, MessageChannel.EXCHANGE, server_model)  # initializes X
+    yield StepOptimizer()
     steps = run_state.local_steps_between_rounds - 1
     while run_state.end is None:
         yield from local_steps(steps)
         sent = replica.snapshot(fragment)
-        yield Send(SERVER, Channel.EXCHANGE, sent.values.sub_(server_model), sent.weight, tag=version)
+        yield Send(SERVER, MessageChannel.EXCHANGE, sent.values.sub_(server_model), sent.weight, tag=version)
         message = yield Receive(SERVER, until_end=True)
-        if isinstance(message, Stop):
+        if isinstance(message, StopSignal):
             break
         replica.counters.staleness.add(message.tag - version - 1)
         replica.counters.exchanges += 1
         server_model, version = message.values, message.tag
-        replica.adopt(fragment, Mean(server_model))
+        replica.adopt(fragment, AllReduceResult(server_model))
         replica.apply_final_average()
         steps = run_state.local_steps_between_rounds
     yield WaitExchangeEnd()
     yield from final_average(replica, run_state)
 
 
-def exchange(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
+def exchange(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Runs the parameter server on rank 0: applies each pushed update and replies with the current model."""
     if replica.counters.rank != SERVER:
         return
     initial = yield Receive(SERVER, until_end=True)
-    if isinstance(initial, Stop):
+    if isinstance(initial, StopSignal):
         return
     parameters, version = initial.values, 0
     while True:
         push = yield Receive(until_end=True)
-        if isinstance(push, Stop):
+        if isinstance(push, StopSignal):
             return
         if push.weight:
             staleness = max(1, version - push.tag) if settings.staleness_aware else 1
             parameters.add_(push.values, alpha=push.weight / staleness)
         version += 1
-        yield Send(push.source, Channel.COMPUTE, parameters, tag=version)
+        yield Send(push.source, MessageChannel.COMPUTE, parameters, tag=version)

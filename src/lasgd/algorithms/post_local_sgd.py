@@ -19,14 +19,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from lasgd.algorithms import local_sgd, sync_sgd
+from lasgd.core.algorithm_requests import Requests
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Requests
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
 
 
 @dataclass(frozen=True)
-class Settings:
+class AlgorithmSettings:
     """The settings of post-local SGD."""
 
     synchronous_fraction: float = 0.5  # fraction of the budget, 0 to 1
@@ -36,7 +36,7 @@ class Settings:
             raise ConfigurationError(f"synchronous_fraction should be from 0 to 1, got {self.synchronous_fraction!r}")
 
 
-def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Runs synchronous SGD for the first `synchronous_fraction` of the budget, and local SGD for the rest."""
     while run_state.end is None and run_state.progress < settings.synchronous_fraction:
         yield from sync_sgd.step(replica, run_state)

@@ -25,8 +25,8 @@ from lasgd.algorithms import (
     sgp,
     sync_sgd,
 )
+from lasgd.core.algorithm_requests import Requests
 from lasgd.core.momentum import MAX_LOCAL_MOMENTUM, MIN_FRAGMENTS, BoostStrength
-from lasgd.core.requests import Requests
 from lasgd.errors import ConfigurationError, unknown_name_error
 
 CoroutineFactory = Callable[..., Requests]
@@ -143,7 +143,7 @@ def _p2p_algorithm(module: Any) -> Algorithm:
         module.compute,
         common.header_rounds,
         exchange,
-        module.Settings(),
+        module.AlgorithmSettings(),
         must_run_after_leaving=exchange is None,
         uses_p2p=True,
     )
@@ -156,7 +156,7 @@ _ALGORITHMS = {
             "lasgd",
             lasgd.compute,
             lasgd.communicate,
-            settings=lasgd.Settings(),
+            settings=lasgd.AlgorithmSettings(),
             supports_fragments=True,
             supports_quantization=True,
             supports_outer_momentum=True,
@@ -166,10 +166,13 @@ _ALGORITHMS = {
         Algorithm("local_sgd", local_sgd.compute),
         Algorithm("sync_sgd", sync_sgd.compute, supports_uneven_steps=False, averages_gradients=True),
         Algorithm(
-            "post_local_sgd", post_local_sgd.compute, settings=post_local_sgd.Settings(), supports_uneven_steps=False
+            "post_local_sgd",
+            post_local_sgd.compute,
+            settings=post_local_sgd.AlgorithmSettings(),
+            supports_uneven_steps=False,
         ),
-        Algorithm("diloco", diloco.compute, settings=diloco.Settings()),
-        Algorithm("overlap_local_sgd", overlap_local_sgd.compute, settings=overlap_local_sgd.Settings()),
+        Algorithm("diloco", diloco.compute, settings=diloco.AlgorithmSettings()),
+        Algorithm("overlap_local_sgd", overlap_local_sgd.compute, settings=overlap_local_sgd.AlgorithmSettings()),
         Algorithm("cocod_sgd", cocod_sgd.compute),
         _p2p_algorithm(d_psgd),
         _p2p_algorithm(sgp),

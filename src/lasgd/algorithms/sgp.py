@@ -22,13 +22,13 @@ from itertools import count
 
 from lasgd.algorithms import topology
 from lasgd.algorithms.common import WeightedMean, final_average, local_steps
+from lasgd.core.algorithm_requests import Answer, MessageChannel, Receive, Request, Requests, Send, StopSignal
 from lasgd.core.replica import Replica
-from lasgd.core.requests import Answer, Channel, Receive, Request, Requests, Send, Stop
 from lasgd.core.run_state import RunState
 
 
 @dataclass(frozen=True)
-class Settings:
+class AlgorithmSettings:
     """The settings of SGP."""
 
     topology: str = "exponential"  # as in the paper: directed, with one target per round
@@ -37,7 +37,7 @@ class Settings:
         topology.check(self.topology)
 
 
-def compute(replica: Replica, run_state: RunState, settings: Settings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Alternates local steps with a blocking round of push-sum gossip, then computes the final average."""
     (fragment,) = replica.fragments
     w = 1.0
@@ -47,7 +47,7 @@ def compute(replica: Replica, run_state: RunState, settings: Settings) -> Reques
             break
         sent = replica.snapshot(fragment)
         mixture = yield from push_sum(
-            replica, run_state, settings.topology, round=round, channel=Channel.COMPUTE, sent=sent, w=w
+            replica, run_state, settings.topology, round=round, channel=MessageChannel.COMPUTE, sent=sent, w=w
         )
         if mixture is None:  # the round that is in progress at the end is dropped
             break
@@ -59,7 +59,7 @@ def compute(replica: Replica, run_state: RunState, settings: Settings) -> Reques
 
 
 def push_sum(
-    replica: Replica, run_state: RunState, graph: str, round: int, channel: Channel, sent, w: float
+    replica: Replica, run_state: RunState, graph: str, round: int, channel: MessageChannel, sent, w: float
 ) -> Generator[Request, Answer, WeightedMean | None]:
     """Runs one push-sum round. Returns the weighted mean of the local and received models, or None if the run ended."""
     rank, n = replica.counters.rank, run_state.world_size
@@ -70,7 +70,7 @@ def push_sum(
     mixture = WeightedMean(sent, weight)
     for peer in topology.sources(graph, rank, n, round):
         message = yield Receive(peer, until_end=True)
-        if isinstance(message, Stop):
+        if isinstance(message, StopSignal):
             return None
         mixture.add(message)
     return mixture

@@ -10,15 +10,15 @@ Source: J. Chen, X. Pan, R. Monga, S. Bengio, R. Jozefowicz, "Revisiting Distrib
 n is `world_size`. Difference from the sources: buffers (BatchNorm's statistics) are averaged with the gradients.
 
 Real runs may form the mean during the backward pass, with torch's DistributedDataParallel (runtime/engine/ddp.py), as
-`lasgd train` does. Then the gradients are already the mean when Gradient completes, `replica.gradient()` contributes
+`lasgd train` does. Then the gradients are already the mean after ComputeGradient, `replica.gradient()` contributes
 nothing but its weight, and `set_gradient` does nothing. The parameters are the same, but the buffers are rank 0's, and
 NaN on one rank spreads to all.
 """
 
 from __future__ import annotations
 
+from lasgd.core.algorithm_requests import AllReduceMean, ComputeGradient, Requests, StepOptimizer
 from lasgd.core.replica import Replica
-from lasgd.core.requests import AllReduceMean, Gradient, Requests, Update
 from lasgd.core.run_state import RunState
 
 
@@ -30,8 +30,8 @@ def compute(replica: Replica, run_state: RunState) -> Requests:
 
 def step(replica: Replica, run_state: RunState) -> Requests:
     """Computes a gradient, averages it over all ranks and takes one optimizer step."""
-    yield Gradient()
+    yield ComputeGradient()
     outcome = yield AllReduceMean(replica.gradient())
     run_state.agree(outcome)
     replica.set_gradient(outcome)
-    yield Update()
+    yield StepOptimizer()

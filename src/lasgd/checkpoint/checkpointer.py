@@ -17,7 +17,7 @@ import torch
 
 from lasgd.checkpoint.storage import ShardStorage
 from lasgd.errors import ConfigurationError, format_count
-from lasgd.rendezvous.group import Group
+from lasgd.rendezvous.group import RankGroup
 from lasgd.run_folder.background_writer import BackgroundWriter
 from lasgd.run_folder.files import complete_checkpoints
 from lasgd.runtime.averaging import Averaging
@@ -64,7 +64,7 @@ class Checkpointer:
         averaging: Averaging,
         objects: Mapping[str, Any],
         *,
-        group: Group | None = None,
+        group: RankGroup | None = None,
         is_leader: Callable[[], bool] | None = None,
         warn: Callable[[str], None] | None = None,
     ):

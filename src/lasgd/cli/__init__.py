@@ -1,1 +1,1 @@
-"""The command line."""
+"""The `lasgd` command-line interface, with one module per subcommand."""

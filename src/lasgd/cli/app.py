@@ -24,15 +24,15 @@ from lasgd.cli.unexpected_errors import describe_unexpected_error
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.lab.cluster import faults
 from lasgd.lab.cluster.spec import ClusterSpec, parse_condition
-from lasgd.processes.console import EscapingConsole
+from lasgd.processes.escaping_console import EscapingConsole
 from lasgd.processes.signals import exit_on_sigint
-from lasgd.recipe.settings import Settings, SimulationSettings
+from lasgd.recipe.settings import SimulationSettings, TrainSettings
 
 # Conditions and fault plans are objects in the settings, but a single token on the command line.
 _single_token = partial(Parameter, n_tokens=1, accepts_keys=False, metavar="SPEC")
 _single_token(converter=lambda _, tokens: parse_condition(tokens[0].value))(ClusterSpec)
 _single_token(converter=lambda _, tokens: faults.parse_faults(tokens[0].value))(faults.FaultPlan)
-for _model in (Settings, SimulationSettings, compare.SharedSettings, chaos.ChaosSettings):
+for _model in (TrainSettings, SimulationSettings, compare.CommonRunSettings, chaos.ChaosSettings):
     assign_help_groups(_model)
 
 app = App(

@@ -19,11 +19,11 @@ from lasgd.lab.cluster.random_faults import draw_fault_plan
 from lasgd.lab.cluster.spec import parse_condition
 from lasgd.lab.compare.chaos import CHAOS_FILE, ChaosLimits, ChaosResult, run_chaos_test
 from lasgd.lab.compare.runner import prepare_output_folder
-from lasgd.processes.console import EscapingConsole
+from lasgd.processes.escaping_console import EscapingConsole
 from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.safe_output import print_line
 from lasgd.processes.signals import raise_on_sigint
-from lasgd.recipe.settings import ConditionField, Positive, Settings
+from lasgd.recipe.settings import ConditionField, Positive, TrainSettings
 from lasgd.run_folder.lock import new_run_path
 
 HELP = (
@@ -39,7 +39,7 @@ FAULT_WINDOW_FRACTION = 0.9
 _CHAOS = Parameter(group=Group("Chaos test", sort_key=0))
 
 
-class ChaosSettings(Settings):
+class ChaosSettings(TrainSettings):
     """The training settings of `lasgd chaos`, with defaults that suit a short fault injection test."""
 
     model: str = "cnn4"
@@ -97,14 +97,14 @@ def chaos(
     return 0 if result.holds else 1
 
 
-def _to_train_settings(settings: ChaosSettings) -> Settings:
+def _to_train_settings(settings: ChaosSettings) -> TrainSettings:
     if settings.samples is not None or settings.epochs is not None:
         raise ConfigurationError("lasgd chaos needs a time budget: give --seconds, not --samples or --epochs.")
     values = settings.model_dump(include={*ChaosSettings.__annotations__, *settings.model_fields_set})
-    return Settings.model_validate(values | {"seconds": settings.seconds or DEFAULT_SECONDS})
+    return TrainSettings.model_validate(values | {"seconds": settings.seconds or DEFAULT_SECONDS})
 
 
-def _draw_faults(settings: Settings, number: int, kinds: str) -> FaultPlan:
+def _draw_faults(settings: TrainSettings, number: int, kinds: str) -> FaultPlan:
     if number < 1:
         raise ConfigurationError(f"--number: at least one fault is required, got {number}.")
     kind_names = [kind.strip() for kind in kinds.split(",")]

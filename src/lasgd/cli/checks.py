@@ -8,10 +8,10 @@ from typing import Literal
 from lasgd.errors import ConfigurationError
 from lasgd.processes.safe_output import print_line
 from lasgd.processes.signals import raise_on_sigint
-from lasgd.recipe.settings import BUILT_IN_MODELS, Settings, SimulationSettings
+from lasgd.recipe.settings import BUILT_IN_MODELS, SimulationSettings, TrainSettings
 
 
-def check_settings(settings: Settings, launcher: Literal["local", "torchrun"] | None = None) -> None:
+def check_settings(settings: TrainSettings, launcher: Literal["local", "torchrun"] | None = None) -> None:
     """Raises ConfigurationError for invalid or conflicting options, and for those that `launcher` does not support."""
     settings.condition.check(settings.world_size)
     settings.faults.check(settings.world_size)
@@ -33,7 +33,7 @@ def check_settings(settings: Settings, launcher: Literal["local", "torchrun"] | 
             raise ConfigurationError(f"--faults: cut: there are no emulated links to cut: {reason}")
 
 
-def _check_elastic_options(settings: Settings, supports_elastic: bool, launcher: str | None) -> None:
+def _check_elastic_options(settings: TrainSettings, supports_elastic: bool, launcher: str | None) -> None:
     """Raises ConfigurationError for options that require --elastic or conflict with it."""
     if settings.elastic:
         message = "--elastic and --join cannot be combined with {}."
@@ -55,7 +55,7 @@ def _check_elastic_options(settings: Settings, supports_elastic: bool, launcher:
             raise ConfigurationError(message.format(option))
 
 
-def check_data_and_model(settings: Settings) -> None:
+def check_data_and_model(settings: TrainSettings) -> None:
     """Opens a custom dataset and builds a custom model once, so that errors appear before the ranks start.
 
     This also unpacks a dataset archive. Raises ConfigurationError or DataError.

@@ -35,10 +35,10 @@ from lasgd.lab.compare.plan import (
 )
 from lasgd.lab.compare.progress import ComparisonProgress, build_runs_table
 from lasgd.lab.compare.runner import ComparisonResult, ComparisonRunner
-from lasgd.processes.console import EscapingConsole
+from lasgd.processes.escaping_console import EscapingConsole
 from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.safe_output import fail_safe_output, print_error
-from lasgd.recipe.settings import ConditionField, Positive, Settings
+from lasgd.recipe.settings import ConditionField, Positive, TrainSettings
 from lasgd.run_folder.lock import new_run_path
 
 DEFAULT_ALGORITHMS = "lasgd,sync_sgd"
@@ -62,7 +62,7 @@ _HINTS = {"seed": "Give --seeds.", "condition": "Give --condition, once for each
 _HIDDEN = Parameter(parse=False, show=False)
 
 
-class SharedSettings(Settings):
+class CommonRunSettings(TrainSettings):
     """The training settings common to all runs of a comparison. Fields that vary per run are hidden from the CLI."""
 
     algorithm: Annotated[str, _HIDDEN] = "lasgd"
@@ -118,7 +118,7 @@ def compare(
     selection: Annotated[
         ComparisonOptions | None, Parameter(name="*", group=Group("What to compare", sort_key=0))
     ] = None,
-    settings: Annotated[SharedSettings | None, FLATTEN] = None,
+    settings: Annotated[CommonRunSettings | None, FLATTEN] = None,
     out: CommonPath = None,
     config: ConfigFile = None,
     preset: PresetName = None,
@@ -145,7 +145,7 @@ def build_plan(
     out: Path,
     selection: ComparisonOptions,
     config: Path | None = None,
-    settings: Settings | None = None,
+    settings: TrainSettings | None = None,
     preset: str | None = None,
 ) -> ComparisonPlan:
     """Builds and validates the comparison plan from the command's options. Raises ConfigurationError."""
@@ -171,17 +171,17 @@ def build_plan(
     return replace(plan, command=_format_command(plan, out))
 
 
-def _shared_settings(settings: Settings | None, config: Path | None, preset: str | None) -> Settings:
+def _shared_settings(settings: TrainSettings | None, config: Path | None, preset: str | None) -> TrainSettings:
     for name in () if config is None else read_config(config):
         if name in _PER_RUN_OPTIONS:
             raise ConfigurationError(
                 f"{config}: config key {name!r} differs from run to run in a comparison. Remove it, and give "
                 f"{_PER_RUN_OPTIONS[name]}."
             )
-    resolved = resolve_settings(settings, config, schema=SharedSettings, preset=preset)
+    resolved = resolve_settings(settings, config, schema=CommonRunSettings, preset=preset)
     reject_nodes(resolved)
     explicit = {"ranks": resolved.world_size, "evaluations": resolved.evaluations, "checkpoints": resolved.checkpoints}
-    return Settings.model_validate(resolved.model_dump(exclude_unset=True) | explicit)
+    return TrainSettings.model_validate(resolved.model_dump(exclude_unset=True) | explicit)
 
 
 def _parse_conditions(specs: Sequence[str]) -> tuple[str, ...]:
@@ -301,7 +301,7 @@ def _report_results(result: ComparisonResult, plan: ComparisonPlan, out: Path, c
     return 0
 
 
-def parse_entries(arguments: Iterable[str], shared: Settings) -> tuple[ComparisonEntry, ...]:
+def parse_entries(arguments: Iterable[str], shared: TrainSettings) -> tuple[ComparisonEntry, ...]:
     """Parses --algorithms: comma-separated entries of the form NAME[:setting=value]... Raises ConfigurationError.
 
     A repeated entry, which shows the run-to-run variance, gets a label such as `lasgd (2)`.
@@ -313,7 +313,7 @@ def parse_entries(arguments: Iterable[str], shared: Settings) -> tuple[Compariso
     return tuple(_parse_entry(spec, shared, label_counts) for spec in specs)
 
 
-def _parse_entry(spec: str, shared: Settings, label_counts: Counter[str]) -> ComparisonEntry:
+def _parse_entry(spec: str, shared: TrainSettings, label_counts: Counter[str]) -> ComparisonEntry:
     from lasgd.algorithms.registry import find  # imports torch
 
     name, *pairs = (token.strip() for token in spec.split(":"))
@@ -331,8 +331,8 @@ def _parse_entry(spec: str, shared: Settings, label_counts: Counter[str]) -> Com
         if key in values:
             raise ConfigurationError(f"{context}: {key!r} is given twice.")
         values[key] = value
-        if key.replace("-", "_") not in Settings.model_fields:
-            allowed = (field.replace("_", "-") for field in Settings.model_fields.keys() - SHARED_FIELDS)
+        if key.replace("-", "_") not in TrainSettings.model_fields:
+            allowed = (field.replace("_", "-") for field in TrainSettings.model_fields.keys() - SHARED_FIELDS)
             raise unknown_name_error(f"{context}: setting", key, allowed)
     values = check_keys(values, f"{context}: setting")
     for field in values:
@@ -343,7 +343,7 @@ def _parse_entry(spec: str, shared: Settings, label_counts: Counter[str]) -> Com
                 + (_HINTS.get(field) or f"Give it once, as --{option}.")
             )
     with _prefix_errors(context):
-        parsed = Settings.model_validate(values)
+        parsed = TrainSettings.model_validate(values)
     overrides = {field: getattr(parsed, field) for field in values}
     label = ":".join(
         [name, *(f"{field.replace('_', '-')}={_format_value(value)}" for field, value in overrides.items())]

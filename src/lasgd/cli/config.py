@@ -13,15 +13,15 @@ from pydantic import ValidationError
 from lasgd.errors import ConfigurationError, unknown_name_error
 from lasgd.lab.cluster.faults import FaultPlan
 from lasgd.recipe import presets
-from lasgd.recipe.settings import MAY_DIFFER, Settings, option
+from lasgd.recipe.settings import MAY_DIFFER, TrainSettings, option
 from lasgd.run_folder.records import read_json
 
-SettingsT = TypeVar("SettingsT", bound=Settings)
+SettingsT = TypeVar("SettingsT", bound=TrainSettings)
 
 _BUDGETS = ("samples", "epochs", "seconds")
 
 
-def read_config(path: Path, schema: type[Settings] = Settings) -> dict[str, Any]:
+def read_config(path: Path, schema: type[TrainSettings] = TrainSettings) -> dict[str, Any]:
     """Reads settings from a TOML file whose keys are option names. Raises ConfigurationError if it is invalid."""
     try:
         with open(path, "rb") as file:
@@ -33,7 +33,7 @@ def read_config(path: Path, schema: type[Settings] = Settings) -> dict[str, Any]
     return check_keys(values, f"{path}: config key", schema)
 
 
-def check_keys(values: Mapping[str, Any], context: str, schema: type[Settings] = Settings) -> dict[str, Any]:
+def check_keys(values: Mapping[str, Any], context: str, schema: type[TrainSettings] = TrainSettings) -> dict[str, Any]:
     """Returns `values` keyed by field name (- becomes _). Raises ConfigurationError for unknown or repeated keys."""
     settings = {}
     for key, value in values.items():
@@ -52,7 +52,7 @@ def combine_settings(
     cli_values: Mapping[str, Any],
     config: Mapping[str, Any],
     stored: SettingsT | None = None,
-    schema: type[SettingsT] = Settings,
+    schema: type[SettingsT] = TrainSettings,
 ) -> SettingsT:
     """Returns the settings in which `cli_values` overrides `config`, on top of the `stored` ones of a resumed run.
 
@@ -84,10 +84,10 @@ def _override(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str
 
 
 def resolve_settings(
-    cli_values: Settings | None,
+    cli_values: TrainSettings | None,
     config: Path | None,
     stored: SettingsT | None = None,
-    schema: type[SettingsT] = Settings,
+    schema: type[SettingsT] = TrainSettings,
     preset: str | None = None,
     joins: bool = False,
 ) -> SettingsT:
@@ -105,7 +105,7 @@ def resolve_settings(
     return combine_settings(options, values, stored, schema)
 
 
-def read_resumed_settings(folder: Path) -> Settings:
+def read_resumed_settings(folder: Path) -> TrainSettings:
     """Reads the settings of the run in `folder`. Raises ConfigurationError if the run cannot be resumed."""
     if not folder.is_dir():
         raise ConfigurationError(f"--resume: {folder} is not a folder.")
@@ -125,7 +125,7 @@ def read_resumed_settings(folder: Path) -> Settings:
         raise ConfigurationError(f"--resume: {error}") from error
 
 
-def validate_settings(values: Mapping[str, Any], schema: type[SettingsT] = Settings) -> SettingsT:
+def validate_settings(values: Mapping[str, Any], schema: type[SettingsT] = TrainSettings) -> SettingsT:
     """Builds settings from `values` without type coercion. Raises ConfigurationError with one line per problem."""
     try:
         return schema.model_validate(dict(values), strict=True)

@@ -10,10 +10,10 @@ from pathlib import Path
 from rich.text import Text
 
 from lasgd.cli.lighthouse import print_remote_command
-from lasgd.diagnostics.host_checks import CheckResult, check_host
+from lasgd.diagnostics.host_checks import DiagnosticResult, check_host
 from lasgd.errors import ConfigurationError
 from lasgd.network.secret import Secret
-from lasgd.processes.console import EscapingConsole
+from lasgd.processes.escaping_console import EscapingConsole
 from lasgd.processes.safe_output import print_line
 from lasgd.processes.signals import raise_on_sigint
 
@@ -57,7 +57,7 @@ def doctor(
     return 0 if is_healthy else 1
 
 
-def print_results(results: Iterable[CheckResult]) -> bool:
+def print_results(results: Iterable[DiagnosticResult]) -> bool:
     """Prints each check result as it arrives. Returns True if none is an error."""
     console, is_healthy = EscapingConsole(highlight=False), True
     for result in results:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from lasgd.errors import ConfigurationError, format_count
-from lasgd.recipe.settings import Settings, SimulationSettings
+from lasgd.recipe.settings import SimulationSettings, TrainSettings
 
 
-def resolve_nodes(settings: Settings, environment: Mapping[str, str], resumes: bool = False) -> Settings:
+def resolve_nodes(settings: TrainSettings, environment: Mapping[str, str], resumes: bool = False) -> TrainSettings:
     """Returns the settings with the final value of `nodes`, which is None if every rank is a separate replica.
 
     `environment` has torchrun's variables, if any. A resumed run keeps its grouping. Raises ConfigurationError.
@@ -60,7 +60,7 @@ def collapse_nodes(settings: SimulationSettings) -> SimulationSettings:
     )
 
 
-def reject_nodes(settings: Settings) -> None:
+def reject_nodes(settings: TrainSettings) -> None:
     """Raises ConfigurationError if --nodes or --within-node sync is set, for commands that do not support them."""
     if settings.nodes is not None or settings.within_node == "sync":
         raise ConfigurationError(
@@ -69,7 +69,7 @@ def reject_nodes(settings: Settings) -> None:
         )
 
 
-def _check_divisible(settings: Settings, nodes: int) -> int:
+def _check_divisible(settings: TrainSettings, nodes: int) -> int:
     """Returns `nodes`. Raises ConfigurationError if the world size is not a multiple of it."""
     if settings.world_size % nodes:
         raise ConfigurationError(
@@ -79,7 +79,7 @@ def _check_divisible(settings: Settings, nodes: int) -> int:
     return nodes
 
 
-def _is_multi_gpu_cluster(settings: Settings, environment: Mapping[str, str]) -> bool:
+def _is_multi_gpu_cluster(settings: TrainSettings, environment: Mapping[str, str]) -> bool:
     """Returns whether torchrun started several ranks on each of several nodes, with one GPU per rank."""
     local_ranks = int(environment.get("LOCAL_WORLD_SIZE") or 1)
     if (

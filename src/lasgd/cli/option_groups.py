@@ -7,7 +7,7 @@ from typing import Annotated
 
 from cyclopts import Group, Parameter
 
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 
 COMMON = Group.create_ordered("Common options")
 CLUSTER = Group.create_ordered("Simulated cluster")
@@ -43,7 +43,7 @@ PresetName = Annotated[str | None, Parameter(group=DATA, help=_PRESET)]
 CommonPath = Annotated[Path | None, Parameter(group=COMMON)]
 
 
-def assign_help_groups(model: type[Settings]) -> None:
+def assign_help_groups(model: type[TrainSettings]) -> None:
     """Annotates the fields of a settings class with their help sections, so that ranks need not import cyclopts."""
     for group, names in _FIELDS_BY_GROUP:
         for name in model.model_fields.keys() & names.split():

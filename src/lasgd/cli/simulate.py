@@ -13,7 +13,7 @@ from lasgd.cli.nodes import collapse_nodes
 from lasgd.cli.option_groups import CLUSTER, FLATTEN, CommonPath, ConfigFile
 from lasgd.cli.unexpected_errors import report_unexpected_errors
 from lasgd.errors import ConfigurationError, format_count
-from lasgd.processes.console import EscapingConsole
+from lasgd.processes.escaping_console import EscapingConsole
 from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.safe_output import fail_safe_output, print_error, print_line
 from lasgd.processes.signals import raise_on_sigint

@@ -20,7 +20,7 @@ from lasgd.network.sockets import parse_address
 from lasgd.processes.rank_process import INTERRUPTED, record_error
 from lasgd.processes.safe_output import fail_safe_output, print_error, print_line
 from lasgd.processes.signals import raise_on_sigint
-from lasgd.recipe.settings import Settings, resume_options, run_name
+from lasgd.recipe.settings import TrainSettings, resume_options, run_name
 from lasgd.run_folder.lock import new_run_path, prepare_run_folder
 from lasgd.run_folder.records import LinkEmulation, has_checkpoint, is_finished, write_json_atomically, write_unfinished
 
@@ -33,7 +33,7 @@ HELP = (
 
 def train(
     *,
-    settings: Annotated[Settings | None, FLATTEN] = None,
+    settings: Annotated[TrainSettings | None, FLATTEN] = None,
     out: CommonPath = None,
     resume: CommonPath = None,
     config: ConfigFile = None,
@@ -98,7 +98,7 @@ def train(
         return code
 
 
-def _resolve_ranks(settings: Settings, stored: Settings | None, torchrun_size: int | None) -> Settings:
+def _resolve_ranks(settings: TrainSettings, stored: TrainSettings | None, torchrun_size: int | None) -> TrainSettings:
     """Returns the settings with the final number of ranks. Under torchrun, that is its world size.
 
     Raises ConfigurationError if --ranks differs from it. The number stored by a resumed run is overridden.
@@ -128,7 +128,9 @@ def _read_torchrun_environment(environment: Mapping[str, str]) -> tuple[int | No
     return world_size, rank
 
 
-def _run_one_rank(settings: Settings, out: Path, resume: Path | None, *, rank: int, trackers: Sequence[str]) -> int:
+def _run_one_rank(
+    settings: TrainSettings, out: Path, resume: Path | None, *, rank: int, trackers: Sequence[str]
+) -> int:
     emulation: LinkEmulation = "none" if settings.condition.bandwidth_bytes_per_s is None else "user space"
     stored = settings.model_dump(mode="json")
     try:

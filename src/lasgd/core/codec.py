@@ -19,7 +19,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from lasgd.core.autotune import AUTO_WIRE
+from lasgd.core.communication_tuning import AUTO_WIRE
 from lasgd.errors import unknown_name_error
 
 BLOCK = 256

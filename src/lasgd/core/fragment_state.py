@@ -19,10 +19,10 @@ import torch
 from torch import Tensor
 
 from lasgd.core.fragment_views import FragmentViews, SavedWeights
-from lasgd.errors import ProtocolError
+from lasgd.errors import InternalError
 
 
-class ResidualState(Enum):
+class PendingCorrectionKind(Enum):
     """What a model slice's residual (unapplied update) holds: nothing, a correction, rounding error or new weights."""
 
     EMPTY = "r counts as 0, whatever its memory contains"
@@ -31,21 +31,21 @@ class ResidualState(Enum):
     REPLACEMENT = "z = r, and x will become r"
 
 
-MOVES: dict[tuple[ResidualState, str], ResidualState] = {
-    (ResidualState.EMPTY, "correct"): ResidualState.CORRECTION,
-    (ResidualState.CORRECTION, "correct"): ResidualState.CORRECTION,
-    (ResidualState.REMAINDER, "correct"): ResidualState.CORRECTION,
-    (ResidualState.REPLACEMENT, "correct"): ResidualState.REPLACEMENT,
-    **{(state, "replace"): ResidualState.REPLACEMENT for state in ResidualState},
-    (ResidualState.CORRECTION, "apply"): ResidualState.EMPTY,
-    (ResidualState.CORRECTION, "apply partially"): ResidualState.REMAINDER,
-    (ResidualState.REPLACEMENT, "apply"): ResidualState.EMPTY,
-    (ResidualState.EMPTY, "load"): ResidualState.REMAINDER,
-    (ResidualState.REMAINDER, "load"): ResidualState.REMAINDER,
+MOVES: dict[tuple[PendingCorrectionKind, str], PendingCorrectionKind] = {
+    (PendingCorrectionKind.EMPTY, "correct"): PendingCorrectionKind.CORRECTION,
+    (PendingCorrectionKind.CORRECTION, "correct"): PendingCorrectionKind.CORRECTION,
+    (PendingCorrectionKind.REMAINDER, "correct"): PendingCorrectionKind.CORRECTION,
+    (PendingCorrectionKind.REPLACEMENT, "correct"): PendingCorrectionKind.REPLACEMENT,
+    **{(state, "replace"): PendingCorrectionKind.REPLACEMENT for state in PendingCorrectionKind},
+    (PendingCorrectionKind.CORRECTION, "apply"): PendingCorrectionKind.EMPTY,
+    (PendingCorrectionKind.CORRECTION, "apply partially"): PendingCorrectionKind.REMAINDER,
+    (PendingCorrectionKind.REPLACEMENT, "apply"): PendingCorrectionKind.EMPTY,
+    (PendingCorrectionKind.EMPTY, "load"): PendingCorrectionKind.REMAINDER,
+    (PendingCorrectionKind.REMAINDER, "load"): PendingCorrectionKind.REMAINDER,
 }
 """The legal transitions of a residual: (state, event) -> next state."""
 
-_PENDING = (ResidualState.CORRECTION, ResidualState.REPLACEMENT)
+_PENDING = (PendingCorrectionKind.CORRECTION, PendingCorrectionKind.REPLACEMENT)
 
 
 @dataclass(slots=True)
@@ -53,7 +53,7 @@ class FragmentState:
     """One slice of a model: its residual (averaging corrections not yet applied) and the operations on it."""
 
     views: FragmentViews
-    state: ResidualState = ResidualState.EMPTY
+    state: PendingCorrectionKind = PendingCorrectionKind.EMPTY
     sent_step: int = 0
     """The local step count when the latest snapshot was taken."""
     pending_since_step: int = 0
@@ -67,12 +67,12 @@ class FragmentState:
         return self.state in _PENDING
 
     def move(self, event: str) -> None:
-        """Makes the state transition for `event`. An illegal one raises ProtocolError and leaves the state
+        """Makes the state transition for `event`. An illegal one raises InternalError and leaves the state
         unchanged."""
         next_state = MOVES.get((self.state, event))
         if next_state is None:
             index = self.views.fragment.index
-            raise ProtocolError(f"fragment {index}: {event!r} cannot happen when its residual is {self.state.name}")
+            raise InternalError(f"fragment {index}: {event!r} cannot happen when its residual is {self.state.name}")
         if next_state in _PENDING and not self.is_pending:
             self.pending_since_step = self.sent_step
         self.state = next_state
@@ -80,12 +80,12 @@ class FragmentState:
     def read_sum(self, saved: SavedWeights) -> None:
         """Writes parameters plus unapplied corrections into the send buffer. Model buffers use their newest value."""
         views = self.views
-        if self.state is ResidualState.REPLACEMENT:
+        if self.state is PendingCorrectionKind.REPLACEMENT:
             views.sent.copy_(views.residual)
             return
         views.read_model(views.parameter_groups, saved)
         views.sent_parameters.add_(views.residual_parameters)
-        if self.state is ResidualState.CORRECTION:
+        if self.state is PendingCorrectionKind.CORRECTION:
             views.sent_buffers.copy_(views.residual_buffers)
         else:
             views.read_model(views.buffer_groups, saved)
@@ -94,7 +94,7 @@ class FragmentState:
         """Adds `mean` minus the sent parameters to the pending corrections. Model buffers will be set to `mean`."""
         views = self.views
         parameter_mean = mean[: views.parameter_end] if views.buffer_groups else mean
-        if self.state is ResidualState.EMPTY:
+        if self.state is PendingCorrectionKind.EMPTY:
             torch.sub(parameter_mean, views.sent_parameters, out=views.residual_parameters)
         else:
             views.residual_parameters.add_(parameter_mean).sub_(views.sent_parameters)
@@ -116,7 +116,7 @@ class FragmentState:
         disconnected count exactly once (docs/experiments.md).
         """
         views = self.views
-        if self.state is ResidualState.EMPTY:
+        if self.state is PendingCorrectionKind.EMPTY:
             views.residual_parameters.zero_()
         views.read_model(views.parameter_groups, saved)
         views.sent_parameters.add_(views.residual_parameters)  # s = z; may be torn, as in a snapshot
@@ -129,7 +129,7 @@ class FragmentState:
     @torch.no_grad()
     def apply(self) -> None:
         """Applies the pending averaging correction or replacement weights to the model, in place."""
-        replace = self.state is ResidualState.REPLACEMENT
+        replace = self.state is PendingCorrectionKind.REPLACEMENT
         self.views.write_model(replace=replace)
         self.move("apply partially" if self.views.has_low_precision and not replace else "apply")
 
@@ -138,6 +138,11 @@ class FragmentState:
         states = {old.state for old in previous}
         # If only some fragments hold a replacement, the rank is recovering and will receive the mean of every new
         # fragment anyway. An empty fragment can be combined with others because its r has been zeroed.
-        order = (ResidualState.REPLACEMENT, ResidualState.CORRECTION, ResidualState.REMAINDER, ResidualState.EMPTY)
+        order = (
+            PendingCorrectionKind.REPLACEMENT,
+            PendingCorrectionKind.CORRECTION,
+            PendingCorrectionKind.REMAINDER,
+            PendingCorrectionKind.EMPTY,
+        )
         self.state = next(state for state in order if state in states)
         self.pending_since_step = min((old.pending_since_step for old in previous if old.is_pending), default=0)

@@ -9,10 +9,10 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lasgd.core.layout import Fragment, RowRange, TensorCategory, TensorSlot
+from lasgd.core.flat_layout import FlatTensorEntry, ModelFragment, TensorCategory, TensorRowRange
 from lasgd.errors import ConfigurationError, format_count
 
-SavedWeights = Mapping[TensorSlot, Tensor]
+SavedWeights = Mapping[FlatTensorEntry, Tensor]
 """Copies of the training weights to read while the model temporarily holds other weights; empty otherwise."""
 
 
@@ -20,7 +20,7 @@ class ForeachGroup(NamedTuple):
     """Model tensors that one `torch._foreach_*` call handles together, with matching views of the flat buffers."""
 
     section: TensorCategory
-    rows: list[RowRange]
+    rows: list[TensorRowRange]
     sent: list[Tensor]
     residual: list[Tensor]
     device_residual: list[Tensor]  # the same memory as `residual`, unless that is offloaded to the host
@@ -33,7 +33,9 @@ class ForeachGroup(NamedTuple):
 class FragmentViews:
     """Views of one model slice in the model, the unapplied corrections and the send buffer. Owns no memory."""
 
-    def __init__(self, fragment: Fragment, residual: Tensor, send_buffer: Tensor, device_buffer: Tensor | None = None):
+    def __init__(
+        self, fragment: ModelFragment, residual: Tensor, send_buffer: Tensor, device_buffer: Tensor | None = None
+    ):
         """Builds the views. A `residual` (unapplied corrections) on the host is applied through `device_buffer`."""
         self.fragment = fragment
         self.residual = residual[fragment.begin : fragment.end]
@@ -50,7 +52,7 @@ class FragmentViews:
 
         # On CUDA, `_foreach_copy_` mishandled mixed destination dtypes (pytorch#173531), and one channels_last tensor
         # makes a whole foreach call fall back to one kernel per tensor.
-        grouped: dict[object, list[RowRange]] = {}
+        grouped: dict[object, list[TensorRowRange]] = {}
         for rows in fragment.rows:
             tensor = rows.live()
             grouped.setdefault((rows.slot.section, tensor.dtype, tensor.is_contiguous()), []).append(rows)
@@ -58,7 +60,7 @@ class FragmentViews:
         self.parameter_groups = [group for group in self.groups if group.section is not TensorCategory.BUFFER]
         self.buffer_groups = [group for group in self.groups if group.section is TensorCategory.BUFFER]
 
-    def _create_group(self, ranges: list[RowRange]) -> ForeachGroup:
+    def _create_group(self, ranges: list[TensorRowRange]) -> ForeachGroup:
         def views(flat: Tensor) -> list[Tensor]:
             offset = self.fragment.begin
             return [flat[rows.begin - offset : rows.end - offset].view(rows.live().shape) for rows in ranges]

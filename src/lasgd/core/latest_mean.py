@@ -13,9 +13,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lasgd.core.boost import Boost
+from lasgd.core.boost_preconditioner import BoostPreconditioner
+from lasgd.core.flat_layout import ModelFragment
 from lasgd.core.fragment_views import FragmentViews
-from lasgd.core.layout import Fragment
 
 CPU_CHUNK_SIZE, GPU_CHUNK_SIZE = 1 << 16, 1 << 22
 """Elements per chunk when computing drift: small enough for a CPU's cache, large enough to save GPU kernel launches."""
@@ -34,12 +34,12 @@ class LatestMean:
         self._chunk_size = CPU_CHUNK_SIZE if is_on_host else GPU_CHUNK_SIZE
         self._known: set[int] = set()
         """The indices of the fragments that have been averaged at least once."""
-        self._fragments: Sequence[Fragment] = ()
-        self._boost: Boost | None = None
+        self._fragments: Sequence[ModelFragment] = ()
+        self._boost: BoostPreconditioner | None = None
         self._previous: Tensor | None = None
         """The previous mean of the fragment being averaged. Needed only if the averager overwrites `_values`."""
 
-    def set_fragments(self, fragments: Sequence[Fragment], largest: int) -> None:
+    def set_fragments(self, fragments: Sequence[ModelFragment], largest: int) -> None:
         """Resizes the scratch buffers for a new partition into `fragments` of at most `largest` elements."""
         is_complete = self._is_complete()
         self._fragments, self._boost = fragments, None
@@ -62,7 +62,7 @@ class LatestMean:
     ) -> Tensor:
         """Adds the boost (an extra whitened step) to the new and previous mean and returns the new one. Needs no lock.
 
-        `mean` is modified in place unless simulated ranks share it (`Mean.shared`). A `strength` of 0 resets the
+        `mean` is modified in place unless simulated ranks share it. A `strength` of 0 resets the
         boost's history, so that ranks that missed rounds compute the same boost as the others afterwards.
         """
         if not strength or not self.is_known(views):
@@ -73,7 +73,7 @@ class LatestMean:
             self._boost, mean, boosted_previous = shared["boost"]
             previous.copy_(boosted_previous)
             return mean
-        self._boost = self._boost or Boost(self._fragments, mean.device)
+        self._boost = self._boost or BoostPreconditioner(self._fragments, mean.device)
         mean = mean if shared is None else mean.clone()
         self._boost.add(views.fragment, mean, previous, strength=strength, momentum=momentum)
         if shared is not None:

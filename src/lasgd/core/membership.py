@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from lasgd.core.health import Health
+from lasgd.core.replica_health import Health
 
 MAX_STEPS_ALONE = 300
 """A rank that took more local steps while disconnected discards them. Progress this stale is of little use, and after
@@ -19,7 +19,7 @@ a thousand steps it harms the model (docs/experiments.md)."""
 
 
 @dataclass(frozen=True)
-class MemberStatus:
+class MemberSyncState:
     """The state that a rank reports to the other ranks after a membership change."""
 
     rank: int
@@ -51,7 +51,7 @@ class MembershipTransition:
     """Whether any member lacks the latest mean, so that averages cannot be sent as differences from it."""
 
 
-def plan_transition(members: Sequence[MemberStatus]) -> MembershipTransition | None:
+def plan_transition(members: Sequence[MemberSyncState]) -> MembershipTransition | None:
     """Decides which rank the members synchronize with, and how. Returns None if no member has the model.
 
     The source is a rank that knows that training has finished, if there is one. Otherwise it belongs to the largest

@@ -23,7 +23,7 @@ the mean gradient of n ranks, but each rank divides by all of its own. The mean 
 n^(1/2) times shorter than a synchronous step, and a higher learning rate compensates. The exponent 3/8 is a little
 lower because gradients are not pure noise and larger steps drive the ranks apart. The factor 1 - beta cancels the
 amplification by outer momentum. Source of the square-root rule: S. Malladi, K. Lyu, A. Panigrahi, S. Arora, "On the
-SDEs and Scaling Rules for Adaptive Gradient Algorithms" (2022), arXiv 2205.10287.
+SDEs and Scaling Rules for Adaptive ComputeGradient Algorithms" (2022), arXiv 2205.10287.
 """
 
 from __future__ import annotations

@@ -35,14 +35,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lasgd.core.counters import RankCounters
-from lasgd.core.fences import StagingBuffer, create_fences
-from lasgd.core.fragment_state import FragmentState, ResidualState
+from lasgd.core.algorithm_requests import AllReduceInput, AllReduceResult, RequestFailed
+from lasgd.core.flat_layout import FlatLayout, ModelFragment
+from lasgd.core.fragment_state import FragmentState, PendingCorrectionKind
 from lasgd.core.fragment_views import FragmentViews, SavedWeights
-from lasgd.core.health import DivergenceDetector, Health, NodeHealth
 from lasgd.core.latest_mean import LatestMean
-from lasgd.core.layout import Fragment, Layout
-from lasgd.core.requests import Contribution, Failure, Mean
+from lasgd.core.rank_counters import RankCounters
+from lasgd.core.replica_health import DivergenceDetector, Health, NodeHealth
+from lasgd.core.stream_fences import StagingBuffer, create_fences
 from lasgd.errors import ConfigurationError, PeerError
 
 
@@ -66,12 +66,12 @@ class Replica:
         `averages_on_host` offloads both to CPU memory and does the communicator's arithmetic there. Only a buffer for
         one fragment then stays on the GPU.
         """
-        self.layout = Layout(model)
+        self.layout = FlatLayout(model)
         self.counters = counters
         self.fences = create_fences(self.layout.device, averages_on_host)
         self.on_recovery: Callable[[], None] = lambda: None
         """Called on the training thread after a diverged model has been overwritten with the other ranks' mean."""
-        self.on_apply: Callable[[Fragment], None] = lambda fragment: None
+        self.on_apply: Callable[[ModelFragment], None] = lambda fragment: None
         """Called on the training thread for each fragment whose correction a merge applies to the model."""
         self.node_health = NodeHealth.NONE
         """The combined health of the ranks that train this model synchronously within a node."""
@@ -130,7 +130,7 @@ class Replica:
 
     # Communicator thread
 
-    def next_fragment(self, fragments: int) -> Fragment:
+    def next_fragment(self, fragments: int) -> ModelFragment:
         """Returns the next model slice in round-robin order. A new count of `fragments` applies after the last one."""
         self._index = (self._index + 1) % len(self.fragments)
         if self._index == 0 and fragments != self._requested_fragments:
@@ -138,7 +138,7 @@ class Replica:
         return self.fragments[self._index]
 
     @torch.no_grad()
-    def snapshot(self, fragment: Fragment) -> Contribution:
+    def snapshot(self, fragment: ModelFragment) -> AllReduceInput:
         """Returns a copy of a model slice plus its unapplied corrections, or zeros of weight 0 while recovering.
 
         It does not wait for the optimizer step in progress. The module docstring proves that this is safe.
@@ -148,7 +148,7 @@ class Replica:
         with self._snapshot_lock, self.fences.side_stream():
             with self._lock:
                 self.fences.before_reading()
-                is_empty = entry.state is ResidualState.EMPTY
+                is_empty = entry.state is PendingCorrectionKind.EMPTY
                 if not is_empty:
                     entry.read_sum(self._saved_weights)
                     self.fences.after_residual_access()
@@ -163,20 +163,25 @@ class Replica:
             if self._latest is not None:
                 self._latest.save_previous(views)
             values = views.sent if self.sends_from_device else self._to_host(views.sent)
-        return Contribution(values, weight=0.0 if is_recovering else 1.0, begin=fragment.begin)
+        return AllReduceInput(values, weight=0.0 if is_recovering else 1.0, begin=fragment.begin)
 
     @torch.no_grad()
     def correct(
-        self, fragment: Fragment, sent: Contribution, outcome: Mean | Failure, momentum: float = 0.0, boost: float = 0.0
+        self,
+        fragment: ModelFragment,
+        sent: AllReduceInput,
+        outcome: AllReduceResult | RequestFailed,
+        momentum: float = 0.0,
+        boost: float = 0.0,
     ) -> None:
         """Turns a round's mean m into a pending correction: r <- r + (m - s) + momentum (m - m').
 
         r is the sum of unapplied corrections, s the weights `sent`, and m' the previous mean. If s had weight 0, m
         replaces the rank's values. Momentum is skipped for buffers and while m' is unknown. `boost` is the strength of
-        the boost (an extra whitened step), which shifts m and m' first and must be equal on all ranks. A Failure
+        the boost (an extra whitened step), which shifts m and m' first and must be equal on all ranks. A failure
         changes nothing. If every rank has diverged, there is no mean, and each continues with its own values.
         """
-        if isinstance(outcome, Failure):
+        if isinstance(outcome, RequestFailed):
             return
         if outcome.values is None:
             if self._health is Health.DIVERGED:
@@ -208,9 +213,9 @@ class Replica:
                 self.fences.after_residual_access()
             self.fences.wait_side_stream()
 
-    def empty_contribution(self) -> Contribution:
+    def empty_contribution(self) -> AllReduceInput:
         """Returns an empty all-reduce input, for rounds that send only status. Its weight is 0 while recovering."""
-        return Contribution(self._residual[:0], weight=float(not self.is_recovering))
+        return AllReduceInput(self._residual[:0], weight=float(not self.is_recovering))
 
     def freeze(self) -> None:
         """Stops applying corrections to the model, because the final average will overwrite it."""
@@ -218,13 +223,13 @@ class Replica:
             self.is_frozen = True
 
     @torch.no_grad()
-    def adopt(self, fragment: Fragment, outcome: Mean | Failure) -> None:
-        """Stores a round's mean for `apply_final_average` to overwrite the model with. A Failure changes nothing.
+    def adopt(self, fragment: ModelFragment, outcome: AllReduceResult | RequestFailed) -> None:
+        """Stores a round's mean for `apply_final_average` to overwrite the model with. A failure changes nothing.
 
         Local steps taken since the weights were sent are discarded, so this suits the final average and blocking
         algorithms.
         """
-        if isinstance(outcome, Failure) or outcome.values is None:
+        if isinstance(outcome, RequestFailed) or outcome.values is None:
             return
         with self.fences.side_stream(), self._lock:
             self._states[fragment.index].replace(outcome.values)  # the host waits for this copy
@@ -276,13 +281,13 @@ class Replica:
         self._index = index
 
     @torch.no_grad()
-    def adopted_mean(self, fragment: Fragment) -> Contribution:
+    def adopted_mean(self, fragment: ModelFragment) -> AllReduceInput:
         """Returns a copy of the mean stored by `adopt`, to resend it to members that missed it."""
         views = self._states[fragment.index].views
         with self.fences.side_stream():
             with self._lock:
                 views.sent.copy_(views.residual)
-            return Contribution(self._to_host(views.sent), weight=1.0, begin=fragment.begin)
+            return AllReduceInput(self._to_host(views.sent), weight=1.0, begin=fragment.begin)
 
     # Training thread
 
@@ -298,7 +303,7 @@ class Replica:
         try:
             if self.is_frozen or self.is_recovering:
                 return
-            has_recovered = all(entry.state is ResidualState.REPLACEMENT for entry in self._states)
+            has_recovered = all(entry.state is PendingCorrectionKind.REPLACEMENT for entry in self._states)
             self.fences.before_merge()
             for entry in self._states:
                 if entry.is_pending:
@@ -335,7 +340,7 @@ class Replica:
         """Overwrites the model with the means stored by `adopt`, which are bit-identical on all ranks."""
         with self._lock:
             for entry in self._states:
-                if entry.state is ResidualState.REPLACEMENT:
+                if entry.state is PendingCorrectionKind.REPLACEMENT:
                     entry.apply()
             self.fences.after_merge()
             was_unhealthy, self._health = self._health is not Health.HEALTHY, Health.HEALTHY
@@ -352,7 +357,7 @@ class Replica:
         return flat
 
     @torch.no_grad()
-    def gradient(self) -> Contribution:
+    def gradient(self) -> AllReduceInput:
         """Returns a flat copy of all gradients (zeros for missing ones), followed by the model's buffers.
 
         Returns zeros of weight 0 if any value is NaN or Inf. Training thread only; requires a single fragment.
@@ -369,12 +374,12 @@ class Replica:
             if not is_finite:
                 views.sent.zero_()
             values = self._to_host(views.sent)
-        return Contribution(values, weight=float(is_finite), is_gradient=True)
+        return AllReduceInput(values, weight=float(is_finite), is_gradient=True)
 
     @torch.no_grad()
-    def set_gradient(self, outcome: Mean | Failure) -> None:
-        """Writes a round's mean into every parameter's `.grad` and into the buffers. A Failure changes nothing."""
-        if isinstance(outcome, Failure) or outcome.values is None:
+    def set_gradient(self, outcome: AllReduceResult | RequestFailed) -> None:
+        """Writes a round's mean into every parameter's `.grad` and into the buffers. A failure changes nothing."""
+        if isinstance(outcome, RequestFailed) or outcome.values is None:
             return
         (views,) = (entry.views for entry in self._states)
         with self.fences.side_stream():
@@ -411,7 +416,7 @@ class Replica:
             residual = self._residual.to("cpu", copy=True)
             for entry in self._states:
                 fragment = entry.views.fragment
-                if entry.state in (ResidualState.EMPTY, ResidualState.REPLACEMENT):
+                if entry.state in (PendingCorrectionKind.EMPTY, PendingCorrectionKind.REPLACEMENT):
                     residual[fragment.begin : fragment.end].zero_()
                 else:
                     residual[fragment.begin + entry.views.parameter_end : fragment.end].zero_()
@@ -473,7 +478,7 @@ class Replica:
                 old_states, is_recovering = self._states, self.is_recovering
                 for entry in old_states:
                     views = entry.views
-                    if entry.state is ResidualState.EMPTY:
+                    if entry.state is PendingCorrectionKind.EMPTY:
                         views.residual[: views.parameter_end].zero_()
                     if not entry.is_pending:  # a new fragment takes all its buffers from r
                         views.read_model(views.buffer_groups, self._saved_weights, into_residual=True)

@@ -22,11 +22,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lasgd.core.autotune import FragmentCountTuner, WireFormatTuner
-from lasgd.core.counters import RankCounters
-from lasgd.core.header import HEADER_COLUMNS, HeaderColumn, RankRequest, full_row
-from lasgd.core.health import Health
-from lasgd.core.requests import Failure, Mean
+from lasgd.core.algorithm_requests import AllReduceResult, RequestFailed
+from lasgd.core.communication_tuning import FragmentCountTuner, WireFormatTuner
+from lasgd.core.rank_counters import RankCounters
+from lasgd.core.replica_health import Health
+from lasgd.core.status_header import HEADER_COLUMNS, RankRequestFlags, RankStatusField, full_row
 from lasgd.errors import ConfigurationError
 
 
@@ -152,7 +152,7 @@ class RunState:
         self._fragment_tuner = FragmentCountTuner(min_fragments) if self._tunes_fragments or self._wire_tuner else None
         self._header: Tensor | None = None  # allocated lazily: algorithms that never communicate do not need it
         self._unhealthy: frozenset[int] = frozenset()
-        self._last_outcome: Mean | None = None
+        self._last_outcome: AllReduceResult | None = None
         self._member_samples: Any = ()  # samples of each member, as of the latest round
         self._departed: dict[int, int] = {}  # samples of former members, by rank
         self.departed_samples = 0
@@ -215,29 +215,29 @@ class RunState:
         table[self.members.index(rank)] = full_row(counters, weight, health, round_s, num_fragments)
         return self._header
 
-    def agree(self, outcome: Mean | Failure) -> None:
-        """Updates progress, schedule, health and the run's end from all ranks' status in a round. Ignores a Failure.
+    def agree(self, outcome: AllReduceResult | RequestFailed) -> None:
+        """Updates progress, schedule, health and the run's end from all ranks' status in a round. Ignores a failure.
 
-        Repeated calls with the same Mean have no effect, so simulated ranks can share one RunState.
+        Repeated calls with the same AllReduceResult have no effect, so simulated ranks can share one RunState.
         """
-        if isinstance(outcome, Failure) or outcome is self._last_outcome:
+        if isinstance(outcome, RequestFailed) or outcome is self._last_outcome:
             return
         self._last_outcome = outcome
         assert outcome.header is not None
         table = outcome.header.numpy()
         self.round += 1
-        self._member_samples = table[:, HeaderColumn.SAMPLES].copy()
+        self._member_samples = table[:, RankStatusField.SAMPLES].copy()
         self.samples = self.departed_samples + int(self._member_samples.sum())
-        self.elapsed_s = max(self.elapsed_s, float(table[:, HeaderColumn.ELAPSED_S].max()))
-        self.durable_checkpoint = int(table[:, HeaderColumn.SAVED].min())
+        self.elapsed_s = max(self.elapsed_s, float(table[:, RankStatusField.ELAPSED_S].max()))
+        self.durable_checkpoint = int(table[:, RankStatusField.SAVED].min())
         self._update_schedule(table)
-        if _is_requested(table, RankRequest.NO_PAUSE):
+        if _is_requested(table, RankRequestFlags.NO_PAUSE):
             self.due_s = 0.0
         self._update_milestones()
-        self._update_health(table[:, HeaderColumn.UNHEALTHY])
+        self._update_health(table[:, RankStatusField.UNHEALTHY])
         if self.end is None:
             self.end = self._reason_to_end(table)
-        self.change_due = self.end is None and _is_requested(table, RankRequest.CHANGE)
+        self.change_due = self.end is None and _is_requested(table, RankRequestFlags.CHANGE)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the run's progress and schedule, JSON-serializable, for a joining rank that has missed rounds."""
@@ -310,8 +310,8 @@ class RunState:
         self._checkpoint_due_s = self._next_checkpoint_s()
 
     def _update_schedule(self, table: np.ndarray) -> None:
-        durations_s, rounds_s = table[:, HeaderColumn.STEP_S], _measured_values(table[:, HeaderColumn.ROUND_S])
-        is_first_step = table[:, HeaderColumn.LOCAL_STEPS] == 1
+        durations_s, rounds_s = table[:, RankStatusField.STEP_S], _measured_values(table[:, RankStatusField.ROUND_S])
+        is_first_step = table[:, RankStatusField.LOCAL_STEPS] == 1
         steps_s = _measured_values(np.where(is_first_step, np.minimum(durations_s, MAX_FIRST_STEP_S), durations_s))
         if not steps_s:
             self.round_interval_s = self.due_s = INITIAL_ROUND_INTERVAL_S
@@ -324,7 +324,7 @@ class RunState:
         self.round_interval_s = min(self.steps_per_round * step_s, longest_s)
         self.due_s = max(0.0, self.round_interval_s - round_s)
         if self._fragment_tuner and round_s:
-            actual = int(table[:, HeaderColumn.FRAGMENTS].max())  # equal on all ranks that know it
+            actual = int(table[:, RankStatusField.FRAGMENTS].max())  # equal on all ranks that know it
             count = self._fragment_tuner.fragments(self.fragments, actual, round_s / step_s)
             self.fragments = count if self._tunes_fragments else self.fragments
             if self._wire_tuner and self._fragment_tuner.steps and self._wire_tuner.update(self._fragment_tuner.steps):
@@ -343,9 +343,9 @@ class RunState:
         if self.budget is None:
             assert self.budget_s is not None
             return remaining * self.budget_s
-        steps, duration_s = table[:, HeaderColumn.LOCAL_STEPS], table[:, HeaderColumn.STEP_S]
-        working = (steps > 0) & (duration_s > 0) & (table[:, HeaderColumn.LEFT] == 0)
-        samples_per_s = float((table[working, HeaderColumn.SAMPLES] / steps[working] / duration_s[working]).sum())
+        steps, duration_s = table[:, RankStatusField.LOCAL_STEPS], table[:, RankStatusField.STEP_S]
+        working = (steps > 0) & (duration_s > 0) & (table[:, RankStatusField.LEFT] == 0)
+        samples_per_s = float((table[working, RankStatusField.SAMPLES] / steps[working] / duration_s[working]).sum())
         return remaining * self.budget / samples_per_s if samples_per_s else math.inf
 
     def _update_milestones(self) -> None:
@@ -379,20 +379,23 @@ class RunState:
         self.has_joining_ranks = any(health.is_joining for health in unhealthy.values())
 
     def _reason_to_end(self, table: np.ndarray) -> EndReason | None:
-        if not table[:, HeaderColumn.WEIGHT].any() and not (table[:, HeaderColumn.UNHEALTHY] == Health.DIVERGED).any():
+        if (
+            not table[:, RankStatusField.WEIGHT].any()
+            and not (table[:, RankStatusField.UNHEALTHY] == Health.DIVERGED).any()
+        ):
             return EndReason.DIVERGED
-        if _is_requested(table, RankRequest.END):
+        if _is_requested(table, RankRequestFlags.END):
             self.checkpoint += 1
             return EndReason.STOP
         if self._used_budget(1) >= 1:
             return EndReason.SAMPLES
-        if table[:, HeaderColumn.LEFT].all():
+        if table[:, RankStatusField.LEFT].all():
             return EndReason.LEFT
         return None
 
 
-def _is_requested(table: np.ndarray, request: RankRequest) -> bool:
-    requests = table[:, HeaderColumn.REQUESTS]
+def _is_requested(table: np.ndarray, request: RankRequestFlags) -> bool:
+    requests = table[:, RankStatusField.REQUESTS]
     return bool(requests.any()) and any(int(flags) & request for flags in requests.tolist())
 
 

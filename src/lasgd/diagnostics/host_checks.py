@@ -27,7 +27,7 @@ MIN_OPEN_FILES = 1024
 
 
 @dataclass(frozen=True)
-class CheckResult:
+class DiagnosticResult:
     """The result of one diagnostic check. A remedy without `is_error` is advice that applies only to some setups."""
 
     topic: str
@@ -36,12 +36,12 @@ class CheckResult:
     is_error: bool = False
 
 
-def failure(topic: str, detail: str, remedy: str) -> CheckResult:
+def failure(topic: str, detail: str, remedy: str) -> DiagnosticResult:
     """Returns the result of a failed check, with a one-sentence remedy."""
-    return CheckResult(topic, detail, remedy, is_error=True)
+    return DiagnosticResult(topic, detail, remedy, is_error=True)
 
 
-def check_host(run_folder: Path) -> list[CheckResult]:
+def check_host(run_folder: Path) -> list[DiagnosticResult]:
     """Runs all checks of the local host and returns their results. `run_folder` need not exist yet."""
     return [
         _check_versions(),
@@ -81,34 +81,34 @@ def external_hostname() -> str:
     return socket.getfqdn()  # as torch.distributed.elastic does
 
 
-def _check_versions() -> CheckResult:
-    return CheckResult("versions", ", ".join(f"{name} {number}" for name, number in package_versions().items()))
+def _check_versions() -> DiagnosticResult:
+    return DiagnosticResult("versions", ", ".join(f"{name} {number}" for name, number in package_versions().items()))
 
 
-def _check_extras() -> CheckResult:
+def _check_extras() -> DiagnosticResult:
     missing = [extra for extra, packages in EXTRAS.items() if any(find_spec(package) is None for package in packages)]
     installed = ", ".join(extra for extra in EXTRAS if extra not in missing) or "none"
     hint = f"; for more: pip install 'lasgd[{','.join(missing)}]'" if missing else ""
-    return CheckResult("extras", installed + hint)
+    return DiagnosticResult("extras", installed + hint)
 
 
-def _check_memory() -> CheckResult:
+def _check_memory() -> DiagnosticResult:
     memory = psutil.virtual_memory()
     cores = format_count(usable_cores(), "core")
     detail = f"{cores}, {memory.available / 1e9:.1f} of {memory.total / 1e9:.1f} GB memory free"
     if memory.available < MIN_FREE_MEMORY_BYTES:
         return failure("CPUs", detail, "Close other programs: a rank needs at least 0.5 GB.")
-    return CheckResult("CPUs", detail)
+    return DiagnosticResult("CPUs", detail)
 
 
-def _check_gpus() -> CheckResult:
+def _check_gpus() -> DiagnosticResult:
     import torch
 
     if torch.cuda.is_available():
         names = [torch.cuda.get_device_name(device) for device in range(torch.cuda.device_count())]
-        return CheckResult("GPUs", ", ".join(f"{names.count(name)} x {name}" for name in dict.fromkeys(names)))
+        return DiagnosticResult("GPUs", ", ".join(f"{names.count(name)} x {name}" for name in dict.fromkeys(names)))
     if not list(Path("/dev").glob("nvidia[0-9]*")):
-        return CheckResult("GPUs", "none")
+        return DiagnosticResult("GPUs", "none")
     cuda = torch.version.cuda
     if cuda is None:
         return failure("GPUs", "present, but this PyTorch is built for CPUs", "Install a CUDA build of PyTorch.")
@@ -116,7 +116,7 @@ def _check_gpus() -> CheckResult:
     return failure("GPUs", "present, but PyTorch cannot use them", remedy)
 
 
-def _check_interface() -> CheckResult:
+def _check_interface() -> DiagnosticResult:
     interface = configured_interface()
     try:
         address = external_address()
@@ -125,14 +125,16 @@ def _check_interface() -> CheckResult:
             "network", str(error), f"Set GLOO_SOCKET_IFNAME to one of {', '.join(interfaces())}, or unset it."
         )
     if is_loopback(address):
-        return CheckResult("network", "this host has only a loopback address, which is enough for single-host runs")
+        return DiagnosticResult(
+            "network", "this host has only a loopback address, which is enough for single-host runs"
+        )
     name = interface or next(
         (name for name, addresses in interfaces().items() if address in addresses), "unknown interface"
     )
-    return CheckResult("network", f"other hosts reach this one at {address} ({name})")
+    return DiagnosticResult("network", f"other hosts reach this one at {address} ({name})")
 
 
-def _check_hostname() -> CheckResult:
+def _check_hostname() -> DiagnosticResult:
     name = external_hostname()
     try:
         addresses = resolve_hostname(name)
@@ -142,8 +144,8 @@ def _check_hostname() -> CheckResult:
     if name.partition(".")[0] == "localhost":
         detail = "torchrun advertises this host as 'localhost', which other hosts cannot use to reach it"
         remedy = f"On several hosts, if you use --rdzv-backend c10d, add --local-addr {external_address()}."
-        return CheckResult("host name", detail, remedy)
-    return CheckResult("host name", f"{name}, {', '.join(addresses)}")
+        return DiagnosticResult("host name", detail, remedy)
+    return DiagnosticResult("host name", f"{name}, {', '.join(addresses)}")
 
 
 def resolve_hostname(name: str) -> list[str]:
@@ -151,19 +153,19 @@ def resolve_hostname(name: str) -> list[str]:
     return sorted({str(entry[4][0]) for entry in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)})
 
 
-def _check_open_files() -> CheckResult:
+def _check_open_files() -> DiagnosticResult:
     if sys.platform == "win32":
-        return CheckResult("open files", "not limited")
+        return DiagnosticResult("open files", "not limited")
     import resource
 
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     if 0 <= limit < MIN_OPEN_FILES:
         detail = f"a process may open {limit:,}, and needs several for each other rank and each image"
         return failure("open files", detail, f"Raise the limit with `ulimit -n {MIN_OPEN_FILES}` before you start.")
-    return CheckResult("open files", f"{limit:,} per process" if limit >= 0 else "not limited")
+    return DiagnosticResult("open files", f"{limit:,} per process" if limit >= 0 else "not limited")
 
 
-def _check_disk(run_folder: Path) -> CheckResult:
+def _check_disk(run_folder: Path) -> DiagnosticResult:
     existing = next(folder for folder in [run_folder.absolute(), *run_folder.absolute().parents] if folder.exists())
     free = shutil.disk_usage(existing).free
     detail = f"{free / 1e9:,.1f} GB free for {run_folder}"
@@ -171,14 +173,14 @@ def _check_disk(run_folder: Path) -> CheckResult:
         return failure("disk", f"{existing} is not writable", "Choose another run folder with --out.")
     if free < MIN_FREE_DISK_BYTES:
         return failure("disk", detail, "Free some space, or choose another run folder with --out.")
-    return CheckResult("disk", detail)
+    return DiagnosticResult("disk", detail)
 
 
-def _check_clock() -> CheckResult:
+def _check_clock() -> DiagnosticResult:
     now_s = time.time()
     detail = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(now_s))
     if now_s < Path(lasgd.__file__).stat().st_mtime:
         return failure(
             "clock", f"{detail}, which is before lasgd was installed", "Set the clock, or start a time service."
         )
-    return CheckResult("clock", detail)
+    return DiagnosticResult("clock", detail)

@@ -20,7 +20,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from lasgd.diagnostics.host_checks import (
-    CheckResult,
+    DiagnosticResult,
     external_address,
     external_hostname,
     failure,
@@ -79,7 +79,7 @@ class NetworkCheckServer:
             self.close = stack.pop_all().close
         self._num_clients = 0
 
-    def wait_client(self, timeout_s: float) -> tuple[str, list[CheckResult]] | None:
+    def wait_client(self, timeout_s: float) -> tuple[str, list[DiagnosticResult]] | None:
         """Waits for the next client and connects back to it. Returns its name and the results, or None on timeout."""
         self._client.request("set", b"host", _encode_host_info(self._probe_store.address), timeout_s=REQUEST_TIMEOUT_S)
         key = b"client/%d" % (self._num_clients + 1)
@@ -97,7 +97,7 @@ class NetworkCheckServer:
         return peer.name, results
 
 
-def check_network(address: str, secret: Secret) -> Iterator[CheckResult]:
+def check_network(address: str, secret: Secret) -> Iterator[DiagnosticResult]:
     """Checks the network in both directions between this host and the server at `address`, and yields the results."""
     with closing(StoreClient(address, secret)) as client:
         try:
@@ -112,7 +112,7 @@ def check_network(address: str, secret: Secret) -> Iterator[CheckResult]:
         yield from _check_reverse_connection(client, address, peer, secret)
 
 
-def _connection_failure(address: str, error: TimeoutError) -> CheckResult:
+def _connection_failure(address: str, error: TimeoutError) -> DiagnosticResult:
     port = parse_address(address)[1]
     remedy = f"Run `lasgd doctor --listen` on that host, and allow incoming TCP connections to port {port}."
     if "secret" in str(error):
@@ -120,7 +120,7 @@ def _connection_failure(address: str, error: TimeoutError) -> CheckResult:
     return failure("connection", _timeout_reason(error), remedy)
 
 
-def _check_bandwidth(client: StoreClient, peer: HostInfo) -> CheckResult:
+def _check_bandwidth(client: StoreClient, peer: HostInfo) -> DiagnosticResult:
     def time_request(*request: bytes) -> tuple[float, list[bytes]]:
         begin_s = time.monotonic()
         reply = client.request(request[0].decode(), *request[1:], timeout_s=2 * REQUEST_TIMEOUT_S)
@@ -144,24 +144,24 @@ def _check_bandwidth(client: StoreClient, peer: HostInfo) -> CheckResult:
     up, down = (f"{'at least ' * (rate > MAX_MEASURABLE_BYTES_PER_S)}{8e-6 * rate:,.3g} Mbit/s" for rate in rates)
     detail = f"{up} to {peer.name}, {down} back; round-trip time {1000 * latency_s:.2g} ms"
     if min(rates) > MAX_MEASURABLE_BYTES_PER_S:
-        return CheckResult("speed", detail)
+        return DiagnosticResult("speed", detail)
     command = f"lasgd simulate --advise --network {8e-6 * min(rates):.3g}mbit"
-    return CheckResult("speed", detail, f"Run `{command}` with your model to choose an algorithm.")
+    return DiagnosticResult("speed", detail, f"Run `{command}` with your model to choose an algorithm.")
 
 
-def _check_versions(peer: HostInfo) -> CheckResult:
+def _check_versions(peer: HostInfo) -> DiagnosticResult:
     local = package_versions()
     # Build tags such as +cpu may differ.
     differing = [name for name in ("lasgd", "torch") if local[name].split("+")[0] != peer.versions[name].split("+")[0]]
     if not differing:
-        return CheckResult("versions", f"same as on {peer.name}")
+        return DiagnosticResult("versions", f"same as on {peer.name}")
     detail = ", ".join(f"{name} {local[name]} here and {peer.versions.get(name)} on {peer.name}" for name in differing)
     return failure("versions", detail, f"Install the same version of {' and '.join(differing)} on all hosts.")
 
 
 def _check_reverse_connection(
     client: StoreClient, address: str, peer: HostInfo, secret: Secret
-) -> Iterator[CheckResult]:
+) -> Iterator[DiagnosticResult]:
     """Requests the server to connect back to this host, and yields its results and any clock skew."""
     with StoreServer(local_address(parse_address(address)[0], configured_interface()), 0, secret) as store:
         [number] = client.request("add", b"clients", INT64.pack(1), timeout_s=REQUEST_TIMEOUT_S)
@@ -175,18 +175,18 @@ def _check_reverse_connection(
             )
             return
     report = json.loads(payload)
-    yield from (CheckResult(**result) for result in report["results"])
+    yield from (DiagnosticResult(**result) for result in report["results"])
     skew_s = abs(time.time() - report["time_s"])
     if skew_s > MAX_CLOCK_SKEW_S:
         yield failure("clocks", f"{skew_s:,.0f} s apart", "Start a time service, such as chrony, on both hosts.")
 
 
-def _check_peer(peer: HostInfo, secret: Secret) -> list[CheckResult]:
+def _check_peer(peer: HostInfo, secret: Secret) -> list[DiagnosticResult]:
     """Checks that this host can reach an ephemeral port of the peer and resolve its host name."""
     return [_check_ephemeral_port(peer, secret), *_check_hostname(peer)]
 
 
-def _check_ephemeral_port(peer: HostInfo, secret: Secret) -> CheckResult:
+def _check_ephemeral_port(peer: HostInfo, secret: Secret) -> DiagnosticResult:
     client = StoreClient(peer.address, secret)
     route = f"from {external_hostname()} to {peer.name}"
     try:
@@ -196,10 +196,10 @@ def _check_ephemeral_port(peer: HostInfo, secret: Secret) -> CheckResult:
         return failure("ports", f"{route}: {_timeout_reason(error)}", remedy)
     finally:
         client.close()
-    return CheckResult("ports", f"{route}: open, tried with {peer.address}")
+    return DiagnosticResult("ports", f"{route}: open, tried with {peer.address}")
 
 
-def _check_hostname(peer: HostInfo) -> Iterator[CheckResult]:
+def _check_hostname(peer: HostInfo) -> Iterator[DiagnosticResult]:
     """Checks that the peer's host name resolves to its address on this host.
 
     This matters only for torchrun's c10d rendezvous, which puts rank 0 on the host whose name sorts first.
@@ -213,7 +213,7 @@ def _check_hostname(peer: HostInfo) -> Iterator[CheckResult]:
     address = parse_address(peer.address)[0]
     detail = f"on {external_hostname()}, {peer.name!r} resolves to {', '.join(addresses) or 'no address'}"
     remedy = f"If you use torchrun's --rdzv-backend c10d, start it on that host with --local-addr {address}."
-    yield CheckResult("host name", detail, "" if address in addresses else remedy)
+    yield DiagnosticResult("host name", detail, "" if address in addresses else remedy)
 
 
 def ephemeral_ports() -> str:

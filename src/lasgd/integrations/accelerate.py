@@ -23,8 +23,8 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from lasgd.errors import ConfigurationError
 from lasgd.extras import incompatible_framework_error
-from lasgd.integrations.framework_run import FrameworkRun, UserSteppedScheduler
-from lasgd.rendezvous.group import Group
+from lasgd.integrations.framework_adapter import FrameworkAdapter, UserSteppedScheduler
+from lasgd.rendezvous.group import RankGroup
 from lasgd.rendezvous.torchrun import keep_store_alive
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.membership.broadcast import wait_broadcast
@@ -51,7 +51,7 @@ class Accelerator(accelerate.Accelerator):
         super().__init__(*args, **kwargs)
         self.dataloader_config.dispatch_batches = False  # otherwise rank 0 loads and broadcasts all batches
         self._epochs, self._options = epochs, dict(averaging or {})
-        self._run: FrameworkRun | None = None
+        self._run: FrameworkAdapter | None = None
         self._batches_left = 0  # until this rank has processed 1/n of the budget
         self._hit_step_limit = False  # the script broke out of its training loop after that point
         self._resumed = _ProgressState(self)
@@ -106,7 +106,7 @@ class Accelerator(accelerate.Accelerator):
             self._run.finish()
         super().end_training()
 
-    def ensure_attached(self, loader: Any) -> FrameworkRun:
+    def ensure_attached(self, loader: Any) -> FrameworkAdapter:
         """Returns the run, attaching the prepared model and optimizers on the first call."""
         if self._run is None:
             if len(self._models) != 1 or not self._optimizers:
@@ -117,7 +117,7 @@ class Accelerator(accelerate.Accelerator):
             options = self._options
             batch_size = options.pop("batch_size", None) or self._samples_per_step(loader)
             samples = options.pop("samples", None) or self._epochs * _samples_per_epoch(loader)
-            self._run = FrameworkRun(
+            self._run = FrameworkAdapter(
                 self._models[0],
                 self._optimizers,
                 samples=samples,
@@ -182,7 +182,7 @@ def wait_all_connected(store: torch.distributed.Store, ranks: int, timeout_s: fl
         time.sleep(0.01)
 
 
-def _wait_same_order(order: torch.Generator, group: Group, timeout_s: float) -> None:
+def _wait_same_order(order: torch.Generator, group: RankGroup, timeout_s: float) -> None:
     """Broadcasts the state of rank 0's shuffling generator, so that all ranks shard the same permutation."""
     state = order.get_state()
     wait_broadcast(group, [state], timeout_s)

@@ -25,7 +25,7 @@ from torch import nn
 from lasgd.config import attach_arguments
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.extras import incompatible_framework_error, require_attributes
-from lasgd.integrations.framework_run import FrameworkRun, ProgressScheduler, UserSteppedScheduler
+from lasgd.integrations.framework_adapter import FrameworkAdapter, ProgressScheduler, UserSteppedScheduler
 from lasgd.rendezvous.torchrun import wait_rendezvous
 from lasgd.transport.failure_reports import STORE_ERRORS
 from lasgd.transport.gloo_process_group import first_line
@@ -52,7 +52,7 @@ class LasgdStrategy(DDPStrategy):
 
     def __init__(self, **options: Any):
         super().__init__()
-        self.run: FrameworkRun | None = None
+        self.run: FrameworkAdapter | None = None
         """The current run during `fit`, otherwise None. `run.averaging` is the handle returned by `lasgd.attach`."""
         self._options = options
         self._steps = 0.0  # steps per rank if all ranks were equally fast
@@ -160,7 +160,7 @@ class LasgdStrategy(DDPStrategy):
         samples_before, self._samples_before = self._samples_before, None  # for this training only
         if samples_before is None:
             samples_before = _steps_before(trainer) * batch_size * self.world_size
-        self.run = run = FrameworkRun(
+        self.run = run = FrameworkAdapter(
             module,
             self.optimizers,
             samples=samples,

@@ -22,7 +22,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from lasgd.extras import incompatible_framework_error, require_attributes
 from lasgd.integrations.accelerate import PartialState, disable_distributed, unsharded_loaders
-from lasgd.integrations.framework_run import FrameworkRun, ProgressScheduler
+from lasgd.integrations.framework_adapter import FrameworkAdapter, ProgressScheduler
 
 try:
     import transformers
@@ -47,7 +47,7 @@ class Trainer(transformers.Trainer):
 
     def __init__(self, *args: Any, averaging: Mapping[str, Any] | None = None, **kwargs: Any):
         self._options = dict(averaging or {})
-        self._run: FrameworkRun | None = None
+        self._run: FrameworkAdapter | None = None
         self._samples_before = 0  # the sample count in the checkpoint being resumed
         super().__init__(*args, **kwargs)
 
@@ -113,7 +113,7 @@ class Trainer(transformers.Trainer):
         model: Any = self.model
         batch_size = self._train_batch_size * self.args.gradient_accumulation_steps
         options = {"batch_size": batch_size} | self._options | {"samples": self._samples}
-        self._run = run = FrameworkRun(
+        self._run = run = FrameworkAdapter(
             model,
             self.optimizer,
             epochs=self._epochs,

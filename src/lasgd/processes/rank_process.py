@@ -30,7 +30,7 @@ _PR_SET_PDEATHSIG = 1  # linux/prctl.h
 
 
 @dataclass(frozen=True)
-class RecordedError:
+class RankErrorReport:
     """The exception of a failed rank, as read from its error file."""
 
     kind: str
@@ -72,12 +72,12 @@ def record_error(error: BaseException) -> None:
         os.replace(temporary, path)
 
 
-def read_error(path: Path) -> RecordedError | None:
+def read_error(path: Path) -> RankErrorReport | None:
     """Returns the exception stored in a rank's error file, or None if the file is missing or incomplete."""
     try:
         report = json.loads(path.read_text(encoding="utf-8"))
         details = report["lasgd"]
-        return RecordedError(
+        return RankErrorReport(
             details["kind"], details["text"], report["message"]["extraInfo"]["py_callstack"], time_s=details["time_s"]
         )
     except (OSError, ValueError, KeyError, TypeError):

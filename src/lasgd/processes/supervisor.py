@@ -1,6 +1,6 @@
 """Starts and monitors the rank processes of one machine.
 
-If a rank fails, the others receive SIGTERM and, a few seconds later, SIGKILL, unless `Supervisor.tolerate_failure`
+If a rank fails, the others receive SIGTERM and, a few seconds later, SIGKILL, unless `tolerate_failure`
 accepts the failure. The first Ctrl-C is forwarded to each rank exactly once, and the second kills all ranks.
 docs/design/0001-process-supervisor.md explains why torch.distributed.elastic.multiprocessing is not used.
 """
@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from lasgd.processes.child import POLL_INTERVAL_S, ChildProcess, describe_exit, wait_stopped
-from lasgd.processes.rank_process import ERROR_FILE, INTERRUPTED, SUPERVISOR_PID_VARIABLE, RecordedError, read_error
+from lasgd.processes.rank_process import ERROR_FILE, INTERRUPTED, SUPERVISOR_PID_VARIABLE, RankErrorReport, read_error
 from lasgd.processes.signals import STOP_SIGNALS, InterruptCounter, block_sigint, signal_handler
 
 _ROOT_CAUSE_TIMEOUT_S = 2.0  # after a PeerError, how long to wait for the error of the rank that caused it
@@ -39,7 +39,7 @@ class RankExit:
     rank: int
     code: int  # the negated signal number if a signal killed the rank
     time_s: float  # wall-clock time of the recorded error, or else of noticing the exit
-    error: RecordedError | None
+    error: RankErrorReport | None
 
     @property
     def is_peer_error(self) -> bool:
@@ -63,7 +63,7 @@ class SupervisorResult:
     interrupted: bool = False
 
 
-class Supervisor:
+class ProcessSupervisor:
     """A context manager that runs one process per rank and leaves none of them running on exit.
 
     Within the block, SIGTERM and SIGHUP are treated like Ctrl-C. `grace_s` is the time between SIGTERM and SIGKILL.
@@ -83,7 +83,7 @@ class Supervisor:
         self._interrupts = InterruptCounter()
         self._is_leaving = False
 
-    def __enter__(self) -> Supervisor:
+    def __enter__(self) -> ProcessSupervisor:
         with ExitStack() as stack:
             stack.enter_context(signal_handler(self._handle_signal, STOP_SIGNALS))
             stack.callback(self._wait_stopped, signal.SIGKILL)

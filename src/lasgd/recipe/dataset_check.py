@@ -13,7 +13,7 @@ from itertools import zip_longest
 
 import numpy as np
 
-from lasgd import Group
+from lasgd import RankGroup
 from lasgd.errors import ConfigurationError, format_count
 from lasgd.recipe.data.dataset import ImageData
 from lasgd.recipe.data.images import ImageFiles, Images, InMemoryImageDataset
@@ -23,7 +23,7 @@ NUM_SIZE_PROBES, NUM_CONTENT_PROBES = 1000, 50
 MAX_CONTENT_BYTES = 2**16  # per probed file
 
 
-def wait_same_data(group: Group, name: str, data: ImageData, timeout_s: float) -> None:
+def wait_same_data(group: RankGroup, name: str, data: ImageData, timeout_s: float) -> None:
     """Raises ConfigurationError on all ranks if their datasets differ. `name` is this rank's path. Collective."""
     sections = describe_dataset(data)
     reports = _wait_all_gather(group, "data", [name, [_digest("\n".join(lines)) for lines in sections]], timeout_s)
@@ -35,7 +35,7 @@ def wait_same_data(group: Group, name: str, data: ImageData, timeout_s: float) -
 
 
 def _wait_raise_mismatch(
-    group: Group, names: Sequence[str], lines: Sequence[str], other: int, timeout_s: float
+    group: RankGroup, names: Sequence[str], lines: Sequence[str], other: int, timeout_s: float
 ) -> None:
     """Raises a ConfigurationError that quotes the first dataset difference between members 0 and `other`."""
     if group.is_joining:  # the other ranks are training and exchange nothing more
@@ -54,7 +54,7 @@ def _wait_raise_mismatch(
     )
 
 
-def _wait_all_gather(group: Group, topic: str, value: object, timeout_s: float) -> list:
+def _wait_all_gather(group: RankGroup, topic: str, value: object, timeout_s: float) -> list:
     return [json.loads(text) for text in group.wait_exchange(topic, json.dumps(value).encode(), timeout_s)]
 
 

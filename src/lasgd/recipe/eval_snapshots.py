@@ -19,7 +19,7 @@ import safetensors.torch
 from torch import Tensor
 
 from lasgd import Averaging, MeanSnapshot, Recorder
-from lasgd.core.consensus import consensus_distance, mean_replica
+from lasgd.core.replica_distance import consensus_distance, mean_replica
 from lasgd.run_folder.background_writer import BackgroundWriter
 from lasgd.run_folder.files import atomic_write
 

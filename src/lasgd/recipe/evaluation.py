@@ -15,16 +15,16 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from lasgd.core.layout import Layout
+from lasgd.core.flat_layout import FlatLayout
 from lasgd.errors import LasgdError
 from lasgd.processes.cores import usable_cores
 from lasgd.recipe.data.batches import ValidationLoader
 from lasgd.recipe.data.dataset import DEFAULT_IMAGE_SIZE, ImageData
 from lasgd.recipe.display.live import ProgressDisplay
 from lasgd.recipe.eval_snapshots import EvalSnapshotStore
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 from lasgd.recipe.setup import make_model
-from lasgd.run_folder.disk_space import FallbackWriter
+from lasgd.run_folder.disk_space import FullDiskFallbackWriter
 from lasgd.run_folder.model_file import save_model
 from lasgd.run_folder.records import EvalResult, RunRecord, append_metrics, write_run
 from lasgd.run_folder.timeline import Timeline, write_chrome_trace
@@ -73,7 +73,7 @@ def evaluate(
     return [EvalResult(**{name: value * scale for name, value in total.items()}) for total in totals], batches.skipped
 
 
-def recorded_settings(settings: Settings, samples: int | None) -> dict[str, Any]:
+def recorded_settings(settings: TrainSettings, samples: int | None) -> dict[str, Any]:
     """Returns the settings as run.json stores them, with a budget in epochs converted to `samples`."""
     return settings.model_dump(mode="json") | {"samples": samples, "epochs": None}
 
@@ -83,7 +83,7 @@ class ResultWriter:
     """Saves and evaluates the models of a real or simulated image classification run, and writes its run.json."""
 
     out: Path
-    settings: Settings
+    settings: TrainSettings
     data: ImageData | None
     models: Sequence[nn.Module]
     """The final model, optionally followed by its moving average. Empty after a simulation without gradients."""
@@ -99,7 +99,7 @@ class ResultWriter:
         """
         begin_s = time.monotonic()
         warn = functools.partial(record.notes.insert, 0)  # the summary prints only the first notes
-        writer = FallbackWriter(self.out, warn)
+        writer = FullDiskFallbackWriter(self.out, warn)
         if record.status == "finished" and self.models:
             self._save_models(writer, warn)
             self._evaluate_all(writer, record, final_point)
@@ -115,7 +115,7 @@ class ResultWriter:
             self.display.status("")
             self.display.close()
 
-    def _save_models(self, writer: FallbackWriter, warn: Callable[[str], None]) -> None:
+    def _save_models(self, writer: FullDiskFallbackWriter, warn: Callable[[str], None]) -> None:
         try:
             save_model(self.out, self.models[0].state_dict())
         except LasgdError:
@@ -126,12 +126,12 @@ class ResultWriter:
         if len(self.models) > 1:
             writer.write(lambda out: save_model(out, self.models[1].state_dict(), "moving-average.safetensors"))
 
-    def _evaluate_all(self, writer: FallbackWriter, record: RunRecord, final_point: Mapping[str, Any]) -> None:
+    def _evaluate_all(self, writer: FullDiskFallbackWriter, record: RunRecord, final_point: Mapping[str, Any]) -> None:
         """Evaluates the final model before the snapshots, so that an interruption loses only the learning curve."""
         assert self.data is not None
         torch.set_num_threads(usable_cores())  # the other ranks have finished
         data, model, store = self.data, self.models[0], EvalSnapshotStore(self.out)
-        device, layout = next(model.parameters()).device, Layout(model)
+        device, layout = next(model.parameters()).device, FlatLayout(model)
 
         def run_pass(models: Sequence[nn.Module], num_done: int) -> list[EvalResult]:
             if self.display:

@@ -8,10 +8,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 
 
-def compute_gradients(model: nn.Module, images: Tensor, labels: Tensor, settings: Settings) -> Tensor:
+def compute_gradients(model: nn.Module, images: Tensor, labels: Tensor, settings: TrainSettings) -> Tensor:
     """Runs the forward and backward passes, and returns the detached mean cross-entropy loss."""
     if settings.channels_last:
         images = images.contiguous(memory_format=torch.channels_last)
@@ -21,7 +21,7 @@ def compute_gradients(model: nn.Module, images: Tensor, labels: Tensor, settings
     return loss.detach()
 
 
-def step_optimizer(optimizer: torch.optim.Optimizer, settings: Settings, progress: float) -> None:
+def step_optimizer(optimizer: torch.optim.Optimizer, settings: TrainSettings, progress: float) -> None:
     """Sets the learning rate for the run's `progress` (0 to 1), steps the optimizer and clears the gradients."""
     lr = settings.lr * lr_factor(progress, settings.warmup)
     for group in optimizer.param_groups:

@@ -9,12 +9,12 @@ import torch
 from torch import Tensor, nn
 
 from lasgd import Averaging, Checkpointer
-from lasgd.lab.emulation.step_padding import StepPadding
+from lasgd.lab.emulation.slow_steps import SlowStepEmulator
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import Batch
 from lasgd.recipe.moving_average import MovingAverage
-from lasgd.recipe.resume import RecipeState
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.resume import RecipeCheckpointState
+from lasgd.recipe.settings import TrainSettings
 from lasgd.recording.reports import WarningLog
 
 
@@ -23,16 +23,16 @@ class Trainer:
 
     def __init__(
         self,
-        settings: Settings,
+        settings: TrainSettings,
         model: nn.Module,
         optimizer: torch.optim.Optimizer,
         batches: Iterator[Batch],
         averaging: Averaging,
         *,
-        padding: StepPadding,
+        padding: SlowStepEmulator,
         checkpointer: Checkpointer,
         notes: WarningLog,
-        state: RecipeState,
+        state: RecipeCheckpointState,
         moving_average: MovingAverage | None = None,
         at_boundary: Sequence[Callable[[], None]] = (),
     ):

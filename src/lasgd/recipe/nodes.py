@@ -14,15 +14,15 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
-from lasgd import Averaging, Group, MeanSnapshot
-from lasgd.core.layout import Layout
+from lasgd import Averaging, MeanSnapshot, RankGroup
+from lasgd.core.flat_layout import FlatLayout
 from lasgd.errors import ConfigurationError, format_count
 from lasgd.network.interfaces import interface_of
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 from lasgd.rendezvous.torchrun import wait_rendezvous
 
 
-def wait_agreed_nodes(group: Group, settings: Settings) -> int | None:
+def wait_agreed_nodes(group: RankGroup, settings: TrainSettings) -> int | None:
     """Returns the number of DDP nodes that all ranks agree on, or None if every rank is its own replica. Collective.
 
     Automatically chosen nodes are dropped if hosts differ. Raises ConfigurationError on all ranks if explicit node
@@ -52,7 +52,7 @@ def wait_agreed_nodes(group: Group, settings: Settings) -> int | None:
     return settings.nodes
 
 
-def wait_node_ddp(model: nn.Module, nodes: int, group: Group, timeout_s: float) -> DistributedDataParallel:
+def wait_node_ddp(model: nn.Module, nodes: int, group: RankGroup, timeout_s: float) -> DistributedDataParallel:
     """Returns `model` wrapped in DistributedDataParallel over the ranks of its node. Collective over `group`.
 
     Raises ConfigurationError on all ranks if two of them share a GPU, or if only some have one.
@@ -71,7 +71,7 @@ def wait_node_ddp(model: nn.Module, nodes: int, group: Group, timeout_s: float) 
     return DistributedDataParallel(model, device_mesh=DeviceMesh.from_group(node_group, device.type))
 
 
-def _wait_check_gpus(group: Group, uuid: str, timeout_s: float) -> None:
+def _wait_check_gpus(group: RankGroup, uuid: str, timeout_s: float) -> None:
     """Checks that every rank has its own GPU, or that none has one. `uuid` is empty on a CPU. Collective."""
     gpus = group.wait_exchange("gpu", uuid.encode(), timeout_s)
     if not any(gpus):
@@ -112,7 +112,7 @@ class NodeMeanGatherer:
         weights = self._averaging.mean_weights()
         if self._averaging.rank:
             return
-        layout = Layout(self._model)
+        layout = FlatLayout(self._model)
         vector = torch.empty(layout.size, dtype=layout.dtype)
         for name, slot in layout.names(self._model).items():
             vector[slot.begin : slot.end].copy_(weights[name].flatten())

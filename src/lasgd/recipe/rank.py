@@ -23,7 +23,7 @@ import torch
 from lasgd import Checkpointer, LasgdError, PeerError, Recorder
 from lasgd.core.run_state import EndReason
 from lasgd.lab.emulation.fault_injection import RankFaultInjector
-from lasgd.lab.emulation.step_padding import StepPadding
+from lasgd.lab.emulation.slow_steps import SlowStepEmulator
 from lasgd.processes.rank_process import INTERRUPTED, SUPERVISOR_PID_VARIABLE
 from lasgd.processes.safe_output import fail_safe_output
 from lasgd.processes.signals import STOP_SIGNALS, graceful_stop
@@ -34,8 +34,8 @@ from lasgd.recipe.eval_snapshots import EvalSnapshotSaver
 from lasgd.recipe.evaluation import ResultWriter, recorded_settings
 from lasgd.recipe.loop import Trainer
 from lasgd.recipe.moving_average import MovingAverage
-from lasgd.recipe.resume import RecipeState
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.resume import RecipeCheckpointState
+from lasgd.recipe.settings import TrainSettings
 from lasgd.recording.reports import RankReport, health_events
 from lasgd.run_folder.disk_space import DiskSpaceMonitor
 from lasgd.run_folder.records import LinkEmulation, read_json, write_json_atomically
@@ -44,7 +44,7 @@ WRITE_TIMEOUT_S = 600.0
 
 
 def run_rank(
-    settings: Settings, out: Path, resume: Path | None, link_emulation: LinkEmulation, trackers: Sequence[str] = ()
+    settings: TrainSettings, out: Path, resume: Path | None, link_emulation: LinkEmulation, trackers: Sequence[str] = ()
 ) -> int:
     """Trains the rank given by the RANK environment variable. Returns 0, or 130 if interrupted. Raises LasgdError."""
     is_supervised = SUPERVISOR_PID_VARIABLE in os.environ
@@ -63,7 +63,7 @@ class TrainingRun:
 
     def __init__(
         self,
-        settings: Settings,
+        settings: TrainSettings,
         out: Path,
         resume: Path | None,
         link_emulation: LinkEmulation,
@@ -108,7 +108,7 @@ class TrainingRun:
     def _wait_restore(self, resume: Path | None) -> None:
         settings, averaging = self.settings, self.averaging
         torch.manual_seed(setup.rank_seed(settings, averaging.rank))
-        self.state = RecipeState(settings, averaging)
+        self.state = RecipeCheckpointState(settings, averaging)
         objects = {"recipe": self.state, "model": self.model, "optimizer": self.optimizer}
         self.moving_average = None if settings.ema is None else MovingAverage(self.model, settings.ema)
         if self.moving_average is not None:
@@ -152,7 +152,7 @@ class TrainingRun:
     def train(self) -> None:
         """Trains until the end of the run, then waits for the final average and for pending disk writes."""
         settings, averaging = self.settings, self.averaging
-        self.padding = StepPadding(
+        self.padding = SlowStepEmulator(
             settings.condition,
             # A restarted rank has a new number, but emulates the same machine as the rank that it replaces.
             int(os.environ["LOCAL_RANK"]) if SUPERVISOR_PID_VARIABLE in os.environ else averaging.rank,
@@ -266,7 +266,7 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--link-emulation", default="none")
     parser.add_argument("--trackers", nargs="+", default=())
     arguments = parser.parse_args(argv)
-    return run_rank(Settings.model_validate(read_json(arguments.out / "settings.json")), **vars(arguments))
+    return run_rank(TrainSettings.model_validate(read_json(arguments.out / "settings.json")), **vars(arguments))
 
 
 if __name__ == "__main__":

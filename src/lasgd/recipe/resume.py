@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from lasgd import Averaging, Checkpointer, ConfigurationError
-from lasgd.recipe.settings import MAY_DIFFER, Settings
+from lasgd.recipe.settings import MAY_DIFFER, TrainSettings
 
 
 @dataclass(frozen=True)
@@ -19,10 +19,10 @@ class ResumePoint:
     samples: int | None = None  # of all ranks together; None unless the rank resumed from a checkpoint
 
 
-class RecipeState:
+class RecipeCheckpointState:
     """The state that `lasgd train` checkpoints in addition to the model, the optimizer and the averaging."""
 
-    def __init__(self, settings: Settings, averaging: Averaging):
+    def __init__(self, settings: TrainSettings, averaging: Averaging):
         self.position = 0
         """The number of samples that this rank has drawn from its sample order."""
         self._settings, self._averaging = settings, averaging

@@ -49,7 +49,7 @@ ConditionField = Annotated[ClusterSpec, _spec_validator(ClusterSpec, parse_condi
 FaultPlanField = Annotated[FaultPlan, _spec_validator(FaultPlan, parse_faults), PlainSerializer(str)]
 
 
-class Settings(BaseModel):
+class TrainSettings(BaseModel):
     """All settings of a `lasgd train` run. The one-line docstring of each field is its text in `--help`."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
@@ -209,7 +209,7 @@ class Settings(BaseModel):
         return MembershipPolicy.select(self.elastic)
 
     @model_validator(mode="after")
-    def _check_single_budget(self) -> Settings:
+    def _check_single_budget(self) -> TrainSettings:
         if sum(budget is not None for budget in (self.samples, self.epochs, self.seconds)) > 1:
             raise ValueError("give one of --samples, --epochs and --seconds")
         return self
@@ -220,7 +220,7 @@ class Settings(BaseModel):
         return os.path.expanduser(data)
 
 
-class SimulationSettings(Settings):
+class SimulationSettings(TrainSettings):
     """The settings of `lasgd simulate`: those of a training run, plus a description of the simulated cluster."""
 
     ranks: Annotated[int, Field(ge=1, le=1_000_000)] | None = None
@@ -275,12 +275,12 @@ def option(name: str) -> str:
     return "--" + name.replace("_", "-")
 
 
-def resume_options(settings: Settings, out: Path) -> str:
+def resume_options(settings: TrainSettings, out: Path) -> str:
     """Returns the command-line options that resume the run in `out`. A model's import path has to be repeated."""
     return shlex.join(["--resume", str(out), *(["--model", settings.model] if ":" in settings.model else [])])
 
 
-def run_name(settings: Settings) -> str:
+def run_name(settings: TrainSettings) -> str:
     """Returns the default name of the run folder, without the timestamp: DATA-MODEL-ALGORITHM.
 
     A simulation adds `-virtual`, and leaves out data and model if it has only --model-bytes.

@@ -9,18 +9,18 @@ from collections.abc import Sequence
 import torch
 from torch import nn
 
-from lasgd import Averaging, AveragingConfig, ConfigurationError, Group, Recorder, attach, connect
+from lasgd import Averaging, AveragingConfig, ConfigurationError, RankGroup, Recorder, attach, connect
 from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
 from lasgd.config import check_budget
-from lasgd.core.layout import Layout
+from lasgd.core.flat_layout import FlatLayout
 from lasgd.lab.cluster.spec import ClusterSpec
-from lasgd.lab.emulation.padded_transport import EmulatedLink, PaddedTransport
+from lasgd.lab.emulation.delayed_transport import DelayedTransport, EmulatedLink
 from lasgd.recipe.data.dataset import ImageData, open_data
 from lasgd.recipe.dataset_check import wait_same_data
 from lasgd.recipe.models import build_model, check_model, check_single_images
 from lasgd.recipe.nodes import wait_agreed_nodes, wait_node_ddp
-from lasgd.recipe.settings import MAY_DIFFER, Settings
+from lasgd.recipe.settings import MAY_DIFFER, TrainSettings
 from lasgd.run_folder.records import LinkEmulation
 from lasgd.transport.base import TransportFactory
 from lasgd.transport.gloo_transport import GlooTransport
@@ -44,7 +44,7 @@ def pick_device(name: str) -> torch.device:
     return device
 
 
-def make_model(settings: Settings, data: ImageData) -> nn.Module:
+def make_model(settings: TrainSettings, data: ImageData) -> nn.Module:
     """Returns the seeded model that the settings name, after a trial forward pass. Raises ConfigurationError."""
     torch.manual_seed(settings.seed)
     model = build_model(settings.model, num_classes=len(data.classes), channels=data.channels, norm=settings.norm)
@@ -56,7 +56,7 @@ def make_model(settings: Settings, data: ImageData) -> nn.Module:
     return model
 
 
-def make_optimizer(settings: Settings, model: nn.Module) -> torch.optim.Optimizer:
+def make_optimizer(settings: TrainSettings, model: nn.Module) -> torch.optim.Optimizer:
     """Returns the SGD optimizer. Biases and normalization scales get weight decay only with `decay_biases`."""
     decayed = [p for p in model.parameters() if settings.decay_biases or p.dim() > 1]
     undecayed = [p for p in model.parameters() if not settings.decay_biases and p.dim() <= 1]
@@ -69,12 +69,12 @@ def make_optimizer(settings: Settings, model: nn.Module) -> torch.optim.Optimize
     )
 
 
-def rank_seed(settings: Settings, rank: int) -> int:
+def rank_seed(settings: TrainSettings, rank: int) -> int:
     """Returns the seed of torch's generator on a rank. Seeds differ so that ranks draw different dropout masks."""
     return settings.seed * 1_000_003 + rank
 
 
-def make_algorithm(settings: Settings) -> Algorithm:
+def make_algorithm(settings: TrainSettings) -> Algorithm:
     """Returns the configured training algorithm. Raises ConfigurationError for settings that it does not support."""
     algorithm = registry.find(settings.algorithm, settings.algorithm_settings())
     algorithm.wire(settings.wire)
@@ -82,14 +82,14 @@ def make_algorithm(settings: Settings) -> Algorithm:
     return algorithm
 
 
-def open_dataset(settings: Settings) -> ImageData:
+def open_dataset(settings: TrainSettings) -> ImageData:
     """Returns the training and validation images of a run. Raises ConfigurationError or DataError."""
     data = open_data(settings.data, settings.image_size, settings.augmentation)
     samples = budget(settings, data)
     return data if samples is None else data.for_run(samples / len(data.train))
 
 
-def budget(settings: Settings, data: ImageData | None) -> int | None:
+def budget(settings: TrainSettings, data: ImageData | None) -> int | None:
     """Returns how many samples all ranks train on in total, from --samples or --epochs, or None for --seconds.
 
     Raises ConfigurationError if that is less than one batch per rank, or if epochs are given without `data`.
@@ -108,20 +108,20 @@ def budget(settings: Settings, data: ImageData | None) -> int | None:
     return samples
 
 
-def transport_factory(settings: Settings, link_emulation: LinkEmulation, model: nn.Module) -> TransportFactory:
+def transport_factory(settings: TrainSettings, link_emulation: LinkEmulation, model: nn.Module) -> TransportFactory:
     """Returns the factory for Gloo transports, with added delays if slow links are emulated in user space."""
     condition, in_user_space = settings.condition, link_emulation == "user space"
     if condition.round_s is None and not in_user_space:
         return GlooTransport
-    layout = Layout(model)
+    layout = FlatLayout(model)
     spec = condition if in_user_space else ClusterSpec(round_s=condition.round_s)
     link = EmulatedLink(spec, settings.world_size, layout.size * layout.dtype.itemsize)
-    return lambda *arguments: PaddedTransport(GlooTransport(*arguments), link)
+    return lambda *arguments: DelayedTransport(GlooTransport(*arguments), link)
 
 
 def wait_connected(
-    settings: Settings, data: ImageData, transport: TransportFactory, resumes: bool
-) -> tuple[Group, Settings]:
+    settings: TrainSettings, data: ImageData, transport: TransportFactory, resumes: bool
+) -> tuple[RankGroup, TrainSettings]:
     """Connects to the other ranks and checks that all have the same dataset and node layout.
 
     Returns the group, and the settings with the agreed number of nodes. Raises ConfigurationError or PeerError.
@@ -140,9 +140,9 @@ def wait_connected(
 
 
 def wait_attached(
-    settings: Settings,
+    settings: TrainSettings,
     samples: int | None,
-    group: Group,
+    group: RankGroup,
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
     recorder: Recorder | None = None,

@@ -14,13 +14,13 @@ from typing import Any
 
 from torch import nn
 
-from lasgd.core.layout import Layout
+from lasgd.core.flat_layout import FlatLayout
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.recording.reports import RankReport, WarningLog, build_record, rank_record
 from lasgd.recording.trackers import lower_ranks
-from lasgd.rendezvous.group import Group
-from lasgd.run_folder.lock import RankRegistration
+from lasgd.rendezvous.group import RankGroup
+from lasgd.run_folder.lock import RankFolderLock
 from lasgd.run_folder.model_file import save_model
 from lasgd.run_folder.progress import ProgressWriter, progress_line
 from lasgd.run_folder.records import (
@@ -36,7 +36,7 @@ from lasgd.run_folder.records import (
 )
 from lasgd.run_folder.timeline import Timeline, write_chrome_trace
 from lasgd.runtime.averaging import Averaging
-from lasgd.runtime.lifecycle.component import Component
+from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.monitoring.metrics_logger import LogEntry
 
 MAX_TIMELINE_INTERVALS = 200_000
@@ -47,7 +47,7 @@ REPORT_INTERVAL_S = 2.0
 """Interval at which each rank saves its report in the run folder, so that the report survives a crash."""
 
 
-class Recorder(Component):
+class Recorder(RuntimeComponent):
     """Records a run in a folder that `lasgd watch` and `lasgd report` can read. Needs `pip install 'lasgd[record]'`.
 
     `lasgd.attach(run="runs/a")` is short for `lasgd.attach(run=lasgd.Recorder("runs/a"))`. Every rank has a recorder,
@@ -69,7 +69,7 @@ class Recorder(Component):
         *,
         title: str | None = None,
         settings: Mapping[str, Any] | None = None,
-        group: Group | None = None,
+        group: RankGroup | None = None,
         managed: bool = False,
     ):
         if not isinstance(folder, str | os.PathLike) or not str(folder):
@@ -89,13 +89,13 @@ class Recorder(Component):
         self._is_complete = False
         self._write_lock = threading.Lock()  # the logging thread and the training thread both write to the folder
 
-    def open(self, group: Group, run_id: str, settings: Mapping[str, Any]) -> None:
+    def open(self, group: RankGroup, run_id: str, settings: Mapping[str, Any]) -> None:
         """Registers this rank in the run folder. `attach` calls it before the ranks synchronize their models.
 
         Raises ConfigurationError if the folder is used by another run or contains files that must not be overwritten.
         """
         self._group, self.settings = self._report_group or group, self.settings or dict(settings)
-        self._registration = RankRegistration(self.folder, group.rank, run_id, validate=not self._managed)
+        self._registration = RankFolderLock(self.folder, group.rank, run_id, validate=not self._managed)
 
     def bind(self, averaging: Averaging, model: nn.Module) -> None:
         """Subscribes to the metrics, warnings and timeline events of `averaging`. `attach` calls it."""
@@ -144,7 +144,7 @@ class Recorder(Component):
         """
         averaging, group, timeout_s = self._averaging, self._group, self._averaging.config.start_timeout_s
         was_stopped = averaging.run_state.end is EndReason.STOP
-        layout = averaging.replica.layout if self._report_group is None else Layout(self._model)
+        layout = averaging.replica.layout if self._report_group is None else FlatLayout(self._model)
         self._timeline.start_s = averaging.first_step_s
         reports, timelines, identical = [], [self._timeline], None
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from lasgd.core.counters import RankCounters
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.run_state import RunState
 from lasgd.processes.safe_output import escape_controls
 from lasgd.run_folder.records import HealthEvent, MemberEvent, RankRecord, RunRecord, StalenessSteps, environment

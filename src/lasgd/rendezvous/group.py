@@ -16,7 +16,7 @@ from lasgd.transport.base import Transport
 T = TypeVar("T")
 
 
-class Group:
+class RankGroup:
     """The ranks that average together. `lasgd.connect` returns one.
 
     A group passes through generations, each with fixed members and its own transport. A failed collective raises
@@ -39,7 +39,7 @@ class Group:
             raise
 
     @classmethod
-    def from_transport(cls, transport: Transport, members: Sequence[int] | None = None) -> Group:
+    def from_transport(cls, transport: Transport, members: Sequence[int] | None = None) -> RankGroup:
         """Returns a static group that owns `transport`. For a subgroup, `members` lists its global ranks."""
         return cls(StaticRendezvous(transport, members), MembershipPolicy.ABORT)
 

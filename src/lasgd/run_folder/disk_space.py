@@ -49,7 +49,7 @@ class DiskSpaceMonitor:
         return None
 
 
-class FallbackWriter:
+class FullDiskFallbackWriter:
     """Writes results to the run folder, and switches to the home or temporary directory if that fails."""
 
     def __init__(self, out: Path, warn: Callable[[str], None]):

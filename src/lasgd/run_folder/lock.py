@@ -92,7 +92,7 @@ def prepare_run_folder(out: Path, resume: Path | None, multi_host: bool = False)
         yield
 
 
-class RankRegistration:
+class RankFolderLock:
     """Registers one rank in a run folder, through a lock file that it holds while it is alive and a report file.
 
     The files are ranks/RUN/RANK.lock and RANK.json, where RUN is a hash of `run_id`. Raises ConfigurationError if

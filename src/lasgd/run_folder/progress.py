@@ -60,7 +60,7 @@ class ProgressWriter:
 
 
 def progress_line(stats: Mapping[str, Any]) -> dict[str, Any]:
-    """Converts the fields of a `lasgd.Stats` to a line of progress.jsonl, with one list for each per-rank field."""
+    """Converts training statistics to a line of progress.jsonl, with one list for each per-rank field."""
     rows = stats["ranks"]
     ranks = {name: [_round(row[name]) for row in rows] for name in rows[0]}
     line = {**stats, "ranks": ranks, "staleness_steps": sum(ranks["staleness_steps"]) / len(rows)}

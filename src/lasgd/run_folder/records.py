@@ -44,11 +44,11 @@ FiniteOrNone = Annotated[float | None, BeforeValidator(_finite_or_none)]
 """A float; None if it was not measured, or is NaN or infinite, which JSON cannot express."""
 
 
-class _Record(BaseModel):
+class _JsonRecord(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
 
-class EvalResult(_Record):
+class EvalResult(_JsonRecord):
     """Accuracy (0 to 1) and mean cross-entropy of the averaged model on the validation images."""
 
     top1: FiniteOrNone
@@ -56,7 +56,7 @@ class EvalResult(_Record):
     loss: FiniteOrNone
 
 
-class StalenessSteps(_Record):
+class StalenessSteps(_JsonRecord):
     """Statistics of staleness, the number of local steps between sending weights and applying their average."""
 
     mean: FiniteOrNone
@@ -65,7 +65,7 @@ class StalenessSteps(_Record):
     """The number of merges for each staleness value."""
 
 
-class RankRecord(_Record):
+class RankRecord(_JsonRecord):
     """The step, sample, time and traffic totals of one rank in run.json. `waited_s` is included in the run's `wall_s`.
 
     The ranks' `samples` add up to slightly more than the run's, because each rank also counts the local steps that it
@@ -82,7 +82,7 @@ class RankRecord(_Record):
     bytes_sent: int
 
 
-class HealthEvent(_Record):
+class HealthEvent(_JsonRecord):
     """Records that a rank diverged or had non-finite parameters, and the round whose mean replaced them."""
 
     rank: int
@@ -90,7 +90,7 @@ class HealthEvent(_Record):
     found: Literal["not_finite", "diverged"] = "not_finite"
 
 
-class MemberEvent(_Record):
+class MemberEvent(_JsonRecord):
     """Records that a rank joined, left or returned to an elastic run."""
 
     rank: int
@@ -99,7 +99,7 @@ class MemberEvent(_Record):
     what: Literal["joined", "returned", "gone"]
 
 
-class FaultRecord(_Record):
+class FaultRecord(_JsonRecord):
     """Records whether and when a fault requested with `--faults` was injected."""
 
     fault: str
@@ -112,7 +112,7 @@ class FaultRecord(_Record):
     """The reason why the fault was not injected."""
 
 
-class RunRecord(_Record):
+class RunRecord(_JsonRecord):
     """The contents of run.json. `wall_s` is the time from the first local step to the end of training."""
 
     status: Status

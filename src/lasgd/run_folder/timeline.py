@@ -14,7 +14,7 @@ from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import Any
 
-from lasgd.errors import DataError, ProtocolError
+from lasgd.errors import DataError, InternalError
 from lasgd.run_folder.files import atomic_write
 
 COMMUNICATE_KINDS = frozenset({"snapshot", "round", "correction", "exchange"})
@@ -73,7 +73,7 @@ class Timeline:
 
     @classmethod
     def from_bytes(cls, data: bytes) -> Timeline:
-        """Deserializes a timeline produced by `to_bytes`. Raises ProtocolError if the data is malformed."""
+        """Deserializes a timeline produced by `to_bytes`. Raises InternalError if the data is malformed."""
         try:
             fields = json.loads(zlib.decompress(data))
             timeline = cls(fields["rank"], fields["capacity"])
@@ -82,7 +82,7 @@ class Timeline:
             for kind, begin_us, duration_us in zip(fields["kinds"], begins_us, fields["durations_us"], strict=True):
                 timeline._intervals.append((kind, begin_us / 1e6, (begin_us + duration_us) / 1e6))
         except (zlib.error, ValueError, KeyError) as error:
-            raise ProtocolError(f"{len(data)} bytes are not a serialized timeline: {error}") from error
+            raise InternalError(f"{len(data)} bytes are not a serialized timeline: {error}") from error
         return timeline
 
 

@@ -17,18 +17,18 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lasgd.core.counters import IntervalCallback
-from lasgd.core.health import Health
 from lasgd.core.mean_collector import MeanSnapshot
+from lasgd.core.rank_counters import IntervalCallback
+from lasgd.core.replica_health import Health
 from lasgd.core.timeouts import IdleTimer
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.runtime.data_iterator import Batch, BatchIterator
 from lasgd.runtime.lifecycle.optimizer_hooks import OptimizerHooks
-from lasgd.runtime.lifecycle.phase import Phase
+from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.runtime.mean_model import MeanModelProvider
 from lasgd.runtime.membership.intra_node_sync import NodeRunState
-from lasgd.runtime.monitoring.stats import Stats
+from lasgd.runtime.monitoring.stats import TrainingStats
 from lasgd.runtime.monitoring.usage_checks import DuplicateBatchDetector
 from lasgd.runtime.rank_runtime import RankRuntime
 from lasgd.runtime.resharding import reshard
@@ -111,7 +111,10 @@ class Averaging:
     @property
     def is_running(self) -> bool:
         """Whether training has started on this rank and has not finished, failed or been closed."""
-        return self._lifecycle.phase in (Phase.RUNNING, Phase.ENDING, Phase.AVERAGED) and not self._runtime.has_finished
+        return (
+            self._lifecycle.phase in (LifecyclePhase.RUNNING, LifecyclePhase.ENDING, LifecyclePhase.AVERAGED)
+            and not self._runtime.has_finished
+        )
 
     @property
     def progress(self) -> float:
@@ -180,7 +183,7 @@ class Averaging:
 
     # Metrics
 
-    def stats(self) -> Stats:
+    def stats(self) -> TrainingStats:
         """Returns the current statistics of the run and of every rank, without communicating."""
         return self._runtime.stats()
 
@@ -275,7 +278,7 @@ class Averaging:
 
         Such steps need `adapt_steps=False`. This method does nothing after `close`.
         """
-        if self._lifecycle.phase is not Phase.CLOSED:
+        if self._lifecycle.phase is not LifecyclePhase.CLOSED:
             if self._runtime.override is not None:
                 self._runtime.override.count_manual_step()
             self._hooks.boundary()
@@ -297,11 +300,11 @@ class Averaging:
         self._runtime.communicator.begin()
 
     def _ensure_started(self) -> None:
-        if self._lifecycle.phase is Phase.READY:
+        if self._lifecycle.phase is LifecyclePhase.READY:
             self.start()
 
     def _on_batch(self, batch: Any) -> None:
-        if self._lifecycle.phase is Phase.CLOSED:
+        if self._lifecycle.phase is LifecyclePhase.CLOSED:
             raise ConfigurationError(CLOSED_MESSAGE)
         self._lifecycle.raise_failure()  # or a loop that catches errors of optimizer.step() would never end
         self._first_batch.observe(batch)
@@ -348,7 +351,7 @@ class Averaging:
 
     def __enter__(self) -> Averaging:
         """Starts the averaging if necessary. Raises ConfigurationError if it is closed."""
-        if self._lifecycle.phase is Phase.CLOSED:
+        if self._lifecycle.phase is LifecyclePhase.CLOSED:
             raise ConfigurationError(CLOSED_MESSAGE)
         self._ensure_started()
         return self
@@ -356,7 +359,7 @@ class Averaging:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
         """Waits for the final average and closes. After an exception, closes without waiting."""
         try:
-            if error is None and self._lifecycle.phase is not Phase.CLOSED:
+            if error is None and self._lifecycle.phase is not LifecyclePhase.CLOSED:
                 self.wait_end()
         except BaseException as failure:
             self.close(f"{type(failure).__name__}: {failure}")
@@ -368,7 +371,7 @@ class Averaging:
 
         After a failure, or while an exception propagates through a `finally` block, it closes without waiting.
         """
-        if self._lifecycle.phase is Phase.CLOSED:
+        if self._lifecycle.phase is LifecyclePhase.CLOSED:
             return
         self._ensure_started()
         error = sys.exception()
@@ -393,11 +396,11 @@ class Averaging:
 
     def close(self, reason: str | None = None) -> None:
         """Leaves the run immediately and removes all hooks. Errors on other ranks quote `reason`. Idempotent."""
-        if self._lifecycle.phase is Phase.CLOSED or os.getpid() != self._pid:
+        if self._lifecycle.phase is LifecyclePhase.CLOSED or os.getpid() != self._pid:
             return
         if (
             reason is None
-            and self._lifecycle.phase is not Phase.READY
+            and self._lifecycle.phase is not LifecyclePhase.READY
             and not self._runtime.communicator.ended.is_set()
         ):
             reason = "its averaging was closed before the run finished"
@@ -456,7 +459,7 @@ class Averaging:
                 f"rank {self.rank} has joined a run in progress and has its model already. Load the "
                 "checkpoint, including the model, only `if not averaging.has_joined`"
             )
-        if self.counters.local_steps or self._lifecycle.phase not in (Phase.READY, Phase.RUNNING):
+        if self.counters.local_steps or self._lifecycle.phase not in (LifecyclePhase.READY, LifecyclePhase.RUNNING):
             raise ConfigurationError("load_state_dict comes before the first local step")
         self._state.wait_loaded(state)
         if isinstance(self._runtime.loop_state, NodeRunState):

@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from inspect import GEN_CLOSED, getgeneratorstate
 from typing import Any, TypeVar
 
-from lasgd.core.counters import RankCounters
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.membership.intra_node_sync import NodeRunState

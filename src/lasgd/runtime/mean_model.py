@@ -9,10 +9,10 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor, nn
 
-from lasgd.core.layout import memory_key
+from lasgd.core.flat_layout import memory_key
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, PeerError
-from lasgd.runtime.lifecycle.phase import Phase
+from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.runtime.rank_runtime import RankRuntime
 
 
@@ -58,7 +58,7 @@ class MeanModelProvider:
     def _wait_if_finished(self) -> bool:
         """Waits for the final average if the run has finished. Returns whether the model holds it."""
         runtime, without_average = self._runtime, (EndReason.STOP, EndReason.DEPARTED)
-        is_open = self._context.lifecycle.phase is not Phase.CLOSED
+        is_open = self._context.lifecycle.phase is not LifecyclePhase.CLOSED
         if runtime.loop_state.end is not None and not runtime.has_finished and is_open:
             runtime.wait_finished()
             if self._context.run_state.end not in without_average:

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 
 from lasgd.core.codec import find_codec
 from lasgd.core.run_state import EndReason
-from lasgd.errors import ConfigurationError, ProtocolError
+from lasgd.errors import ConfigurationError, InternalError
 from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.runtime.engine.averager import Averager, QuantizedAverager
 from lasgd.runtime.engine.communicator import Communicator
@@ -20,16 +20,16 @@ from lasgd.runtime.engine.ddp import DDPGradientSync
 from lasgd.runtime.engine.p2p_worker import P2PWorker
 from lasgd.runtime.engine.rounds import RoundExecutor
 from lasgd.runtime.engine.step_driver import StepDriver
-from lasgd.runtime.lifecycle.component import Component
+from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.lifecycle.optimizer_hooks import HyperparameterOverride
-from lasgd.runtime.lifecycle.phase import Phase
+from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.runtime.membership.initial_sync import not_averaged
 from lasgd.runtime.membership.intra_node_sync import IntraNodeSync
 from lasgd.runtime.membership.manager import MembershipManager
 from lasgd.runtime.membership.min_ranks import MinRanksGuard
 from lasgd.runtime.monitoring.metrics_logger import MetricsLogger
 from lasgd.runtime.monitoring.parent_watchdog import ParentWatchdog
-from lasgd.runtime.monitoring.stats import Stats, stats
+from lasgd.runtime.monitoring.stats import TrainingStats, stats
 from lasgd.runtime.monitoring.usage_checks import AddedParameterCheck, WeightLoadingMonitor
 
 POLL_INTERVAL_S = 0.05
@@ -83,7 +83,7 @@ class RankRuntime:
             node_sync,
             P2PWorker(context, self.p2p) if self.p2p else None,
         ]
-        self.components: list[Component] = [component for component in per_step if component is not None]
+        self.components: list[RuntimeComponent] = [component for component in per_step if component is not None]
         self.steps = StepDriver(context, tuple(self.components))  # later components do nothing at step boundaries
 
         self.metrics_logger = MetricsLogger(replica.counters, self.stats, samples=lambda: run_state.samples)
@@ -102,7 +102,7 @@ class RankRuntime:
         if config.keep_mean:
             context.means.keep()
 
-    def stats(self) -> Stats:
+    def stats(self) -> TrainingStats:
         """Returns the current statistics of the run and of all ranks. Thread-safe."""
         context, per_node = self.context, self.node_sync is not None
         return stats(context.group.rank, context.replica, context.run_state, context.peer_stats, per_node)
@@ -122,7 +122,7 @@ class RankRuntime:
         algorithm, lifecycle, run_state = self.context.algorithm, self.context.lifecycle, self.context.run_state
         if self.has_finished:
             return
-        if lifecycle.phase in (Phase.READY, Phase.CLOSED):
+        if lifecycle.phase in (LifecyclePhase.READY, LifecyclePhase.CLOSED):
             raise ConfigurationError(
                 f"call wait_end between start and close; this averaging is {lifecycle.phase.value}"
             )
@@ -191,7 +191,7 @@ class RankRuntime:
         while not self.communicator.ended.wait(1.0):
             where = self.context.lifecycle.where
             if not self.communicator.is_alive and not self.communicator.ended.is_set():
-                raise ProtocolError(f"{where}: the communicator's thread is gone")
+                raise InternalError(f"{where}: the communicator's thread is gone")
             if self.loop_state.end is None and not self.has_warned_of_idling and time.monotonic() > warn_at_s:
                 self.has_warned_of_idling = True
                 warnings.warn(

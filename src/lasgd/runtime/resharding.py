@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lasgd.core.layout import Layout, TensorCategory
+from lasgd.core.flat_layout import FlatLayout, TensorCategory
 from lasgd.errors import ConfigurationError, format_count
 
 MAX_ROUNDS_APART = 20
@@ -61,7 +61,7 @@ def is_healthy(shard: Mapping[str, Any], averaged: Container[str] | None = None)
     return not averaging.get("is_recovering") and all(map(_is_finite, training_state))
 
 
-def is_outlier(replica: Tensor, latest_mean: Tensor | None, layout: Layout) -> bool:
+def is_outlier(replica: Tensor, latest_mean: Tensor | None, layout: FlatLayout) -> bool:
     """Returns whether the flat weights `replica` (D,) are so far from the latest mean (D,) that they must be corrupt.
 
     In normal training, the distance is a small fraction of the mean's norm. Returns False if there is no mean yet.
@@ -93,7 +93,7 @@ def _is_finite(state: Any) -> bool:
 
 @torch.no_grad()
 def reshard(
-    saved: Iterable[Mapping[str, Any]], rank: int, world_size: int, model: nn.Module, layout: Layout
+    saved: Iterable[Mapping[str, Any]], rank: int, world_size: int, model: nn.Module, layout: FlatLayout
 ) -> dict[str, Any]:
     """Returns the checkpoint shard for `rank` of `world_size`, given the shards of n ranks in rank order.
 
@@ -151,7 +151,7 @@ def reshard(
     return {**template, "model": values, "averaging": averaging}
 
 
-def _validate_shard(shard: Mapping[str, Any], number: int, layout: Layout) -> Mapping[str, Any]:
+def _validate_shard(shard: Mapping[str, Any], number: int, layout: FlatLayout) -> Mapping[str, Any]:
     averaging = shard.get("averaging")
     if not isinstance(averaging, Mapping) or not isinstance(shard.get("model"), Mapping):
         raise ConfigurationError(
@@ -167,7 +167,7 @@ def _validate_shard(shard: Mapping[str, Any], number: int, layout: Layout) -> Ma
     return averaging
 
 
-def _flatten(state: Mapping[str, Tensor], model: nn.Module, layout: Layout) -> Tensor:
+def _flatten(state: Mapping[str, Tensor], model: nn.Module, layout: FlatLayout) -> Tensor:
     """Returns the averaged tensors of a model's state dict as one flat CPU vector (D,)."""
     vector = torch.empty(layout.size, dtype=layout.dtype)
     for name, slot in layout.names(model).items():
@@ -175,7 +175,7 @@ def _flatten(state: Mapping[str, Tensor], model: nn.Module, layout: Layout) -> T
     return vector
 
 
-def _unflatten(vector: Tensor, template: Mapping[str, Any], model: nn.Module, layout: Layout) -> dict[str, Any]:
+def _unflatten(vector: Tensor, template: Mapping[str, Any], model: nn.Module, layout: FlatLayout) -> dict[str, Any]:
     """Returns a copy of the state dict `template` whose averaged tensors come from the flat `vector` (D,)."""
     state = dict(template)
     for name, slot in layout.names(model).items():

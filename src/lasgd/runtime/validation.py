@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 from lasgd.algorithms.registry import Algorithm
 from lasgd.config import MAX_TIMEOUT_S, AveragingConfig, check_integers, check_range
 from lasgd.errors import ConfigurationError
-from lasgd.rendezvous.group import Group
+from lasgd.rendezvous.group import RankGroup
 from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.runtime.lifecycle.optimizer_hooks import check_optimizers
 
@@ -29,7 +29,7 @@ def check_arguments(samples: int | None, seconds: float | None, batch_size: int,
 
 def check_algorithm(algorithm: Algorithm, config: AveragingConfig, group: object, has_nodes: bool) -> None:
     """Raises ConfigurationError for an unsupported combination of algorithm, DDP, elasticity and multi-GPU nodes."""
-    name, policy = algorithm.name, group.policy if isinstance(group, Group) else config.policy
+    name, policy = algorithm.name, group.policy if isinstance(group, RankGroup) else config.policy
     if config.ddp and not algorithm.averages_gradients:
         raise ConfigurationError(f"ddp=True is for algorithms that average gradients, and {name} averages replicas")
     if not algorithm.supports_elastic:

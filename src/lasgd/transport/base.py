@@ -1,6 +1,6 @@
 """The interfaces that a transport implements.
 
-A transport connects a fixed set of ranks, numbered from 0. `lasgd.Group` creates one after each membership change.
+A transport connects a fixed set of ranks, numbered from 0. `lasgd.RankGroup` creates one after each membership change.
 One thread uses it at a time. Its `wait_...` methods are collectives: all ranks call them in the same order, and they
 raise a PeerError that names the unresponsive ranks after `timeout_s`. Returned times come from `time.monotonic()`.
 """
@@ -78,7 +78,7 @@ class Transport(Protocol):
         """Contributes `value` to the other ranks' `wait_exchange` on `topic`, without waiting for their values."""
         ...
 
-    def wait_gradient_group(self, timeout_s: float) -> GradientGroup:
+    def wait_gradient_group(self, timeout_s: float) -> DDPProcessGroup:
         """Opens a process group for DDP, which `leave` closes. Raises ConfigurationError if that is not supported."""
         ...
 
@@ -99,7 +99,7 @@ TransportFactory = Callable[[dist.Store, int, int, float, TransportOptions], Tra
 """Creates a connected transport from (store, rank, world_size, timeout_s, options), or raises PeerError."""
 
 
-class GradientGroup(Protocol):
+class DDPProcessGroup(Protocol):
     """A second process group over the same ranks, for the gradient all-reduces of DistributedDataParallel.
 
     The training thread starts the all-reduces in the same order on all ranks, and another thread waits for them.

@@ -25,6 +25,7 @@ from lasgd.processes.cores import usable_cores
 from lasgd.transport.base import P2PTransport, TransportOptions
 from lasgd.transport.connectivity import wait_unreachable_pairs
 from lasgd.transport.cost import all_to_all_bytes_sent, ring_bytes_sent
+from lasgd.transport.ddp_process_group import GlooDDPProcessGroup
 from lasgd.transport.failure_reports import STORE_ERRORS, FailureReports, call_with_timeout
 from lasgd.transport.gloo_process_group import (
     POLL_INTERVAL_S,
@@ -34,7 +35,6 @@ from lasgd.transport.gloo_process_group import (
     megabytes,
     with_timeout,
 )
-from lasgd.transport.gradient_group import GlooGradientGroup
 
 MAX_CONNECT_ATTEMPTS = 5
 """How often the ranks try to connect when an unauthenticated client takes a peer's connection."""
@@ -59,7 +59,7 @@ class GlooTransport:
         self._store, self._context = store, f"rank {rank} of {world_size}"
         self._bytes_sent, self._num_connections = 0, 1
         self._has_left = False
-        self._gradient_group: GlooGradientGroup | None = None
+        self._gradient_group: GlooDDPProcessGroup | None = None
         try:
             self._wait_registered(timeout_s)
             if world_size > 1:
@@ -260,10 +260,10 @@ class GlooTransport:
             "Start all ranks, with the same WORLD_SIZE and MASTER_ADDR, within the timeout"
         )
 
-    def wait_gradient_group(self, timeout_s: float) -> GlooGradientGroup:
+    def wait_gradient_group(self, timeout_s: float) -> GlooDDPProcessGroup:
         """Opens a second process group for DDP's gradient all-reduces."""
         store, group = dist.PrefixStore("gradients", self._store), self._wait_process_group("gradients", timeout_s)
-        self._gradient_group = GlooGradientGroup(group, store, self.rank, self.world_size, timeout_s)
+        self._gradient_group = GlooDDPProcessGroup(group, store, self.rank, self.world_size, timeout_s)
         return self._gradient_group
 
     def wait_p2p(self, timeout_s: float) -> P2PTransport:

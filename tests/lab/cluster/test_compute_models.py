@@ -17,7 +17,7 @@ from lasgd.lab.cluster.compute_models import (
     StepTimesWithStragglers,
 )
 from lasgd.lab.cluster.spec import ClusterSpec
-from lasgd.lab.emulation.step_padding import StepPadding
+from lasgd.lab.emulation.slow_steps import SlowStepEmulator
 from virtual_clock import VirtualClock
 
 STEPS = 3 * CHUNK + 7
@@ -91,7 +91,7 @@ def test_steps_stall_exactly_where_real_runs_stall(seed, rank):
     condition = ClusterSpec(stall_s=1.0, stall_probability=0.05)
     stalls = [step_s - 0.5 for step_s in first(StepTimesWithStalls(ConstantStepTime(0.5), 1.0, 0.05, seed), rank)]
     clock = VirtualClock()
-    padding = StepPadding(condition, rank, rank + 1, seed, clock=clock, sleep=clock.sleep)
+    padding = SlowStepEmulator(condition, rank, rank + 1, seed, clock=clock, sleep=clock.sleep)
     for stall_s in stalls:
         start_s = clock()
         padding.begin()

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from lasgd.errors import ConfigurationError
 from lasgd.lab.cluster import all_reduce_schedules
 from lasgd.lab.cluster.network_model import METHODS, NetworkModel, NodeTopology
-from lasgd.lab.simulator.bandwidth_sharing import FlowSimulator
+from lasgd.lab.simulator.bandwidth_sharing import NetworkFlowSimulator
 from lasgd.transport.cost import halving_doubling_all_reduce_s, ring_all_reduce_s, tree_all_reduce_s
 
 N_BYTES, LATENCY_S, BANDWIDTH = 1000.0, 0.25, 100.0
@@ -28,11 +28,11 @@ STEPS = {
 
 
 def in_steps_s(network: NetworkModel, steps, n_bytes: float) -> float:
-    """Every message of every step through `FlowSimulator`; a step begins when the one before has arrived."""
+    """Every message of every step through `NetworkFlowSimulator`; a step begins when the one before has arrived."""
     now_s = 0.0
     for step in steps:
         for _ in range(step.repeats):
-            flows, last_s = FlowSimulator(network), now_s
+            flows, last_s = NetworkFlowSimulator(network), now_s
             for source, target in step.pairs:
                 flows.start(now_s, source, target, n_bytes * step.fraction)
             while (turn := flows.next_event()) is not None:
@@ -44,7 +44,7 @@ def in_steps_s(network: NetworkModel, steps, n_bytes: float) -> float:
 def ring_s(network: NetworkModel, members: list[int], n_bytes: float) -> float:
     """The ring's 2(n-1) messages of each member, each sent as soon as the one before has been received and sent."""
     n = len(members)
-    flows, sent, received, sending = FlowSimulator(network), [0] * n, [0] * n, [False] * n
+    flows, sent, received, sending = NetworkFlowSimulator(network), [0] * n, [0] * n, [False] * n
     position: dict[int, int] = {}
     due: list[tuple[float, int]] = []  # messages that have left and not arrived
     now_s = 0.0

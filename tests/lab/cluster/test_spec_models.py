@@ -14,7 +14,7 @@ from lasgd.errors import ConfigurationError
 from lasgd.lab.cluster.compute_models import ConstantStepTime
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.cluster.spec import FLOW_WEIGHT_SIGMA, parse_condition
-from lasgd.lab.emulation.step_padding import StepPadding
+from lasgd.lab.emulation.slow_steps import SlowStepEmulator
 from lasgd.transport.cost import ring_all_reduce_s
 from virtual_clock import VirtualClock
 
@@ -27,7 +27,7 @@ def models(spec, world_size, seed, default_step_s=None, network=None):
 def padded(text, rank, *, compute_s, seed=5, world_size=4, steps=300):
     """The length of each step of a rank of a real run, forward and backward of which take `compute_s`."""
     clock = VirtualClock()
-    padding = StepPadding(parse_condition(text), rank, world_size, seed, clock=clock, sleep=clock.sleep)
+    padding = SlowStepEmulator(parse_condition(text), rank, world_size, seed, clock=clock, sleep=clock.sleep)
     lengths = []
     for _ in range(steps):
         begun_s = clock()

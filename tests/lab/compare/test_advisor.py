@@ -10,8 +10,8 @@ from rich.console import Console
 
 from lasgd.algorithms import registry
 from lasgd.core.codec import chunk_bytes, find_codec
-from lasgd.core.header import HeaderColumn
 from lasgd.core.momentum import MIN_FRAGMENTS
+from lasgd.core.status_header import RankStatusField
 from lasgd.errors import ConfigurationError
 from lasgd.lab.cluster.compute_models import (
     ConstantStepTime,
@@ -34,13 +34,13 @@ from lasgd.lab.compare.advisor import (
 from lasgd.lab.compare.cluster_profile import ClusterProfile
 from lasgd.lab.compare.throughput_estimator import CachedStepTimes, ThroughputEstimator
 from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster, simulate
-from lasgd.lab.simulator.timing_replica import VectorSize
+from lasgd.lab.simulator.size_only_replica import ModelSize
 
-MODEL = VectorSize(11_250_000)  # 45 MB
+MODEL = ModelSize(11_250_000)  # 45 MB
 STEP = ConstantStepTime(0.2)
 FAST_LAN = 1.25e10  # 100 Gbit/s
 SLOW_LINK = 1.25e7  # 100 Mbit/s
-HEADER_BYTES = 8 * 8 * len(HeaderColumn)  # of eight ranks
+HEADER_BYTES = 8 * 8 * len(RankStatusField)  # of eight ranks
 THREE = ("lasgd", "local_sgd", "sync_sgd")
 
 
@@ -131,7 +131,7 @@ def test_stalls_hold_up_blocking_algorithms_the_less_the_more_steps_are_in_a_rou
     estimates = run_advisor(
         StepTimesWithStalls(ConstantStepTime(0.055), 1.0, 0.01, seed=0),
         bytes_per_s=FAST_LAN,
-        vector=VectorSize(391_466),
+        vector=ModelSize(391_466),
     )
     assert estimates[0].algorithm == "lasgd" and estimates[0].retention == 1
     sync = select(estimates, "sync_sgd")
@@ -176,7 +176,7 @@ def test_few_headers_pass_while_the_first_local_step_waits_for_messages(monkeypa
         return clusters[-1]
 
     monkeypatch.setattr(throughput_estimator, "build_cluster", noted)
-    run_advisor(bytes_per_s=2.5e5, vector=VectorSize(2 * 10**7), algorithms=["d_psgd"])  # each message takes 320 s
+    run_advisor(bytes_per_s=2.5e5, vector=ModelSize(2 * 10**7), algorithms=["d_psgd"])  # each message takes 320 s
     assert sum(cluster.rounds for cluster, _ in clusters) < 2000
 
 

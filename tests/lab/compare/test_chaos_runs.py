@@ -9,7 +9,7 @@ import pytest
 from lasgd.errors import LasgdError
 from lasgd.lab.compare import chaos
 from lasgd.processes.child import InterruptCounter
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 
 
 def test_a_run_in_which_a_fault_did_not_happen_is_judged_and_one_without_results_is_not(tmp_path, monkeypatch):
@@ -18,7 +18,7 @@ def test_a_run_in_which_a_fault_did_not_happen_is_judged_and_one_without_results
     def train_with(name, **run):
         (tmp_path / name).mkdir()
         (tmp_path / name / "run.json").write_text(json.dumps({"status": "failed", "error": "lost"} | run))
-        return chaos._train(Settings(), tmp_path / name, InterruptCounter(), 1.0)
+        return chaos._train(TrainSettings(), tmp_path / name, InterruptCounter(), 1.0)
 
     late = [{"fault": "kill=1@9s", "happened_s": None}]
     assert train_with("late", final={"top1": 0.9}, faults=late)["faults"] == late

@@ -14,7 +14,7 @@ import safetensors.torch
 import torch
 
 from lasgd.core.codec import chunk_bytes, find_codec
-from lasgd.core.header import HEADER_COLUMNS
+from lasgd.core.status_header import HEADER_COLUMNS
 from lasgd.errors import ConfigurationError, DataError
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.compare.cluster_profile import ClusterProfile, read_cluster_profile

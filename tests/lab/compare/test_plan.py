@@ -24,7 +24,7 @@ from lasgd.lab.compare.plan import (
     to_cli_options,
     train_command,
 )
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 
 
 def names(runs) -> list[str]:
@@ -126,15 +126,15 @@ def test_settings_that_do_not_go_together_are_refused():
 
 
 def test_options_report_what_was_given_and_nothing_else():
-    assert to_cli_options(Settings(lr=0.2, samples=10, image_size=None)) == ["--samples", "10", "--lr", "0.2"]
+    assert to_cli_options(TrainSettings(lr=0.2, samples=10, image_size=None)) == ["--samples", "10", "--lr", "0.2"]
 
 
 def test_a_switch_that_is_off_is_reported_too():
-    settings = Settings(staleness_aware=False)
+    settings = TrainSettings(staleness_aware=False)
     assert to_cli_options(settings) == ["--staleness-aware=false"]
     _, bound, _ = app.parse_args(["train", *to_cli_options(settings)], exit_on_error=False, print_error=False)
     assert bound.kwargs["settings"] == settings
-    assert to_cli_options(Settings(staleness_aware=True)) == ["--staleness-aware"]
+    assert to_cli_options(TrainSettings(staleness_aware=True)) == ["--staleness-aware"]
 
 
 def test_the_command_is_lasgd_train_with_the_run_folder(tmp_path):
@@ -237,6 +237,6 @@ def test_it_tries_the_grid_itself_where_the_other_is_not_compared():
 
 @pytest.mark.parametrize(("budget", "once"), [({"samples": 100}, True), ({"seconds": 5.0}, False)])
 def test_synchronous_algorithms_are_tuned_once_where_the_budget_is_in_samples(budget, once):
-    shared = Settings(data="digits", **budget)
+    shared = TrainSettings(data="digits", **budget)
     found = {entry.label: entry.is_tuned_once for entry in parse_entries(["sync_sgd,d_psgd,lasgd,ad_psgd"], shared)}
     assert found == {"sync_sgd": once, "d_psgd": once, "lasgd": False, "ad_psgd": False}

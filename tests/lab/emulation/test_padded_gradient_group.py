@@ -7,7 +7,7 @@ import torch
 
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.lab.cluster.spec import ClusterSpec
-from lasgd.lab.emulation.padded_transport import EmulatedLink, PaddedTransport
+from lasgd.lab.emulation.delayed_transport import DelayedTransport, EmulatedLink
 from lasgd.transport.cost import ring_all_reduce_s
 from lasgd.transport.scripted import ScriptedNetwork
 from virtual_clock import VirtualClock
@@ -63,7 +63,7 @@ def open_gradient_group(**emulation):
     clock = VirtualClock()
     inner = FakeTransport(clock)
     link = EmulatedLink(ClusterSpec(**emulation), 4, 4000)
-    group = PaddedTransport(inner, link, clock, clock.sleep)  # pyright: ignore
+    group = DelayedTransport(inner, link, clock, clock.sleep)  # pyright: ignore
     return group, group.wait_gradient_group(9.0), inner.gradient_group, clock
 
 
@@ -126,6 +126,6 @@ def test_a_broadcast_of_buffers_takes_the_links_time():
 
 def test_a_group_without_a_gradient_group_has_none_on_slow_links_either():
     link = EmulatedLink(ClusterSpec(round_s=1.0), 1, 4000)
-    group = PaddedTransport(ScriptedNetwork(1, deliver_at_once=True).group(0), link)
+    group = DelayedTransport(ScriptedNetwork(1, deliver_at_once=True).group(0), link)
     with pytest.raises(ConfigurationError, match="needs a transport with a process group"):
         group.wait_gradient_group(1.0)

@@ -7,7 +7,7 @@ import torch
 
 from lasgd.lab.cluster.network_model import MESSAGE_HEADER_BYTES
 from lasgd.lab.cluster.spec import ClusterSpec
-from lasgd.lab.emulation.padded_transport import EmulatedLink, PaddedP2PTransport
+from lasgd.lab.emulation.delayed_transport import DelayedP2PTransport, EmulatedLink
 from lasgd.transport.base import P2PMessage
 
 SIZE = 1000
@@ -55,7 +55,7 @@ def make_transports(world_size=3, latency_s=0.0, **link):
         4 * SIZE,
     )
     return network, [
-        PaddedP2PTransport(FakeP2PTransport(network, r), r, emulated, network.clock) for r in range(world_size)
+        DelayedP2PTransport(FakeP2PTransport(network, r), r, emulated, network.clock) for r in range(world_size)
     ]
 
 

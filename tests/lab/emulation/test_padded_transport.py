@@ -3,7 +3,7 @@ import torch
 
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.lab.cluster.spec import ClusterSpec
-from lasgd.lab.emulation.padded_transport import EmulatedLink, PaddedTransport
+from lasgd.lab.emulation.delayed_transport import DelayedTransport, EmulatedLink
 from lasgd.transport.base import Transport
 from lasgd.transport.cost import broadcast_s, ring_all_reduce_s
 from virtual_clock import VirtualClock
@@ -66,7 +66,7 @@ def padded(join_s: float = 0.0, inner_s: float = 0.0, **emulation):
     clock = VirtualClock()
     inner = FakeTransport(clock, join_s, inner_s)
     link = EmulatedLink(ClusterSpec(**emulation), 4, 4000)
-    return PaddedTransport(inner, link, clock, clock.sleep), inner, clock
+    return DelayedTransport(inner, link, clock, clock.sleep), inner, clock
 
 
 def seconds(group, clock, vector, timeout_s=TIMEOUT_S) -> float:

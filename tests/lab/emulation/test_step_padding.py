@@ -1,9 +1,9 @@
 import pytest
 
-from lasgd.errors import ConfigurationError, ProtocolError
+from lasgd.errors import ConfigurationError, InternalError
 from lasgd.lab.cluster.compute_models import is_stalled
 from lasgd.lab.cluster.spec import ClusterSpec, parse_condition
-from lasgd.lab.emulation.step_padding import StepPadding
+from lasgd.lab.emulation.slow_steps import SlowStepEmulator
 from virtual_clock import VirtualClock
 
 
@@ -14,7 +14,7 @@ def stall_s(spec, seed, rank, step):
 def durations(text, compute_s, *, rank=0, world_size=4, seed=0, local_step=0, late_s=0.0):
     """The length of each step, and the padding afterwards, for a rank that computes for `compute_s` in each."""
     clock = VirtualClock(late_s)
-    padding = StepPadding(
+    padding = SlowStepEmulator(
         parse_condition(text), rank, world_size, seed, local_step=local_step, clock=clock, sleep=clock.sleep
     )
     lengths = []
@@ -62,7 +62,7 @@ def test_a_late_wake_up_is_not_carried_into_the_next_step():
 def test_a_sleep_that_wakes_early_is_taken_up_again():
     clock = VirtualClock()
     wakes = iter([0.5, 0.9, 1.0])  # share of what was asked for
-    padding = StepPadding(
+    padding = SlowStepEmulator(
         parse_condition("step=100ms"), 0, 1, 0, clock=clock, sleep=lambda s: clock.sleep(s * next(wakes))
     )
     padding.begin()
@@ -75,7 +75,7 @@ def test_fast_neither_sleeps_nor_reads_the_clock():
     def untouched(*_):
         raise AssertionError("fast needs neither clock nor sleep")
 
-    padding = StepPadding(ClusterSpec(), 0, 1, 0, clock=untouched, sleep=untouched)
+    padding = SlowStepEmulator(ClusterSpec(), 0, 1, 0, clock=untouched, sleep=untouched)
     padding.begin()
     padding.wait_step_end()
     assert (padding.steps, padding.overruns) == (1, 0)
@@ -149,14 +149,14 @@ def test_a_resumed_run_carries_on_with_its_stalls():
 
 
 def test_waiting_without_a_beginning_is_a_bug_that_is_named():
-    padding = StepPadding(parse_condition("step=100ms"), 2, 4, 0)
-    with pytest.raises(ProtocolError, match=r"rank 2: wait_step_end\(\) without begin\(\)"):
+    padding = SlowStepEmulator(parse_condition("step=100ms"), 2, 4, 0)
+    with pytest.raises(InternalError, match=r"rank 2: wait_step_end\(\) without begin\(\)"):
         padding.wait_step_end()
 
 
 def test_a_rank_that_does_not_exist_is_refused():
     with pytest.raises(ConfigurationError, match="no rank 7"):
-        StepPadding(parse_condition("straggler=7:4x"), 0, 4, 0)
+        SlowStepEmulator(parse_condition("straggler=7:4x"), 0, 4, 0)
 
 
 class Step:
@@ -168,7 +168,7 @@ class Step:
     def __init__(self, text: str, *, rank: int = 0, seed: int = 0, late_s: float = 0.0) -> None:
         self.clock = VirtualClock(late_s)
         self.waited_s = 0.0
-        self.padding = StepPadding(
+        self.padding = SlowStepEmulator(
             parse_condition(text),
             rank,
             4,

@@ -11,7 +11,7 @@ import pytest
 
 from lasgd.lab.cluster import all_reduce_schedules
 from lasgd.lab.cluster.network_model import NetworkModel
-from lasgd.lab.simulator.bandwidth_sharing import FlowSimulator
+from lasgd.lab.simulator.bandwidth_sharing import NetworkFlowSimulator
 
 pytestmark = [
     pytest.mark.processes,
@@ -70,7 +70,7 @@ def simgrid_ends_s(up, down, messages) -> list[float]:
 
 
 def ends_s(up, down, messages) -> list[float]:
-    flows = FlowSimulator(NetworkModel(len(up), up, down, latency_s=LATENCY_S))
+    flows = NetworkFlowSimulator(NetworkModel(len(up), up, down, latency_s=LATENCY_S))
     numbers = {flows.start(*messages[k]): k for k in sorted(range(len(messages)), key=lambda k: messages[k][0])}
     ends = [0.0] * len(messages)
     while (turn := flows.next_event()) is not None:

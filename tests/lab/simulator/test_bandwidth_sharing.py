@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lasgd.errors import ConfigurationError, ProtocolError
+from lasgd.errors import ConfigurationError, InternalError
 from lasgd.lab.cluster.network_model import NetworkModel, NodeTopology
-from lasgd.lab.simulator.bandwidth_sharing import FlowArrival, FlowSimulator, max_min_rates
+from lasgd.lab.simulator.bandwidth_sharing import MessageArrival, NetworkFlowSimulator, max_min_rates
 
 CAPACITY = st.floats(1e-3, 1e12)
 
@@ -87,7 +87,7 @@ def test_a_capacity_of_nothing_is_refused():
         max_min_rates([["link"]], {"link": 0.0})
 
 
-def drained(flows: FlowSimulator) -> list[FlowArrival]:
+def drained(flows: NetworkFlowSimulator) -> list[MessageArrival]:
     arrivals = []
     while (turn := flows.next_event()) is not None:
         arrivals += flows.advance(turn[0])
@@ -96,75 +96,75 @@ def drained(flows: FlowSimulator) -> list[FlowArrival]:
 
 def test_a_message_alone_takes_its_latency_once_and_its_bytes_at_the_slowest_link():
     network = NetworkModel(2, up_bytes_per_s=[100.0, 100.0], down_bytes_per_s=[100.0, 20.0], latency_s=0.5)
-    flows = FlowSimulator(network)
+    flows = NetworkFlowSimulator(network)
     flow = flows.start(3.0, 0, 1, 40)
     assert flows.next_event() == (5.0, flow)
     assert flows.advance(4.9) == []
-    assert flows.advance(6.0) == [FlowArrival(5.5, flow)]
+    assert flows.advance(6.0) == [MessageArrival(5.5, flow)]
     assert network.message_s(0, 1, 40) == 2.5
     assert flows.next_event() is None
 
 
 def test_what_every_rank_sends_to_a_server_waits_for_the_servers_link():
-    flows = FlowSimulator(NetworkModel(5, 100.0))
+    flows = NetworkFlowSimulator(NetworkModel(5, 100.0))
     for worker in range(1, 5):
         flows.start(0.0, worker, 0, 100)
-    assert drained(flows) == [FlowArrival(4.0, flow) for flow in range(4)]
+    assert drained(flows) == [MessageArrival(4.0, flow) for flow in range(4)]
 
 
 def test_a_server_with_a_faster_link_waits_for_the_workers():
-    flows = FlowSimulator(NetworkModel(5, [400.0, 100.0, 100.0, 100.0, 100.0]))
+    flows = NetworkFlowSimulator(NetworkModel(5, [400.0, 100.0, 100.0, 100.0, 100.0]))
     for worker in range(1, 5):
         flows.start(0.0, worker, 0, 100)
-    assert drained(flows) == [FlowArrival(1.0, flow) for flow in range(4)]
+    assert drained(flows) == [MessageArrival(1.0, flow) for flow in range(4)]
 
 
 def test_a_message_that_ends_leaves_its_fraction_to_the_others():
-    flows = FlowSimulator(NetworkModel(3, 100.0))
+    flows = NetworkFlowSimulator(NetworkModel(3, 100.0))
     flows.start(0.0, 1, 0, 100)
     flows.start(0.0, 2, 0, 200)
     # half each until 2.0, then the second one's other 100 bytes alone
-    assert drained(flows) == [FlowArrival(2.0, 0), FlowArrival(3.0, 1)]
+    assert drained(flows) == [MessageArrival(2.0, 0), MessageArrival(3.0, 1)]
 
 
 def test_a_message_that_begins_takes_a_share_from_the_others():
-    flows = FlowSimulator(NetworkModel(3, 100.0))
+    flows = NetworkFlowSimulator(NetworkModel(3, 100.0))
     flows.start(0.0, 1, 0, 100)
     assert flows.next_event() == (1.0, 0)
     flows.start(0.5, 2, 0, 100)
-    assert drained(flows) == [FlowArrival(1.5, 0), FlowArrival(2.0, 1)]
+    assert drained(flows) == [MessageArrival(1.5, 0), MessageArrival(2.0, 1)]
 
 
 def test_the_two_directions_of_a_link_do_not_share():
-    flows = FlowSimulator(NetworkModel(2, 100.0))
+    flows = NetworkFlowSimulator(NetworkModel(2, 100.0))
     flows.start(0.0, 0, 1, 100)
     flows.start(0.0, 1, 0, 100)
-    assert drained(flows) == [FlowArrival(1.0, 0), FlowArrival(1.0, 1)]
+    assert drained(flows) == [MessageArrival(1.0, 0), MessageArrival(1.0, 1)]
 
 
 def test_ranks_of_a_node_share_its_link_but_not_what_stays_inside():
     network = NetworkModel(4, 1000.0, latency_s=0.5, nodes=NodeTopology(2, 100.0, inside_latency_s=0.125))
-    flows = FlowSimulator(network)
+    flows = NetworkFlowSimulator(network)
     flows.start(0.0, 0, 2, 100)
     flows.start(0.0, 1, 3, 100)
     flows.start(0.0, 1, 0, 100)
     # inside: 1000 bytes/s less the 50 that rank 1 sends out
     assert drained(flows) == [
-        FlowArrival(pytest.approx(100 / 950 + 0.125), 2),
-        FlowArrival(2.5, 0),
-        FlowArrival(2.5, 1),
+        MessageArrival(pytest.approx(100 / 950 + 0.125), 2),
+        MessageArrival(2.5, 0),
+        MessageArrival(2.5, 1),
     ]
 
 
 def test_a_backbone_is_shared_by_all():
-    flows = FlowSimulator(NetworkModel(4, 100.0, backbone_bytes_per_s=100.0))
+    flows = NetworkFlowSimulator(NetworkModel(4, 100.0, backbone_bytes_per_s=100.0))
     flows.start(0.0, 0, 1, 100)
     flows.start(0.0, 2, 3, 100)
-    assert drained(flows) == [FlowArrival(2.0, 0), FlowArrival(2.0, 1)]
+    assert drained(flows) == [MessageArrival(2.0, 0), MessageArrival(2.0, 1)]
 
 
 def test_messages_that_touch_no_common_link_do_not_change_each_other():
-    flows = FlowSimulator(NetworkModel(4, 3.0))
+    flows = NetworkFlowSimulator(NetworkModel(4, 3.0))
     flows.start(0.0, 0, 1, 1)
     alone = flows.next_event()
     for _ in range(5):
@@ -173,38 +173,38 @@ def test_messages_that_touch_no_common_link_do_not_change_each_other():
 
 
 def test_empty_messages_and_those_to_oneself_end_at_once():
-    flows = FlowSimulator(NetworkModel(2, 100.0, latency_s=0.5))
+    flows = NetworkFlowSimulator(NetworkModel(2, 100.0, latency_s=0.5))
     flows.start(1.0, 0, 1, 0)
     flows.start(1.0, 0, 0, 100)
     assert flows.next_event() == (1.0, 0)
-    assert flows.advance(1.0) == [FlowArrival(1.5, 0), FlowArrival(1.0, 1)]
+    assert flows.advance(1.0) == [MessageArrival(1.5, 0), MessageArrival(1.0, 1)]
 
 
 def test_unlimited_links_cost_latency_only():
-    flows = FlowSimulator(NetworkModel(2, math.inf, latency_s=0.5))
+    flows = NetworkFlowSimulator(NetworkModel(2, math.inf, latency_s=0.5))
     flows.start(1.0, 0, 1, 10**12)
-    assert drained(flows) == [FlowArrival(1.5, 0)]
+    assert drained(flows) == [MessageArrival(1.5, 0)]
 
 
 def test_what_ended_before_a_start_is_reported_at_the_next_advance():
-    flows = FlowSimulator(NetworkModel(2, 100.0))
+    flows = NetworkFlowSimulator(NetworkModel(2, 100.0))
     flows.start(0.0, 0, 1, 100)
     flows.start(7.0, 0, 1, 100)
-    assert flows.advance(7.0) == [FlowArrival(1.0, 0)]
-    assert flows.advance(8.0) == [FlowArrival(8.0, 1)]
+    assert flows.advance(7.0) == [MessageArrival(1.0, 0)]
+    assert flows.advance(8.0) == [MessageArrival(8.0, 1)]
 
 
 def test_time_does_not_run_backwards():
-    flows = FlowSimulator(NetworkModel(2, 100.0))
+    flows = NetworkFlowSimulator(NetworkModel(2, 100.0))
     flows.advance(2.0)
-    with pytest.raises(ProtocolError, match=r"runs from 2.0 back to 1.0"):
+    with pytest.raises(InternalError, match=r"runs from 2.0 back to 1.0"):
         flows.start(1.0, 0, 1, 100)
 
 
 @pytest.mark.parametrize("n_bytes", [-1, math.nan, math.inf])
 def test_senseless_sizes_are_refused(n_bytes):
     with pytest.raises(ValueError, match="n_bytes"):
-        FlowSimulator(NetworkModel(2, 100.0)).start(0.0, 0, 1, n_bytes)
+        NetworkFlowSimulator(NetworkModel(2, 100.0)).start(0.0, 0, 1, n_bytes)
 
 
 messages = st.tuples(st.floats(0, 2), st.integers(0, 3), st.integers(0, 3), st.integers(0, 500))
@@ -216,7 +216,7 @@ def test_the_same_starts_give_the_same_arrivals_however_often_one_looks(starts):
     network = NetworkModel(4, [100.0, 50.0, 70.0, 10.0], latency_s=[0.0, 0.5, 0.0, 0.125], nodes=NodeTopology(2, 60.0))
     traces = []
     for looks in (0, 3):
-        flows = FlowSimulator(network)
+        flows = NetworkFlowSimulator(network)
         for at_s, *message in sorted(starts):
             for _ in range(looks):
                 flows.next_event()
@@ -231,7 +231,7 @@ def test_the_same_starts_give_the_same_trace_bit_for_bit():
     network = NetworkModel(4, [100.0, 50.0, 70.0, 10.0], latency_s=0.1, nodes=NodeTopology(2, 60.0))
     traces = []
     for _ in range(2):
-        flows = FlowSimulator(network)
+        flows = NetworkFlowSimulator(network)
         for k in range(40):
             flows.start(k / 7, k % 4, k * 3 % 4 ^ 1, 10 + k % 5)
         traces.append(drained(flows))
@@ -242,7 +242,7 @@ def test_the_same_starts_give_the_same_trace_bit_for_bit():
 @few
 def test_messages_end_neither_before_nor_after_their_bytes_can_have_left(starts):
     network = NetworkModel(4, [100.0, 50.0, 70.0, 10.0], nodes=NodeTopology(2, 60.0))
-    flows = FlowSimulator(network)
+    flows = NetworkFlowSimulator(network)
     began = [(at_s, *message) for at_s, *message in sorted(starts)]
     for start in began:
         flows.start(*start)
@@ -260,7 +260,7 @@ def test_shares_go_by_weight_and_what_a_heavy_flow_cannot_use_the_others_have():
 
 
 def test_a_heavier_message_leaves_sooner_and_both_when_the_bytes_are_through():
-    flows = FlowSimulator(NetworkModel(3, 100.0))
+    flows = NetworkFlowSimulator(NetworkModel(3, 100.0))
     heavy, light = flows.start(0.0, 0, 2, 300, weight=3.0), flows.start(0.0, 1, 2, 300, weight=1.0)
     assert flows.next_event() == (pytest.approx(4.0), heavy)  # 75 bytes/s
     flows.advance(4.0)
@@ -269,27 +269,27 @@ def test_a_heavier_message_leaves_sooner_and_both_when_the_bytes_are_through():
 
 def test_an_older_message_keeps_most_of_the_link_until_the_others_window_has_grown():
     # Windows of 10, 20, 40 bytes, and no more: 0.4 s of the link. The first one's is full when the second begins.
-    flows = FlowSimulator(NetworkModel(3, 100.0, initial_window_bytes=10.0, full_window_s=0.4))
+    flows = NetworkFlowSimulator(NetworkModel(3, 100.0, initial_window_bytes=10.0, full_window_s=0.4))
     first = flows.start(0.0, 0, 2, 1000)
     assert flows.advance(1.0) == []
     second = flows.start(1.0, 1, 2, 50)
     # 10 bytes at 20/s, 20 at 33.3/s, the last 20 at 50/s
     arrivals = drained(flows)
-    assert arrivals == [FlowArrival(pytest.approx(2.5), second), FlowArrival(pytest.approx(10.5), first)]
+    assert arrivals == [MessageArrival(pytest.approx(2.5), second), MessageArrival(pytest.approx(10.5), first)]
 
 
 def test_a_windows_growth_costs_a_message_that_is_alone_nothing():
     network = NetworkModel(2, 100.0, latency_s=0.5, initial_window_bytes=3.0)
-    flows = FlowSimulator(network)
+    flows = NetworkFlowSimulator(network)
     flow = flows.start(0.0, 0, 1, 1000)
-    assert drained(flows) == [FlowArrival(pytest.approx(network.message_s(0, 1, 1000)), flow)]
+    assert drained(flows) == [MessageArrival(pytest.approx(network.message_s(0, 1, 1000)), flow)]
 
 
 def test_messages_that_begin_together_share_evenly_whatever_their_windows():
-    flows = FlowSimulator(NetworkModel(4, 100.0, initial_window_bytes=7.0))
+    flows = NetworkFlowSimulator(NetworkModel(4, 100.0, initial_window_bytes=7.0))
     for source in range(3):
         flows.start(0.0, source, 3, 100)
-    assert drained(flows) == [FlowArrival(pytest.approx(3.0), flow) for flow in range(3)]
+    assert drained(flows) == [MessageArrival(pytest.approx(3.0), flow) for flow in range(3)]
 
 
 @given(st.lists(messages, max_size=12), st.sampled_from([1.0, 30.0, 1e9]), st.sampled_from([1e-9, 0.5, 1e9]))
@@ -300,7 +300,7 @@ def test_windows_neither_lose_nor_add_bytes(starts, initial_window_bytes, full_w
     server, began = 3, [(at_s, source, n_bytes) for at_s, source, _, n_bytes in sorted(starts) if source != 3]
     last_s = []
     for links in (plain, network):
-        flows = FlowSimulator(links)
+        flows = NetworkFlowSimulator(links)
         for at_s, source, n_bytes in began:
             flows.start(at_s, source, server, n_bytes)
         arrivals = drained(flows)

@@ -32,7 +32,7 @@ import pytest
 import torch
 from test_cluster import Descent, Run, points
 
-from lasgd.core.counters import RankCounters
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
 from scripted_driver import Point
 

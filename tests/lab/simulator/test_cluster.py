@@ -13,15 +13,15 @@ from hypothesis import strategies as st
 
 from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
-from lasgd.core.counters import RankCounters
+from lasgd.core.algorithm_requests import AllReduceMean
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.requests import AllReduceMean
 from lasgd.core.run_state import EndReason, RunState
-from lasgd.errors import ProtocolError
+from lasgd.errors import InternalError
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank
-from lasgd.lab.simulator.timing_replica import TimingReplica, VectorSize
+from lasgd.lab.simulator.size_only_replica import ModelSize, SizeOnlyReplica
 from scripted_driver import Point
 
 
@@ -86,9 +86,9 @@ class Run:
         return [(round(b, 9), round(e, 9)) for r, k, b, e in self.trace if (r, k) == (rank, kind)]
 
 
-def timed(n: int, elements: int = 10, fragments: int = 1) -> list[TimingReplica]:
-    vector = VectorSize(elements)
-    return [TimingReplica(vector, RankCounters(1, rank), fragments) for rank in range(n)]
+def timed(n: int, elements: int = 10, fragments: int = 1) -> list[SizeOnlyReplica]:
+    vector = ModelSize(elements)
+    return [SizeOnlyReplica(vector, RankCounters(1, rank), fragments) for rank in range(n)]
 
 
 def points(values, fragments: int = 1, dtype=torch.float64, **options) -> list[Replica]:
@@ -202,7 +202,7 @@ def test_ranks_that_wait_for_each_other_for_ever_are_reported_not_waited_for():
         [run_state],
         CommunicationModel(lambda n_bytes, fraction: 1.0, 40),
     )
-    with pytest.raises(ProtocolError, match=r"ranks 0, 2 in round 1 wait for rank 1\."):
+    with pytest.raises(InternalError, match=r"ranks 0, 2 in round 1 wait for rank 1\."):
         cluster.run()
 
 
@@ -226,11 +226,11 @@ def test_a_cluster_that_has_run_is_gone_when_it_is_unreferenced(algorithm):
 
 
 def _five_steps(replica, run_state):
-    from lasgd.core.requests import Gradient, Update
+    from lasgd.core.algorithm_requests import ComputeGradient, StepOptimizer
 
     for _ in range(5):
-        yield Gradient()
-        yield Update()
+        yield ComputeGradient()
+        yield StepOptimizer()
         replica.merge()
 
 

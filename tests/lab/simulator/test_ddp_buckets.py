@@ -9,16 +9,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lasgd.algorithms import registry
-from lasgd.core.counters import RankCounters
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.run_state import RunState
 from lasgd.lab.cluster.compute_models import ConstantStepTime, StepTimesWithStalls, StepTimesWithStragglers
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.compare.throughput_estimator import CachedStepTimes
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
-from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, GradientBuckets
+from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, DDPOverlapModel
 from lasgd.lab.simulator.rank_state import SimulatedRank
 from lasgd.lab.simulator.simulation import SimulationConfig, simulate
-from lasgd.lab.simulator.timing_replica import TimingReplica, VectorSize
+from lasgd.lab.simulator.size_only_replica import ModelSize, SizeOnlyReplica
 
 MIB = 2**20
 
@@ -36,23 +36,23 @@ MIB = 2**20
     ],
 )
 def test_the_last_bucket_holds_what_is_left(n_bytes, last):
-    assert GradientBuckets().last_bytes(n_bytes) == last
+    assert DDPOverlapModel().last_bytes(n_bytes) == last
 
 
 @given(st.integers(1, 10**11))
 def test_the_last_bucket_is_never_empty_nor_larger_than_a_bucket(n_bytes):
-    assert 0 < GradientBuckets().last_bytes(n_bytes) <= min(n_bytes, 25 * MIB)
+    assert 0 < DDPOverlapModel().last_bytes(n_bytes) <= min(n_bytes, 25 * MIB)
 
 
 def test_the_first_bucket_is_full_when_its_fraction_of_the_backward_pass_is_done():
-    buckets = GradientBuckets()
+    buckets = DDPOverlapModel()
     assert buckets.overlap_s(10 * MIB, 3.0) == pytest.approx(2.0 * 0.9)
     assert buckets.overlap_s(10**15, 3.0) == pytest.approx(2.0)
 
 
 @given(st.integers(1, MIB))
 def test_a_vector_of_one_bucket_is_ready_when_the_step_ends(n_bytes):
-    assert GradientBuckets().overlap_s(n_bytes, 3.0) == 0.0
+    assert DDPOverlapModel().overlap_s(n_bytes, 3.0) == 0.0
 
 
 @given(st.integers(1, 10**11), st.floats(1e-6, 3600))
@@ -61,10 +61,10 @@ def test_without_overlap_all_is_sent_when_the_step_ends(n_bytes, step_s):
     assert NO_OVERLAP.last_bytes(n_bytes) == n_bytes
 
 
-def seconds_per_step(round_s: float, buckets: GradientBuckets, steps=(1.0, 1.0), algorithm="sync_sgd") -> float:
+def seconds_per_step(round_s: float, buckets: DDPOverlapModel, steps=(1.0, 1.0), algorithm="sync_sgd") -> float:
     """Of synchronous SGD on a vector of 40 MB, whose all-reduce takes round_s, and of a part its share."""
-    vector, text = VectorSize(10_000_000), registry.find(algorithm)
-    ranks = [SimulatedRank(TimingReplica(vector, RankCounters(1)), iter([step_s] * 50)) for step_s in steps]
+    vector, text = ModelSize(10_000_000), registry.find(algorithm)
+    ranks = [SimulatedRank(SizeOnlyReplica(vector, RankCounters(1)), iter([step_s] * 50)) for step_s in steps]
     run_state = RunState(len(steps), 20 * len(steps))
     seconds = lambda n_bytes, fraction: round_s * fraction  # noqa: E731
     cluster = SimulatedCluster(text, ranks, [run_state], CommunicationModel(seconds, vector.nbytes, buckets=buckets))
@@ -73,7 +73,7 @@ def seconds_per_step(round_s: float, buckets: GradientBuckets, steps=(1.0, 1.0),
     return ranks[0].left_s / ranks[0].counters.local_steps
 
 
-BUCKETS = GradientBuckets(
+BUCKETS = DDPOverlapModel(
     first_bytes=4e6, other_bytes=18e6
 )  # 4 + 18 + 18 MB: the first one is full 0.6 s before the end
 
@@ -98,7 +98,7 @@ def test_the_overlap_begins_with_the_last_rank_not_with_the_first():
 
 def test_a_stall_comes_before_the_backward_pass_and_hides_none_of_the_network():
     vector, stalls = (
-        VectorSize(10**9),
+        ModelSize(10**9),
         StepTimesWithStalls(StepTimesWithStragglers(ConstantStepTime(0.5), {0: 2.0, 1: 2.0}), 5.0, 1.0, seed=0),
     )
     for compute in (stalls, CachedStepTimes(stalls, 2)):

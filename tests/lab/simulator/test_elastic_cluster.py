@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from lasgd.algorithms import registry
-from lasgd.core.counters import RankCounters
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import LasgdError
@@ -21,7 +21,7 @@ from lasgd.lab.simulator.cluster import CommunicationModel
 from lasgd.lab.simulator.elastic import ElasticCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank
 from lasgd.lab.simulator.simulation import SimulationConfig, simulate
-from lasgd.lab.simulator.timing_replica import VectorSize
+from lasgd.lab.simulator.size_only_replica import ModelSize
 from scripted_driver import Point
 
 
@@ -197,7 +197,7 @@ def test_without_values_ranks_come_and_go_in_the_same_way():
             ranks=4,
             compute=ConstantStepTime(0.1),
             network=NetworkModel(4, 2.5e6),
-            vector=VectorSize(10_000),
+            vector=ModelSize(10_000),
             samples=None,
             seconds=30.0,
             faults=faults,

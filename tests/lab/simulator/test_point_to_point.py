@@ -13,15 +13,24 @@ from hypothesis import strategies as st
 
 from lasgd.algorithms import common
 from lasgd.algorithms.registry import Algorithm
-from lasgd.core.counters import RankCounters
-from lasgd.core.requests import Channel, Gradient, NextExchange, Receive, Send, Stop, Update, WaitExchangeEnd
+from lasgd.core.algorithm_requests import (
+    ComputeGradient,
+    MessageChannel,
+    Receive,
+    Send,
+    StepOptimizer,
+    StopSignal,
+    WaitExchangeEnd,
+    WaitNextExchange,
+)
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.run_state import RunState
-from lasgd.errors import ProtocolError
+from lasgd.errors import InternalError
 from lasgd.lab.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkModel
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.point_to_point import SimulatedConnections, limit_to_round_time
 from lasgd.lab.simulator.rank_state import SimulatedRank
-from lasgd.lab.simulator.timing_replica import TensorSize, TimingReplica, VectorSize
+from lasgd.lab.simulator.size_only_replica import ModelSize, SizeOnlyReplica, TensorSize
 from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
 
 
@@ -102,8 +111,8 @@ def test_where_only_an_all_reduces_time_is_known_messages_are_as_slow_as_on_its_
 def run(
     compute: Callable, exchange: Callable | None, n: int = 2, samples: int = 10**6, network=None, step_s=1.0
 ) -> tuple[SimulatedCluster, list[tuple]]:
-    vector, trace = VectorSize(9), []
-    ranks = [SimulatedRank(TimingReplica(vector, RankCounters(1, rank)), repeat(step_s)) for rank in range(n)]
+    vector, trace = ModelSize(9), []
+    ranks = [SimulatedRank(SizeOnlyReplica(vector, RankCounters(1, rank)), repeat(step_s)) for rank in range(n)]
     cluster = SimulatedCluster(
         Algorithm("writes", compute, common.header_rounds, exchange, uses_p2p=True),
         ranks,
@@ -120,17 +129,17 @@ def test_a_receive_is_answered_by_sender_or_in_arrival_order():
 
     def compute(replica, run_state):
         rank = replica.counters.rank
-        yield Gradient()
-        yield Update()
+        yield ComputeGradient()
+        yield StepOptimizer()
         if rank:
-            yield Send(0, Channel.COMPUTE, tag=rank)
-            yield Send(0, Channel.COMPUTE, tag=rank + 10)
+            yield Send(0, MessageChannel.COMPUTE, tag=rank)
+            yield Send(0, MessageChannel.COMPUTE, tag=rank + 10)
         else:
             for peer in (2, None, None, None):
                 seen.append((yield Receive(peer)).tag)
         while run_state.end is None:
-            yield Gradient()
-            yield Update()
+            yield ComputeGradient()
+            yield StepOptimizer()
 
     run(compute, None, n=3, samples=20, network=NetworkModel(3, math.inf, latency_s=[0.0, 0.1, 0.5]))
     assert seen == [2, 1, 11, 12]
@@ -140,10 +149,10 @@ def test_values_are_those_of_the_moment_of_sending_and_the_receivers_own():
     own = torch.tensor([1.0, 2.0])
 
     def compute(replica, run_state):
-        yield Gradient()
-        yield Update()
+        yield ComputeGradient()
+        yield StepOptimizer()
         if replica.counters.rank == 0:
-            yield Send(1, Channel.COMPUTE, own, weight=0.5)
+            yield Send(1, MessageChannel.COMPUTE, own, weight=0.5)
             own.zero_()
         else:
             message = yield Receive(0)
@@ -159,17 +168,17 @@ def test_the_end_cancels_optional_receives():
     stopped = []
 
     def compute(replica, run_state):
-        yield Gradient()
-        yield Update()
+        yield ComputeGradient()
+        yield StepOptimizer()
         if replica.counters.rank:
             stopped.append((yield Receive(0, until_end=True)))
         else:
             while run_state.end is None:
-                yield Gradient()
-                yield Update()
+                yield ComputeGradient()
+                yield StepOptimizer()
 
     cluster, trace = run(compute, None, samples=30)
-    assert isinstance(stopped[0], Stop)
+    assert isinstance(stopped[0], StopSignal)
     assert cluster.ended_s == pytest.approx(29.0)
     assert (1, "wait", 1.0, cluster.ended_s) in trace
     assert cluster.ranks[1].counters.waited_s == pytest.approx(28.0)
@@ -181,15 +190,15 @@ def test_exchanges_are_due_from_one_due_time_to_the_next_and_end_with_the_run():
 
     def compute(replica, run_state):
         while run_state.end is None:
-            yield Gradient()
-            yield Update()
+            yield ComputeGradient()
+            yield StepOptimizer()
         ends.append((yield WaitExchangeEnd()))
 
     def exchange(replica, run_state):
-        while not isinstance((yield NextExchange(2.5)), Stop):
+        while not isinstance((yield WaitNextExchange(2.5)), StopSignal):
             if replica.counters.rank == 0:
                 due.append(now())
-                yield Send(1, Channel.EXCHANGE, TensorSize(300, 300))
+                yield Send(1, MessageChannel.EXCHANGE, TensorSize(300, 300))
             else:
                 yield Receive(0, until_end=True)
 
@@ -214,24 +223,24 @@ def test_exchanges_are_due_from_one_due_time_to_the_next_and_end_with_the_run():
 
 def test_ranks_that_wait_for_messages_that_no_rank_sends_are_named():
     def compute(replica, run_state):
-        yield Gradient()
-        yield Update()
+        yield ComputeGradient()
+        yield StepOptimizer()
         yield Receive(None if replica.counters.rank else 1)
 
-    with pytest.raises(ProtocolError, match=r"rank 0 waits for a message from rank 1\. rank 1 waits .* from any rank"):
+    with pytest.raises(InternalError, match=r"rank 0 waits for a message from rank 1\. rank 1 waits .* from any rank"):
         run(compute, None, samples=2)
 
 
 def test_an_algorithm_that_was_given_no_network_for_messages_cannot_send_any():
     def compute(replica, run_state):
-        yield Send(0, Channel.COMPUTE)
+        yield Send(0, MessageChannel.COMPUTE)
 
-    replica = TimingReplica(VectorSize(1), RankCounters(1))
+    replica = SizeOnlyReplica(ModelSize(1), RankCounters(1))
     links = CommunicationModel(lambda n_bytes, fraction: 0.0, 4)
     cluster = SimulatedCluster(
         Algorithm("writes", compute, None), [SimulatedRank(replica, repeat(1.0))], [RunState(1, 5)], links
     )
-    with pytest.raises(ProtocolError, match="rank 0: the simulator cannot answer Send"):
+    with pytest.raises(InternalError, match="rank 0: the simulator cannot answer Send"):
         cluster.run()
 
 

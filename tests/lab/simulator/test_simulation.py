@@ -12,15 +12,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lasgd.algorithms import registry
-from lasgd.core.header import HeaderColumn
+from lasgd.core.status_header import RankStatusField
 from lasgd.errors import ConfigurationError
 from lasgd.lab.cluster.compute_models import ConstantStepTime, LogNormalStepTime, StepTimesWithStragglers
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.cluster.spec import parse_condition
 from lasgd.lab.simulator.simulation import SimulationConfig, SimulationResult, simulate
-from lasgd.lab.simulator.timing_replica import VectorSize
+from lasgd.lab.simulator.size_only_replica import ModelSize
 
-VECTOR = VectorSize(10_000)
+VECTOR = ModelSize(10_000)
 COMMUNICATING = [name for name in registry.names() if registry.find(name).shares_run_state]
 
 
@@ -50,14 +50,14 @@ def test_a_quantized_wire_format_sends_and_waits_for_as_many_bytes_as_its_codes_
     def of_a_round(wire):
         outcome = simulate(plan(wire=wire, fragments=1, network=NetworkModel(4, 1e5), steps=200))
         rank = outcome.ranks[0]
-        header = 4 * len(HeaderColumn) * 8
+        header = 4 * len(RankStatusField) * 8
         return rank.bytes_sent / outcome.rounds / 1.5 - header, outcome.virtual_s / outcome.rounds
 
     (fp32, slow_s), (bf16, _), (int8, quick_s) = map(of_a_round, ("fp32", "bf16", "int8"))
     assert fp32 == pytest.approx(40_000, rel=0.1)  # the last average is exact, whatever the format
     assert bf16 == pytest.approx(4 * 2560 * 2, rel=0.1)  # four chunks, of ten blocks each
     assert int8 == pytest.approx(4 * 2560 * 260 / 256, rel=0.1)
-    assert quick_s == pytest.approx(1.5 * (int8 + 4 * len(HeaderColumn) * 8) / 1e5, rel=0.1)
+    assert quick_s == pytest.approx(1.5 * (int8 + 4 * len(RankStatusField) * 8) / 1e5, rel=0.1)
     assert slow_s > 3 * quick_s
 
 
@@ -104,7 +104,7 @@ def test_lasgd_keeps_the_throughput_of_ranks_that_do_not_communicate():
 def test_what_synchronous_sgd_waits_is_what_its_step_is_longer_by():
     network = NetworkModel(4, 1e5)
     outcome = simulate(plan("sync_sgd", network=network))
-    round_s = network.all_reduce_s(VECTOR.nbytes + 4 * 8 * len(HeaderColumn), range(4))
+    round_s = network.all_reduce_s(VECTOR.nbytes + 4 * 8 * len(RankStatusField), range(4))
     assert outcome.steps_per_s == pytest.approx(4 / (0.1 + round_s)), "40 kB fit one bucket: nothing overlaps"
     assert outcome.wait_fraction == pytest.approx(round_s / (0.1 + round_s))
     assert outcome.staleness_steps == 0.0
@@ -203,7 +203,7 @@ def pulls_of_a_servers_workers(**of_the_network) -> list[list[float]]:
         ranks=4,
         compute=ConstantStepTime(0.1),
         network=NetworkModel(4, 2.5e6, **of_the_network),
-        vector=VectorSize(391_466),
+        vector=ModelSize(391_466),
         samples=None,
         seconds=120.0,
     )

@@ -5,7 +5,7 @@ from PIL import Image
 
 from lasgd.recipe.data import augment
 from lasgd.recipe.data.augment import build_transform, seeded_rng, stack_images
-from lasgd.recipe.data.dataset import Normalization, open_data
+from lasgd.recipe.data.dataset import ImageNormalization, open_data
 
 KINDS = ["shift", "shift and flip", "crop and flip", "large crop and flip"]
 
@@ -114,4 +114,4 @@ def test_stacking_keeps_every_pixel_and_makes_a_contiguous_copy():
 
 def test_normalising_takes_each_channel_s_own_constants():
     batch = torch.stack([torch.full((2, 2), 10), torch.full((2, 2), 20)])[None].to(torch.uint8)
-    assert Normalization((8.0, 20.0), (2.0, 5.0))(batch)[0, :, 0, 0].tolist() == [1.0, 0.0]
+    assert ImageNormalization((8.0, 20.0), (2.0, 5.0))(batch)[0, :, 0, 0].tolist() == [1.0, 0.0]

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import Literal, cast, get_args
 
 from lasgd.errors import ConfigurationError, format_count
-from lasgd.lab.cluster.spec_syntax import DURATION, TermParser, partition, split_terms
+from lasgd.lab.cluster.spec_syntax import DURATION, OptionTermParser, partition, split_terms
 
 FaultKind = Literal["kill", "hang", "cut", "join", "nan"]
 KINDS: tuple[FaultKind, ...] = get_args(FaultKind)
@@ -144,7 +144,7 @@ def parse_faults(text: str) -> FaultPlan:
     return FaultPlan(tuple(planned), keep, text)
 
 
-def _parse_fault(term: TermParser) -> Fault:
+def _parse_fault(term: OptionTermParser) -> Fault:
     kind = cast(FaultKind, term.name)
     target, timing = term.split(term.value, "@", "followed by `@` and a round or a time")
     start, has_duration, duration = partition(timing, ":")

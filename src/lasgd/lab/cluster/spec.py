@@ -44,7 +44,7 @@ from lasgd.lab.cluster.spec_syntax import (
     DURATION,
     PROBABILITY,
     SLOWDOWN,
-    TermParser,
+    OptionTermParser,
     split_terms,
 )
 from lasgd.lab.cluster.step_time_files import read_step_times
@@ -259,7 +259,7 @@ def parse_network(text: str, world_size: int, joining_ranks: int = 0) -> Network
     return NetworkModel(total, up, down, latency_s, nodes, backbone)
 
 
-def _parse_link(term: TermParser, options: dict[str, str], latency_s: float = 0.0) -> tuple[float, float, float]:
+def _parse_link(term: OptionTermParser, options: dict[str, str], latency_s: float = 0.0) -> tuple[float, float, float]:
     """Returns a link's upload and download bandwidths in bytes/s and its latency, which defaults to `latency_s`."""
     for direction in ("up", "down"):
         if "" in options and direction in options:
@@ -270,7 +270,7 @@ def _parse_link(term: TermParser, options: dict[str, str], latency_s: float = 0.
     return up, down, term.parse_quantity(options["latency"], DURATION) if "latency" in options else latency_s
 
 
-def _parse_nodes(term: TermParser, options: dict[str, str], world_size: int) -> NodeTopology:
+def _parse_nodes(term: OptionTermParser, options: dict[str, str], world_size: int) -> NodeTopology:
     term.example = _NETWORK_EXAMPLES["nodes"]
     for name in ("nodes", "inside", "between"):
         if name not in options:
@@ -292,10 +292,10 @@ def parse_compute(text: str, world_size: int, seed: int) -> ComputeModel:
     """
     texts = text.split("+")
     # A file name may contain `+`, so the first term is the longest prefix that names an existing trace file.
-    prefixes = [TermParser("compute", "+".join(texts[:n]), _COMPUTE_EXAMPLES) for n in range(len(texts), 0, -1)]
+    prefixes = [OptionTermParser("compute", "+".join(texts[:n]), _COMPUTE_EXAMPLES) for n in range(len(texts), 0, -1)]
     first = next((term for term in prefixes if term.name == "trace" and os.path.isfile(term.value)), prefixes[-1])
     slowdowns = texts[first.text.count("+") + 1 :]
-    for term in (TermParser("compute", slowdown, _COMPUTE_EXAMPLES) for slowdown in slowdowns):
+    for term in (OptionTermParser("compute", slowdown, _COMPUTE_EXAMPLES) for slowdown in slowdowns):
         if term.name in ("lognormal", "trace"):
             term.fail(f"step times are given twice in {text!r}")
         if term.text.casefold() != "straggler":  # the preset, which needs no value
@@ -304,7 +304,7 @@ def parse_compute(text: str, world_size: int, seed: int) -> ComputeModel:
     return spec.compute_model(world_size, seed)
 
 
-def _parse_step_times(term: TermParser, seed: int) -> ComputeModel:
+def _parse_step_times(term: OptionTermParser, seed: int) -> ComputeModel:
     if not term.has_value and term.name not in ("lognormal", "trace"):
         return ConstantStepTime(term.parse_quantity(term.text, DURATION))
     if term.name in ("straggler", "stall"):

@@ -17,7 +17,7 @@ from lasgd.errors import ConfigurationError, unknown_name_error
 
 
 @dataclass(frozen=True)
-class Quantity:
+class UnitSpec:
     """A kind of number in a command-line option's value, such as a duration, with its units and its valid range."""
 
     description: str
@@ -38,16 +38,16 @@ class Quantity:
             check_value(name, value, self.minimum <= value <= self.maximum, f"{self.minimum:g} to {self.maximum:g}")
 
 
-BANDWIDTH = Quantity("a bandwidth", {"gbit": "125e6", "mbit": "125e3", "kbit": "125"}, 125.0, 1.25e11)  # in bytes/s
-DURATION = Quantity("a duration", {"s": "1", "ms": "1e-3", "us": "1e-6"}, 1e-6, 3600.0)
-SIZE = Quantity("a size", {"gb": "1e9", "mb": "1e6", "kb": "1e3", "b": "1"}, 0.0, math.inf)
-PROBABILITY = Quantity("a percentage", {"%": "0.01"}, 0.0, 1.0)
-SLOWDOWN = Quantity("a factor", {"x": "1"}, 1.0, 1000.0)
+BANDWIDTH = UnitSpec("a bandwidth", {"gbit": "125e6", "mbit": "125e3", "kbit": "125"}, 125.0, 1.25e11)  # in bytes/s
+DURATION = UnitSpec("a duration", {"s": "1", "ms": "1e-3", "us": "1e-6"}, 1e-6, 3600.0)
+SIZE = UnitSpec("a size", {"gb": "1e9", "mb": "1e6", "kb": "1e3", "b": "1"}, 0.0, math.inf)
+PROBABILITY = UnitSpec("a percentage", {"%": "0.01"}, 0.0, 1.0)
+SLOWDOWN = UnitSpec("a factor", {"x": "1"}, 1.0, 1000.0)
 
 DECIMAL_PATTERN = r"\d+\.?\d*|\.\d+"
 
 
-class TermParser:
+class OptionTermParser:
     """Parses one `name=value` term of a command-line option. Errors quote the term and give a valid example."""
 
     def __init__(self, option: str, text: str, examples: Mapping[str, str]):
@@ -83,7 +83,7 @@ class TermParser:
             self.fail(f"{text!r} is not {description}")
         return int(text)
 
-    def parse_quantity(self, text: str, quantity: Quantity) -> float:
+    def parse_quantity(self, text: str, quantity: UnitSpec) -> float:
         """Parses a number with a unit into base units, such as `100ms` into 0.1, and checks its range."""
         match = re.fullmatch(f"({DECIMAL_PATTERN})([a-z%]+)", text.casefold(), re.ASCII)
         if match is None or match[2] not in quantity.units:
@@ -112,9 +112,11 @@ class TermParser:
         return options
 
 
-def split_terms(option: str, text: str, examples: Mapping[str, str], empty: str | None = None) -> list[TermParser]:
+def split_terms(
+    option: str, text: str, examples: Mapping[str, str], empty: str | None = None
+) -> list[OptionTermParser]:
     """Splits an option's value at `+` and returns a parser for each term. The keyword `empty` means no terms."""
-    terms = [TermParser(option, term, examples) for term in text.casefold().split("+")]
+    terms = [OptionTermParser(option, term, examples) for term in text.casefold().split("+")]
     for term in terms:
         if term.text == empty and len(terms) > 1:
             term.fail(f"`{empty}` cannot be joined with other terms")

@@ -20,7 +20,7 @@ from lasgd.lab.cluster.faults import Fault, FaultPlan, parse_faults
 from lasgd.lab.compare.plan import train_command
 from lasgd.lab.compare.results import LOG_FILE, read_run_output
 from lasgd.processes.child import InterruptCounter, last_line, run_child
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 from lasgd.run_folder.lock import lock_folder
 from lasgd.run_folder.progress import read_progress
 from lasgd.run_folder.records import environment, write_json_atomically
@@ -177,7 +177,7 @@ class ChaosResult:
         return not self.interrupted and all(check.holds for check in self.checks)
 
 
-def run_chaos_test(settings: Settings, limits: ChaosLimits, out: Path) -> ChaosResult:
+def run_chaos_test(settings: TrainSettings, limits: ChaosLimits, out: Path) -> ChaosResult:
     """Trains with the faults in `settings`, then without faults, and writes the checks to the new folder `out`.
 
     `settings` must have a time budget. Raises LasgdError if either run fails.
@@ -191,7 +191,7 @@ def run_chaos_test(settings: Settings, limits: ChaosLimits, out: Path) -> ChaosR
         same_samples = settings.model_dump(exclude_unset=True) | {"samples": run["samples"], "seconds": None}
         # The same time limit suffices, because the baseline loses no ranks.
         baseline = _train(
-            Settings.model_validate(same_samples | {"faults": FaultPlan()}), out / "baseline", interrupts, limit_s
+            TrainSettings.model_validate(same_samples | {"faults": FaultPlan()}), out / "baseline", interrupts, limit_s
         )
         if baseline is None:
             return ChaosResult([], interrupted=True)
@@ -210,7 +210,9 @@ def run_chaos_test(settings: Settings, limits: ChaosLimits, out: Path) -> ChaosR
     return result
 
 
-def _train(settings: Settings, folder: Path, interrupts: InterruptCounter, limit_s: float) -> Mapping[str, Any] | None:
+def _train(
+    settings: TrainSettings, folder: Path, interrupts: InterruptCounter, limit_s: float
+) -> Mapping[str, Any] | None:
     """Runs `lasgd train` as a child process and returns its run.json, or None if the user interrupted it."""
     (folder / LOG_FILE).parent.mkdir(parents=True)
     code = run_child(train_command(settings, folder), folder / LOG_FILE, interrupts, limit_s=limit_s)

@@ -21,19 +21,19 @@ from typing import Any
 from safetensors import SafetensorError, safe_open
 
 from lasgd.algorithms import registry
-from lasgd.core.autotune import FragmentCountTuner
 from lasgd.core.codec import chunk_bytes, find_codec
-from lasgd.core.header import HEADER_COLUMNS
+from lasgd.core.communication_tuning import FragmentCountTuner
 from lasgd.core.momentum import MIN_FRAGMENTS
+from lasgd.core.status_header import HEADER_COLUMNS
 from lasgd.errors import ConfigurationError, DataError
 from lasgd.lab.cluster.compute_models import ComputeModel, RecordedStepTimes
 from lasgd.lab.cluster.network_model import NetworkModel, payload_fraction
 from lasgd.lab.cluster.spec import parse_condition
 from lasgd.lab.cluster.step_time_files import read_step_times
 from lasgd.lab.compare.formatting import format_short_time
-from lasgd.lab.simulator.timing_replica import VectorSize
+from lasgd.lab.simulator.size_only_replica import ModelSize
 from lasgd.recipe.display.live import OVERRUN_LIMIT
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 from lasgd.run_folder.records import RunRecord, has_checkpoint, read_run
 from lasgd.run_folder.timeline import read_chrome_trace
 from lasgd.transport.cost import ring_all_reduce_s, ring_bytes_sent
@@ -50,7 +50,7 @@ class ClusterProfile:
     ranks: int
     compute: ComputeModel
     network: NetworkModel
-    vector: VectorSize
+    vector: ModelSize
     batch_size: int
     notes: Sequence[str] = ()
     """Lines for the user that state where each value comes from."""
@@ -150,7 +150,7 @@ def _replicate_step_times(times: Sequence[Sequence[float]], ranks: int) -> list[
     return replicated
 
 
-def _measure_model(run_folder: Path, run: RunRecord) -> tuple[VectorSize, str]:
+def _measure_model(run_folder: Path, run: RunRecord) -> tuple[ModelSize, str]:
     path = run_folder / "model.safetensors"
     if path.exists():
         return _read_model_size(path), "the floating-point tensors of model.safetensors"
@@ -162,10 +162,10 @@ def _measure_model(run_folder: Path, run: RunRecord) -> tuple[VectorSize, str]:
             "the model was fragmented, quantized or never sent."
         )
     n_bytes = sent / rounds / ring_bytes_sent(10**9, run.world_size) * 10**9 - run.world_size * _HEADER_ROW_BYTES
-    return VectorSize(max(1, round(n_bytes / 4))), "from the bytes sent in each round"
+    return ModelSize(max(1, round(n_bytes / 4))), "from the bytes sent in each round"
 
 
-def _read_model_size(path: Path) -> VectorSize:
+def _read_model_size(path: Path) -> ModelSize:
     """Returns the total size of the floating-point tensors in a safetensors file, without loading them."""
     try:
         with safe_open(path, "pt") as file:
@@ -175,11 +175,11 @@ def _read_model_size(path: Path) -> VectorSize:
         raise ConfigurationError(f"{path} is not a model that a run has written: {error!r}.") from error
     if not elements:
         raise ConfigurationError(f"{path} holds no floating-point values, so nothing was averaged.")
-    return VectorSize(elements, 8 if any(dtype == "F64" for dtype, _ in tensors) else 4)
+    return ModelSize(elements, 8 if any(dtype == "F64" for dtype, _ in tensors) else 4)
 
 
 def _measure_network(
-    run_folder: Path, run: RunRecord, intervals: Sequence[dict[str, Any]], vector: VectorSize, ranks: int
+    run_folder: Path, run: RunRecord, intervals: Sequence[dict[str, Any]], vector: ModelSize, ranks: int
 ) -> tuple[NetworkModel, str]:
     """Returns a model of a finished run's network, and a note that states where its parameters come from."""
     condition = parse_condition(run.condition)
@@ -202,7 +202,7 @@ def _final_wire(run: RunRecord) -> str:
     return run.wire or run.settings.get("wire", "fp32")
 
 
-def fragment_bytes(vector: VectorSize, fragments: int, wire: str, ranks: int) -> float:
+def fragment_bytes(vector: ModelSize, fragments: int, wire: str, ranks: int) -> float:
     """Returns the size of one model fragment in an all-reduce over `ranks` ranks, in the wire format `wire`."""
     codec = find_codec(wire)
     if codec is None:
@@ -224,19 +224,19 @@ def _unmeasurable_reason(run: RunRecord, rounds: Sequence[float]) -> str | None:
     return None
 
 
-def _initial_fragments(run: RunRecord, vector: VectorSize) -> tuple[int, float]:
+def _initial_fragments(run: RunRecord, vector: ModelSize) -> tuple[int, float]:
     """Returns the number and the size in bytes of the fragments with which a run with `fragments="auto"` started."""
     settings = run.settings.get("algorithm_settings")  # recorded by custom training loops
     if settings is None:
         momenta = {name: run.settings[name] for name in ("momentum", "outer_momentum") if name in run.settings}
-        settings = Settings(algorithm=run.algorithm, ranks=run.world_size, **momenta).algorithm_settings()
+        settings = TrainSettings(algorithm=run.algorithm, ranks=run.world_size, **momenta).algorithm_settings()
     fragments = MIN_FRAGMENTS if settings.get("outer_momentum") else 1
     wire = "fp32" if run.settings.get("wire") == "auto" else _final_wire(run)
     return fragments, fragment_bytes(vector, fragments, wire, run.world_size)
 
 
 def _fit_network(
-    run_folder: Path, run: RunRecord, intervals: Sequence[dict[str, Any]], vector: VectorSize, ranks: int
+    run_folder: Path, run: RunRecord, intervals: Sequence[dict[str, Any]], vector: ModelSize, ranks: int
 ) -> tuple[NetworkModel, str]:
     """Fits the bandwidth and latency of a ring all-reduce to the durations of a run's averaging rounds."""
     n = run.world_size

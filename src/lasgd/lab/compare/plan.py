@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from lasgd.errors import ConfigurationError
-from lasgd.recipe.settings import Settings, option
+from lasgd.recipe.settings import TrainSettings, option
 from lasgd.run_folder.records import read_json, write_json_atomically
 
 PLAN_FILE = "compare.json"
@@ -32,7 +32,7 @@ _CHANGEABLE_SETTINGS = frozenset({"timeout_s", "start_timeout_s", "workers"})
 """Settings that do not affect the results, and may therefore change when a comparison is resumed."""
 
 
-def to_cli_options(settings: Settings) -> list[str]:
+def to_cli_options(settings: TrainSettings) -> list[str]:
     """Returns the explicitly set fields of `settings` as command-line options of `lasgd train`."""
     arguments: list[str] = []
     for name, value in settings:
@@ -45,12 +45,12 @@ def to_cli_options(settings: Settings) -> list[str]:
     return arguments
 
 
-def train_command(settings: Settings, folder: Path) -> list[str]:
+def train_command(settings: TrainSettings, folder: Path) -> list[str]:
     """Returns the `lasgd train` command line for one run."""
     return [sys.executable, "-P", "-m", "lasgd", "train", *to_cli_options(settings), "--out", str(folder)]
 
 
-def simulate_command(settings: Settings, folder: Path) -> list[str]:
+def simulate_command(settings: TrainSettings, folder: Path) -> list[str]:
     """Returns the `lasgd simulate` command line for one run. Step times are measured unless --condition sets them."""
     compute_option = [] if settings.condition.step_s is not None else ["--compute", "measured"]
     return [
@@ -75,7 +75,7 @@ class ComparisonEntry:
     algorithm: str
     overrides: Mapping[str, Any] = field(default_factory=dict, hash=False)
     """The settings that override the shared ones, by field name."""
-    command: Callable[[Settings, Path], Sequence[str]] = field(default=train_command, compare=False, repr=False)
+    command: Callable[[TrainSettings, Path], Sequence[str]] = field(default=train_command, compare=False, repr=False)
     """Builds the command line from a run's settings and folder. Override it to compare with another program.
 
     The program must write run.json (status, wall_s, final, ranks) and metrics.jsonl, and may write timeline.json.gz.
@@ -99,17 +99,17 @@ class ComparisonEntry:
 
     def to_dict(self) -> dict[str, Any]:
         """Returns the compared algorithm's JSON representation for compare.json and results.json."""
-        overrides = Settings.model_construct(**self.overrides).model_dump(mode="json", include=set(self.overrides))
+        overrides = TrainSettings.model_construct(**self.overrides).model_dump(mode="json", include=set(self.overrides))
         return {"label": self.label, "algorithm": self.algorithm, "own": overrides}
 
-    def settings(self, shared: Settings, condition: str, seed: int, lr: float | None = None) -> Settings:
+    def settings(self, shared: TrainSettings, condition: str, seed: int, lr: float | None = None) -> TrainSettings:
         """Returns the settings of one run: `shared`, updated with the algorithm's overrides and the other arguments.
 
         Raises pydantic's ValidationError if they conflict.
         """
         values = shared.model_dump(exclude_unset=True) | dict(self.overrides)
         values |= {"algorithm": self.algorithm, "condition": condition, "seed": seed}
-        return Settings.model_validate(values if lr is None else values | {"lr": lr})
+        return TrainSettings.model_validate(values if lr is None else values | {"lr": lr})
 
 
 BASELINE = ComparisonEntry("independent", "independent", {"evaluations": 0})
@@ -139,7 +139,7 @@ class PlannedRun:
 class ComparisonPlan:
     """The algorithms, cluster conditions (link and step speeds), seeds and learning-rate grid of a comparison."""
 
-    shared: Settings
+    shared: TrainSettings
     entries: tuple[ComparisonEntry, ...]
     conditions: tuple[str, ...]
     seeds: tuple[int, ...]
@@ -274,7 +274,7 @@ def read_plan_file(out: Path) -> dict[str, Any]:
 
 def _describe_differences(stored: Mapping[str, Any], plan: ComparisonPlan) -> Iterable[str]:
     old, new = stored["shared"], plan.shared.model_dump(mode="json")
-    defaults = Settings().model_dump(mode="json")
+    defaults = TrainSettings().model_dump(mode="json")
     for name in new:
         old_value = old.get(name, defaults.get(name))
         if old_value != new[name] and name not in _CHANGEABLE_SETTINGS:

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from itertools import count, islice
 
 from lasgd.algorithms.registry import Algorithm
-from lasgd.core.autotune import FragmentCountTuner, WireFormatTuner
-from lasgd.core.counters import RECENT_STEPS
-from lasgd.core.header import HeaderColumn
+from lasgd.core.communication_tuning import FragmentCountTuner, WireFormatTuner
 from lasgd.core.momentum import MIN_FRAGMENTS
+from lasgd.core.rank_counters import RECENT_STEPS
+from lasgd.core.status_header import RankStatusField
 from lasgd.lab.cluster.compute_models import CHUNK, ComputeModel
 from lasgd.lab.compare.cluster_profile import ClusterProfile, fragment_bytes
 from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster, collect_result, make_timing_replicas
@@ -69,7 +69,7 @@ class CachedStepTimes:
 
 
 @dataclass(frozen=True)
-class _GroupedStepTimes:
+class _SummedStepTimes:
     """A compute model in which one step represents `steps` consecutive steps of another model."""
 
     model: ComputeModel
@@ -167,7 +167,7 @@ class ThroughputEstimator:
         self.step_s = statistics.median_low(map(statistics.median_low, times))
         self.ideal_samples_per_s = sum(cluster.batch_size * n_steps / math.fsum(durations) for durations in times)
         self.is_steady = all(len(set(durations)) == 1 for durations in times)
-        self._header_bytes = cluster.ranks * len(HeaderColumn) * 8
+        self._header_bytes = cluster.ranks * len(RankStatusField) * 8
 
     def round_steps(self, fragments: int, wire: str = "fp32") -> float:
         """Returns the duration of the all-reduce of one model fragment, in local steps of the median rank."""
@@ -231,7 +231,7 @@ class ThroughputEstimator:
         simulation = SimulationConfig(
             algorithm,
             self.cluster.ranks,
-            _GroupedStepTimes(self.compute, group_size),
+            _SummedStepTimes(self.compute, group_size),
             self.cluster.network,
             self.cluster.vector,
             samples=self.cluster.ranks * self.cluster.batch_size * group_size * steps,

@@ -16,11 +16,11 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from lasgd.core.counters import RankCounters
+from lasgd.core.rank_counters import RankCounters
 from lasgd.errors import ConfigurationError, LasgdError, format_count
 from lasgd.lab.cluster.faults import Fault, FaultPlan
 from lasgd.lab.emulation.network_namespaces import ShapedNetwork
-from lasgd.processes.supervisor import Supervisor
+from lasgd.processes.supervisor import ProcessSupervisor
 from lasgd.run_folder.progress import PROGRESS_FILE, read_progress
 from lasgd.run_folder.records import FaultRecord
 from lasgd.run_folder.step_log import StepLog, remove_step_logs
@@ -76,7 +76,7 @@ class FaultInjector:
         self,
         faults: FaultPlan,
         out: Path,
-        supervisor: Supervisor,
+        supervisor: ProcessSupervisor,
         network: ShapedNetwork | None,
         start_rank: Callable[[], int | None] | None = None,
     ):

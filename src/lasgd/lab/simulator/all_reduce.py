@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult
 from lasgd.core.codec import Codec, QuantizedAllReduce, chunk_bytes
-from lasgd.core.requests import AllReduceMean, Contribution, Mean
 from lasgd.core.run_state import RunState
 from lasgd.lab.simulator.rank_state import SimulatedRank
 
@@ -40,18 +40,18 @@ class InMemoryAllReduce:
             return values.nbytes
         return self._n_members * chunk_bytes(self._wire, values.numel(), self._n_members)
 
-    def mean(self, requests: Sequence[AllReduceMean], header: Tensor) -> Mean:
+    def mean(self, requests: Sequence[AllReduceMean], header: Tensor) -> AllReduceResult:
         """Returns the weighted mean of the ranks' tensors. Its values are None if all weights are 0."""
         first, contributions = requests[0], [request.sent for request in requests]
         weight = sum(sent.weight for sent in contributions)
         values: Any = first.sent.values
         if not isinstance(values, Tensor):
-            return Mean(values, header)
+            return AllReduceResult(values, header)
         may_quantize = bool(self._quantizers) and not first.exact and values.numel() > 0
         if may_quantize and self._run_state.wire != "fp32":
-            return Mean(self._quantized_mean(contributions, weight), header, shared={})
+            return AllReduceResult(self._quantized_mean(contributions, weight), header, shared={})
         if not weight or not values.numel():
-            return Mean(values if weight else None, header)
+            return AllReduceResult(values if weight else None, header)
         total = torch.zeros_like(values)
         for sent in contributions:
             if sent.weight:
@@ -59,9 +59,9 @@ class InMemoryAllReduce:
         mean = total.div_(weight)
         for quantizer in self._quantizers if may_quantize else ():
             quantizer.store_mean(mean, first.sent.begin)
-        return Mean(mean, header, shared={})
+        return AllReduceResult(mean, header, shared={})
 
-    def _quantized_mean(self, contributions: Sequence[Contribution], weight: float) -> Tensor | None:
+    def _quantized_mean(self, contributions: Sequence[AllReduceInput], weight: float) -> Tensor | None:
         """Runs the quantized reduce-scatter and all-gather for each rank in turn, and returns the decoded mean."""
         members = list(zip(self._quantizers, contributions, strict=True))
         codes = [quantizer.encode_chunks(sent.values, sent.weight, sent.begin)[0] for quantizer, sent in members]

@@ -16,7 +16,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
 
-from lasgd.errors import ProtocolError
+from lasgd.errors import InternalError
 from lasgd.lab.cluster.network_model import LinkId, NetworkModel
 
 Link = TypeVar("Link", bound=Hashable)
@@ -74,7 +74,7 @@ def max_min_rates(
     return rates
 
 
-class FlowArrival(NamedTuple):
+class MessageArrival(NamedTuple):
     """The id of a fully transmitted message, and the time at which it reaches the receiver, one latency later."""
 
     at_s: float
@@ -82,7 +82,7 @@ class FlowArrival(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class _Flow:
+class _NetworkFlow:
     id: int
     path: tuple[LinkId, ...]
     latency_s: float
@@ -102,7 +102,7 @@ class _Flow:
         self.event_bytes = 0.0 if is_full else max(self.remaining_bytes - self.window_bytes, 0.0)
 
 
-class FlowSimulator:
+class NetworkFlowSimulator:
     """Computes the arrival times of concurrent messages that share network links.
 
         flow = flows.start(now_s, source, target, n_bytes)
@@ -117,11 +117,11 @@ class FlowSimulator:
     def __init__(self, network: NetworkModel) -> None:
         self._network = network
         self._now_s = -math.inf
-        self._flows: dict[int, _Flow] = {}
-        self._flows_by_link: dict[LinkId, dict[int, _Flow]] = {}
+        self._flows: dict[int, _NetworkFlow] = {}
+        self._flows_by_link: dict[LinkId, dict[int, _NetworkFlow]] = {}
         self._dirty_links: dict[LinkId, None] = {}  # links whose rates are out of date; a dictionary keeps the order
         self._events: list[tuple[float, int]] = []  # a heap; an entry is valid while it equals its flow's `event_s`
-        self._arrivals: list[FlowArrival] = []
+        self._arrivals: list[MessageArrival] = []
         self._started = 0
 
     def start(self, now_s: float, source: int, target: int, n_bytes: float, weight: float = 1.0) -> int:
@@ -136,7 +136,7 @@ class FlowSimulator:
         network = self._network
         path = tuple(r for r in network.path(source, target) if network.capacity(r) != math.inf) if n_bytes else ()
         latency_s = network.message_latency_s(source, target)
-        flow = _Flow(self._started, path, latency_s, weight, since_s=now_s, remaining_bytes=float(n_bytes))
+        flow = _NetworkFlow(self._started, path, latency_s, weight, since_s=now_s, remaining_bytes=float(n_bytes))
         self._started += 1
         self._flows[flow.id] = flow
         if path:
@@ -160,7 +160,7 @@ class FlowSimulator:
             heapq.heappop(self._events)
         return None
 
-    def advance(self, now_s: float) -> list[FlowArrival]:
+    def advance(self, now_s: float) -> list[MessageArrival]:
         """Advances time to `now_s` and returns the messages whose transmission has ended since the last call."""
         self._move_to(now_s)
         arrivals, self._arrivals = self._arrivals, []
@@ -168,7 +168,7 @@ class FlowSimulator:
 
     def _move_to(self, now_s: float) -> None:
         if not now_s >= self._now_s:
-            raise ProtocolError(f"flows: time runs from {self._now_s} back to {now_s} s")
+            raise InternalError(f"flows: time runs from {self._now_s} back to {now_s} s")
         while (event := self.next_event()) is not None and event[0] <= now_s:
             self._now_s = event[0]
             while self._events and self._events[0][0] == self._now_s:
@@ -177,7 +177,7 @@ class FlowSimulator:
                     self._process_event(flow)
         self._now_s = now_s
 
-    def _process_event(self, flow: _Flow) -> None:
+    def _process_event(self, flow: _NetworkFlow) -> None:
         for link in flow.path:
             self._dirty_links[link] = None
         if flow.event_bytes:
@@ -186,7 +186,7 @@ class FlowSimulator:
             flow.set_window(2 * flow.window_bytes, flow.full_bytes)
             return
         del self._flows[flow.id]
-        self._arrivals.append(FlowArrival(self._now_s + flow.latency_s, flow.id))
+        self._arrivals.append(MessageArrival(self._now_s + flow.latency_s, flow.id))
         for link in flow.path:
             del self._flows_by_link[link][flow.id]
 
@@ -194,7 +194,7 @@ class FlowSimulator:
         """Recomputes the rates of all messages that are connected to a link whose traffic has changed."""
         if not self._dirty_links:
             return
-        affected: dict[int, _Flow] = {}
+        affected: dict[int, _NetworkFlow] = {}
         links = list(self._dirty_links)
         for dirty_link in links:  # the list grows during the loop
             for flow in self._flows_by_link.get(dirty_link, {}).values():
@@ -212,7 +212,7 @@ class FlowSimulator:
             if rate != flow.rate:
                 self._set_rate(flow, rate)
 
-    def _set_rate(self, flow: _Flow, rate: float) -> None:
+    def _set_rate(self, flow: _NetworkFlow, rate: float) -> None:
         now_s = self._now_s
         flow.remaining_bytes = max(flow.remaining_bytes - flow.rate * (now_s - flow.since_s), flow.event_bytes)
         flow.rate, flow.since_s = rate, now_s

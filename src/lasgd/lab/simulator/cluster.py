@@ -4,9 +4,9 @@ Each rank runs the same `compute`, `communicate` and `exchange` coroutines as a 
 requests after the modeled delay. Simultaneous events run in scheduling order, so simulations are deterministic.
 
     request           answered
-    Gradient          after the rank's next step time
-    Update            immediately; the optimizer's time is included in the step time
-    NextRound         `not_before_s` after the latest all-reduce finished, but not before the rank's first gradient
+    ComputeGradient   after the rank's next step time
+    StepOptimizer     immediately; the optimizer's time is included in the step time
+    WaitNextRound         `not_before_s` after the latest all-reduce finished, but not before the rank's first gradient
     AllReduceMean     `all_reduce_s` after the last rank has joined; for gradients, less the overlap with backward
     StartAllReduce    immediately; the all-reduce proceeds in the background
     WaitAllReduce     when the background all-reduce has finished
@@ -29,25 +29,32 @@ import torch
 from torch import Tensor
 
 from lasgd.algorithms.registry import Algorithm, CoroutineFactory
-from lasgd.core import requests
+from lasgd.core import algorithm_requests as requests
+from lasgd.core.algorithm_requests import (
+    AllReduceMean,
+    AllReduceResult,
+    Answer,
+    ComputeGradient,
+    StepOptimizer,
+    WaitNextRound,
+)
 from lasgd.core.codec import Codec
-from lasgd.core.consensus import mean_replica
-from lasgd.core.counters import StepTimer
-from lasgd.core.header import HeaderColumn, header_row
 from lasgd.core.mean_collector import MeanCollector
-from lasgd.core.requests import AllReduceMean, Answer, Gradient, Mean, NextRound, Update
+from lasgd.core.rank_counters import StepTimer
+from lasgd.core.replica_distance import mean_replica
 from lasgd.core.run_state import RunState
-from lasgd.errors import ConfigurationError, ProtocolError, format_ranks
+from lasgd.core.status_header import RankStatusField, header_row
+from lasgd.errors import ConfigurationError, InternalError, format_ranks
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.all_reduce import InMemoryAllReduce
-from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, GradientBuckets
+from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, DDPOverlapModel
 from lasgd.lab.simulator.point_to_point import P2PRequestHandler, limit_to_round_time
 from lasgd.lab.simulator.rank_state import PENDING, RankCoroutine, RunStateView, SimulatedRank, TimelineCallback
 from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
 from lasgd.run_folder.records import FaultRecord
 from lasgd.transport.cost import ring_bytes_sent
 
-_HEADER_ROW = Struct(f"{len(HeaderColumn)}d")
+_HEADER_ROW = Struct(f"{len(RankStatusField)}d")
 _MAX_RANKS_IN_ERROR = 8
 
 
@@ -61,7 +68,7 @@ class CommunicationModel:
     """The size of all averaged parameters."""
     network: NetworkModel | None = None
     """The network for point-to-point messages. Required if the algorithm sends any."""
-    buckets: GradientBuckets = NO_OVERLAP
+    buckets: DDPOverlapModel = NO_OVERLAP
     """The DDP buckets in which gradients are all-reduced during the backward pass."""
     wire: Codec | None = None
     """The codec that is used while the run state selects a quantized wire format."""
@@ -120,7 +127,7 @@ class SimulatedCluster:
         return [self.ranks[rank] for rank in self._members]
 
     def run(self) -> None:
-        """Simulates until all ranks have finished or `stop` is called. Raises ProtocolError on a deadlock."""
+        """Simulates until all ranks have finished or `stop` is called. Raises InternalError on a deadlock."""
         was_collecting = gc.isenabled()
         if all(rank.work is None for rank in self.ranks):
             gc.disable()  # the collector would traverse every coroutine repeatedly, and there is no garbage to find
@@ -154,7 +161,7 @@ class SimulatedCluster:
         self._members = members
         if members:
             self._all_reduce.set_members(members)
-            self._header = torch.zeros(len(members), len(HeaderColumn), dtype=torch.float64)
+            self._header = torch.zeros(len(members), len(RankStatusField), dtype=torch.float64)
             self._header_bytes: Any = self._header.numpy().data.cast("B")
 
     def _start(self) -> None:
@@ -202,12 +209,12 @@ class SimulatedCluster:
         try:
             while answer is not PENDING:
                 request, answer = send(answer), None
-                if type(request) is Update:
+                if type(request) is StepOptimizer:
                     if rank.left_s is None:  # otherwise the step was skipped
                         if rank.work is not None:
                             rank.work.update(coroutine.run_state.progress)
                         coroutine.timer.step_done(clock.now_s)
-                elif type(request) is not Gradient:
+                elif type(request) is not ComputeGradient:
                     answer = self._handle(coroutine, request)
                 elif coroutine.run_state.end is None:
                     if rank.work is not None:
@@ -234,7 +241,7 @@ class SimulatedCluster:
     def _handle(self, coroutine: RankCoroutine, request: object) -> Answer:
         """Executes a coroutine's communication request. Returns the answer, or PENDING if the coroutine has to wait."""
         match request:
-            case NextRound():
+            case WaitNextRound():
                 self._schedule_round(coroutine, request)
                 return PENDING
             case AllReduceMean():
@@ -255,10 +262,10 @@ class SimulatedCluster:
                 return self._p2p.send(coroutine, request)
             case requests.Receive() if self._p2p is not None:
                 return self._p2p.receive(coroutine, request)
-            case requests.NextExchange() if self._p2p is not None:
+            case requests.WaitNextExchange() if self._p2p is not None:
                 return self._p2p.schedule_exchange(coroutine, request)
             case _:
-                raise ProtocolError(f"rank {coroutine.index}: the simulator cannot answer {type(request).__name__}")
+                raise InternalError(f"rank {coroutine.index}: the simulator cannot answer {type(request).__name__}")
         coroutine.wait_start_s = self.clock.now_s
         return PENDING
 
@@ -287,7 +294,7 @@ class SimulatedCluster:
 
     # Rounds
 
-    def _schedule_round(self, coroutine: RankCoroutine, request: NextRound) -> None:
+    def _schedule_round(self, coroutine: RankCoroutine, request: WaitNextRound) -> None:
         if coroutine.arrived_s is not None:
             self.clock.at(max(coroutine.arrived_s + request.not_before_s, self.clock.now_s), coroutine)
         elif coroutine.rank.counters.local_steps or coroutine.rank.left_s is not None:
@@ -317,7 +324,7 @@ class SimulatedCluster:
         self._joined = {}
         sizes = {coroutine.request.sent.values.nbytes for coroutine in joined}
         if len(sizes) > 1:
-            raise ProtocolError(f"round {self.rounds + 1}: ranks contribute vectors of {sorted(sizes)} bytes")
+            raise InternalError(f"round {self.rounds + 1}: ranks contribute vectors of {sorted(sizes)} bytes")
         request, now_s = joined[0].request, self.clock.now_s
         n_bytes = self._all_reduce.wire_bytes(request)
         if request.exact:
@@ -366,7 +373,7 @@ class SimulatedCluster:
             vector = mean_replica(replicas) if self._algorithm.uses_p2p else replicas[0].parameters()
             collector.take(0, vector, run_state)
 
-    def _deliver_async(self, coroutine: RankCoroutine, mean: Mean) -> None:
+    def _deliver_async(self, coroutine: RankCoroutine, mean: AllReduceResult) -> None:
         start_s, coroutine.wait_start_s, coroutine.is_async = coroutine.wait_start_s, None, False
         if start_s is None:
             coroutine.async_result = mean
@@ -375,7 +382,7 @@ class SimulatedCluster:
             self._resume(coroutine, mean)
 
     def _check_deadlock(self) -> None:
-        """Raises a ProtocolError that lists what the ranks still wait for after the last event, if anything."""
+        """Raises a InternalError that lists what the ranks still wait for after the last event, if anything."""
         waits = []
         if self._joined:
             missing = _abbreviate([rank for rank in self._members if rank not in self._joined])
@@ -387,7 +394,7 @@ class SimulatedCluster:
                 source = "any rank" if receive.peer is None else f"rank {receive.peer}"
                 waits.append(f"rank {coroutine.index} waits for a message from {source}.")
         if waits:
-            raise ProtocolError(f"deadlock at virtual time {self.now_s:g} s: {' '.join(waits[:_MAX_RANKS_IN_ERROR])}")
+            raise InternalError(f"deadlock at virtual time {self.now_s:g} s: {' '.join(waits[:_MAX_RANKS_IN_ERROR])}")
 
 
 def _abbreviate(ranks: Sequence[int]) -> str:

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class GradientBuckets:
+class DDPOverlapModel:
     """The sizes of DDP's gradient buckets, and the fraction of a local step that the backward pass takes."""
 
     first_bytes: float = 2**20
@@ -40,5 +40,5 @@ class GradientBuckets:
         return round(after_first - full_buckets * self.other_bytes)
 
 
-NO_OVERLAP = GradientBuckets(first_bytes=math.inf, other_bytes=math.inf)
+NO_OVERLAP = DDPOverlapModel(first_bytes=math.inf, other_bytes=math.inf)
 """One bucket for the whole gradient, which is full when the backward pass is over."""

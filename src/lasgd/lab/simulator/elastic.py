@@ -15,8 +15,8 @@ import copy
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from lasgd.core.membership import MembershipTransition, MemberStatus, plan_transition
-from lasgd.core.requests import AllReduceMean, Answer, Failure, NextRound
+from lasgd.core.algorithm_requests import AllReduceMean, Answer, RequestFailed, WaitNextRound
+from lasgd.core.membership import MembershipTransition, MemberSyncState, plan_transition
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError, LasgdError, PeerError
 from lasgd.lab.cluster.faults import Fault, FaultPlan
@@ -89,7 +89,7 @@ class ElasticCluster(SimulatedCluster):
             self._admit(self._next_rank)
             self._next_rank += 1
         elif fault.kind == "nan":
-            layout = getattr(self.ranks[targets[0]].replica, "layout", None)  # a TimingReplica has no values
+            layout = getattr(self.ranks[targets[0]].replica, "layout", None)  # a SizeOnlyReplica has no values
             for slot in () if layout is None else layout.slots:
                 slot.tensor().detach().fill_(float("nan"))
         elif fault.kind == "kill":
@@ -160,7 +160,7 @@ class ElasticCluster(SimulatedCluster):
         retries = [coroutine for coroutine in interrupted if coroutine.request.exact]
         for coroutine in interrupted:
             if coroutine.index not in self._dead and not coroutine.request.exact:
-                self._resume(coroutine, Failure(PeerError("the group's members are changing")))
+                self._resume(coroutine, RequestFailed(PeerError("the group's members are changing")))
         if transition is None:
             return  # until a rank that has the model returns
         self._apply_transition(transition)
@@ -171,11 +171,11 @@ class ElasticCluster(SimulatedCluster):
         for coroutine in retries:
             self._join(coroutine, coroutine.request)
 
-    def _member_status(self, rank: int) -> MemberStatus:
+    def _member_status(self, rank: int) -> MemberSyncState:
         # The simulation has a single history, so the round alone identifies a rank's state.
         replica, generation = self.ranks[rank].replica, "simulated" if rank in self._latest_round else ""
         steps_alone = replica.counters.local_steps - self._steps_at_round[rank]
-        return MemberStatus(rank, generation, self._latest_round.get(rank, 0), replica.health, steps_alone)
+        return MemberSyncState(rank, generation, self._latest_round.get(rank, 0), replica.health, steps_alone)
 
     def _apply_transition(self, transition: MembershipTransition) -> None:
         position = self.ranks[transition.source].replica.cycle_position
@@ -189,7 +189,7 @@ class ElasticCluster(SimulatedCluster):
 
     # Rounds
 
-    def _schedule_round(self, coroutine: RankCoroutine, request: NextRound) -> None:
+    def _schedule_round(self, coroutine: RankCoroutine, request: WaitNextRound) -> None:
         if coroutine.index not in self._members or coroutine.index in self._disconnected:
             self._suspended.add(coroutine.index)
         else:
@@ -198,7 +198,7 @@ class ElasticCluster(SimulatedCluster):
     def _join(self, coroutine: RankCoroutine, request: AllReduceMean) -> Answer:
         if coroutine.index in self._members:
             return super()._join(coroutine, request)
-        return PENDING if request.exact else Failure(PeerError("this rank is currently not a member"))
+        return PENDING if request.exact else RequestFailed(PeerError("this rank is currently not a member"))
 
     def _start_all_reduce(self) -> None:
         if not self._has_lost_member:

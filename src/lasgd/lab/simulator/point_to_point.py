@@ -8,9 +8,9 @@ import random
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from lasgd.core.requests import Answer, Message, NextExchange, Receive, Send, Stop
+from lasgd.core.algorithm_requests import Answer, Receive, ReceivedMessage, Send, StopSignal, WaitNextExchange
 from lasgd.lab.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkModel
-from lasgd.lab.simulator.bandwidth_sharing import FlowSimulator
+from lasgd.lab.simulator.bandwidth_sharing import NetworkFlowSimulator
 from lasgd.lab.simulator.rank_state import PENDING, RankCoroutine
 from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
 
@@ -24,7 +24,7 @@ class SimulatedConnections:
     """
 
     def __init__(self, clock: EventClock, network: NetworkModel):
-        self._clock, self._flows = clock, FlowSimulator(network)
+        self._clock, self._flows = clock, NetworkFlowSimulator(network)
         self._rng, self._weight_sigma = random.Random(0), network.flow_weight_sigma
         self._queues: dict[tuple[int, int], deque[tuple[int, ScheduledCall]]] = {}  # the first entry is in transmission
         self._connection_of_flow: dict[int, tuple[int, int]] = {}
@@ -70,7 +70,7 @@ class SimulatedConnections:
 
 
 class P2PRequestHandler:
-    """Answers the `Send`, `Receive` and `NextExchange` requests of simulated ranks' coroutines."""
+    """Answers the `Send`, `Receive` and `WaitNextExchange` requests of simulated ranks' coroutines."""
 
     def __init__(
         self,
@@ -86,7 +86,7 @@ class P2PRequestHandler:
     def send(self, sender: RankCoroutine, request: Send) -> None:
         """Starts transmitting a copy of the request's tensor to the peer. The sender does not wait for the arrival."""
         values = None if request.values is None else request.values.clone()
-        message = Message(sender.index, values, request.weight, request.tag)
+        message = ReceivedMessage(sender.index, values, request.weight, request.tag)
         n_bytes = MESSAGE_HEADER_BYTES + (0 if values is None else values.nbytes)
         if request.peer != sender.index:
             sender.rank.bytes_sent += n_bytes
@@ -94,24 +94,24 @@ class P2PRequestHandler:
         self._connections.send(sender.index, request.peer, n_bytes, on_arrival)
 
     def receive(self, receiver: RankCoroutine, request: Receive) -> Answer:
-        """Returns the oldest matching message, or PENDING until one arrives, or `Stop` if the run has ended."""
+        """Returns the oldest matching message, or PENDING until one arrives, or `StopSignal` if the run has ended."""
         if inbox := receiver.inbox:
             for index, message in enumerate(inbox):
                 if request.peer in (None, message.source):
                     del inbox[index]
                     return message
         if request.until_end and receiver.run_state.end is not None:
-            return Stop()
+            return StopSignal()
         receiver.pending_receive, receiver.wait_start_s = request, self._clock.now_s
         return PENDING
 
-    def schedule_exchange(self, coroutine: RankCoroutine, request: NextExchange) -> Answer:
+    def schedule_exchange(self, coroutine: RankCoroutine, request: WaitNextExchange) -> Answer:
         """Schedules a rank's next exchange with a peer, `not_before_s` after the previous one started.
 
-        The first exchange waits for the rank's first gradient. Returns `Stop` if the run has ended, otherwise PENDING.
+        The first exchange waits for the rank's first gradient. Returns `StopSignal` after the run, else PENDING.
         """
         if coroutine.run_state.end is not None:
-            return Stop()
+            return StopSignal()
         call = coroutine.next_exchange = ScheduledCall(self._start_exchange, coroutine)
         compute = self._channels[0][coroutine.index]
         if coroutine.exchange_start_s is not None:
@@ -123,23 +123,23 @@ class P2PRequestHandler:
         return PENDING
 
     def cancel_waits(self) -> None:
-        """At the end of the run, answers `Stop` to coroutines that wait for an exchange or for an optional message."""
+        """At the end of the run, answers `StopSignal` to coroutines awaiting an exchange or an optional message."""
         for coroutine in (coroutine for channel in self._channels for coroutine in channel):
             if coroutine.next_exchange is not None:
                 coroutine.next_exchange.cancel()
                 coroutine.next_exchange = None
-                self._resume(coroutine, Stop())
+                self._resume(coroutine, StopSignal())
             elif coroutine.pending_receive is not None and coroutine.pending_receive.until_end:
                 coroutine.pending_receive = None
                 if coroutine.is_compute:
                     coroutine.end_wait(self._clock.now_s, drops_step=True)
-                self._resume(coroutine, Stop())
+                self._resume(coroutine, StopSignal())
 
     def _start_exchange(self, coroutine: RankCoroutine) -> None:
         coroutine.next_exchange, coroutine.exchange_start_s = None, self._clock.now_s
         self._resume(coroutine, None)
 
-    def _deliver(self, receiver: RankCoroutine, message: Message) -> None:
+    def _deliver(self, receiver: RankCoroutine, message: ReceivedMessage) -> None:
         if receiver.has_ended:
             return
         if receiver.pending_receive is None or receiver.pending_receive.peer not in (None, message.source):

@@ -7,8 +7,16 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from lasgd.core.counters import IntervalCallback, RankCounters, StepTimer
-from lasgd.core.requests import AllReduceMean, Answer, Failure, Mean, Message, Receive, Request
+from lasgd.core.algorithm_requests import (
+    AllReduceMean,
+    AllReduceResult,
+    Answer,
+    Receive,
+    ReceivedMessage,
+    Request,
+    RequestFailed,
+)
+from lasgd.core.rank_counters import IntervalCallback, RankCounters, StepTimer
 from lasgd.core.run_state import RunState
 from lasgd.lab.simulator.virtual_clock import ScheduledCall, ScheduledEvent
 
@@ -40,7 +48,7 @@ class SimulatedRank:
     """One rank of a simulated cluster: its replica and step times, and the totals that the simulation fills in."""
 
     replica: Any
-    """A `Replica`, or a `TimingReplica` in a simulation without gradients."""
+    """A `Replica`, or a `SizeOnlyReplica` in a simulation without gradients."""
     durations: Iterator[float]
     """The durations of the rank's local steps in seconds."""
     work: RankTrainer | None = None
@@ -81,12 +89,12 @@ class RankCoroutine:
     request: AllReduceMean | None = None
     joined_s: float = 0.0
     is_async: bool = False  # the coroutine has started the all-reduce without waiting for it
-    async_result: Mean | None = None
+    async_result: AllReduceResult | None = None
     arrived_s: float | None = None  # when the latest all-reduce finished
     round_s: float = 0.0
     round_fragments: int = 0
     # Point-to-point messages
-    inbox: deque[Message] | None = None
+    inbox: deque[ReceivedMessage] | None = None
     pending_receive: Receive | None = None
     next_exchange: ScheduledCall | None = None
     exchange_start_s: float | None = None  # of the latest exchange
@@ -108,7 +116,7 @@ class RunStateView(RunState):
         self._shared = shared
         vars(self).update(vars(shared))
 
-    def agree(self, outcome: Mean | Failure) -> None:
+    def agree(self, outcome: AllReduceResult | RequestFailed) -> None:
         """Applies a round's result to the ranks' shared progress and schedule, only once, and refreshes this copy."""
         self._shared.agree(outcome)
         vars(self).update(vars(self._shared))

@@ -13,10 +13,10 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from lasgd.core.consensus import consensus_distance
-from lasgd.core.counters import RankCounters
 from lasgd.core.mean_collector import MeanCollector, MeanSnapshot
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
+from lasgd.core.replica_distance import consensus_distance
 from lasgd.core.run_state import EndReason
 from lasgd.errors import DivergenceError, LasgdError
 from lasgd.lab.emulation.fault_injection import match_fault_records, missed_faults_error

@@ -12,14 +12,14 @@ import psutil
 import torch
 from torch import nn
 
-from lasgd.core.layout import Layout
+from lasgd.core.flat_layout import FlatLayout
 from lasgd.errors import ConfigurationError
 from lasgd.lab.cluster.compute_models import ComputeModel
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.cluster.spec import parse_compute, parse_network
-from lasgd.lab.cluster.spec_syntax import SIZE, TermParser
+from lasgd.lab.cluster.spec_syntax import SIZE, OptionTermParser
 from lasgd.lab.simulator.simulation import SimulationConfig
-from lasgd.lab.simulator.timing_replica import VectorSize
+from lasgd.lab.simulator.size_only_replica import ModelSize
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import TrainingBatchDataset
 from lasgd.recipe.data.dataset import ImageData
@@ -35,7 +35,7 @@ BYTES_PER_TIMING_RANK = 20_000
 class SimulatedWorkload:
     """What the simulated ranks train: a model with its dataset, or only a model size (--model-bytes)."""
 
-    vector: VectorSize
+    vector: ModelSize
     data: ImageData | None = None
     model: nn.Module | None = None
     default_step_s: float = DEFAULT_STEP_S
@@ -45,17 +45,17 @@ class SimulatedWorkload:
 def load_workload(settings: SimulationSettings) -> SimulatedWorkload:
     """Opens the dataset and creates the model for a simulation. Raises ConfigurationError or DataError."""
     if settings.model_bytes is not None:
-        term = TermParser("--model-bytes", settings.model_bytes, {"": "102MB"})
+        term = OptionTermParser("--model-bytes", settings.model_bytes, {"": "102MB"})
         if (n_bytes := term.parse_quantity(term.text, SIZE)) < 4:
             term.fail("a vector needs at least one element of 4 bytes")
         if settings.compute == "measured":
             raise ConfigurationError("--compute measured needs a model to measure; with --model-bytes give a duration.")
-        return SimulatedWorkload(VectorSize(int(n_bytes) // 4))
+        return SimulatedWorkload(ModelSize(int(n_bytes) // 4))
     data = open_dataset(settings)
     model = make_model(settings, data).to(pick_device(settings.device))
-    layout = Layout(model)
+    layout = FlatLayout(model)
     step_s = _measure_step_s(settings, model, data) if settings.compute == "measured" else DEFAULT_STEP_S
-    return SimulatedWorkload(VectorSize(layout.size, torch.finfo(layout.dtype).bits // 8), data, model, step_s)
+    return SimulatedWorkload(ModelSize(layout.size, torch.finfo(layout.dtype).bits // 8), data, model, step_s)
 
 
 def build_cluster_models(settings: SimulationSettings, default_step_s: float) -> tuple[ComputeModel, NetworkModel]:
@@ -83,7 +83,7 @@ def build_cluster_models(settings: SimulationSettings, default_step_s: float) ->
     return spec.compute_model(world_size, settings.seed, default_step_s), network
 
 
-def check_memory(ranks: int, replica: VectorSize | None = None, vectors: int = 1) -> None:
+def check_memory(ranks: int, replica: ModelSize | None = None, vectors: int = 1) -> None:
     """Raises ConfigurationError if the simulated ranks would not fit into memory.
 
     Each rank holds `vectors` tensors of the size `replica`. If `replica` is None, the ranks compute no gradients.

@@ -1,7 +1,7 @@
 """The Python API of the simulator, which predicts an algorithm's throughput and staleness on a modeled cluster.
 
     config = SimulationConfig(registry.find("lasgd"), ranks=64, compute=ConstantStepTime(0.1),
-                              network=NetworkModel(64, 2.5e6), vector=VectorSize(391_466), samples=64 * 32 * 200)
+                              network=NetworkModel(64, 2.5e6), vector=ModelSize(391_466), samples=64 * 32 * 200)
     simulate(config).samples_per_s
 
 `simulate` computes no gradients. To train real models, pass replicas and trainers to `build_cluster`.
@@ -16,17 +16,17 @@ from typing import Any, Literal
 
 from lasgd.algorithms.registry import Algorithm
 from lasgd.core.codec import find_codec
-from lasgd.core.counters import RankCounters
 from lasgd.core.mean_collector import MeanCollector
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.run_state import RunState
 from lasgd.lab.cluster.compute_models import ComputeModel, stall_s
 from lasgd.lab.cluster.faults import FaultPlan
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
-from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, GradientBuckets
+from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, DDPOverlapModel
 from lasgd.lab.simulator.elastic import ElasticCluster
 from lasgd.lab.simulator.rank_state import RankTrainer, SimulatedRank, TimelineCallback
-from lasgd.lab.simulator.timing_replica import TimingReplica, VectorSize
+from lasgd.lab.simulator.size_only_replica import ModelSize, SizeOnlyReplica
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,7 @@ class SimulationConfig:
     ranks: int
     compute: ComputeModel
     network: NetworkModel
-    vector: VectorSize
+    vector: ModelSize
     """The size of the parameters or gradients that are averaged."""
     samples: int | None
     """The training budget in samples, summed over all ranks. None if `seconds` is given."""
@@ -104,16 +104,16 @@ class SimulationResult:
 
 
 def simulate(simulation: SimulationConfig, record: TimelineCallback | None = None) -> SimulationResult:
-    """Runs a simulation without gradients. Raises ConfigurationError, or ProtocolError if the ranks deadlock."""
+    """Runs a simulation without gradients. Raises ConfigurationError, or InternalError if the ranks deadlock."""
     cluster, run_states = build_cluster(simulation, make_timing_replicas(simulation), record=record)
     cluster.run()
     return collect_result(cluster, run_states)
 
 
-def make_timing_replicas(simulation: SimulationConfig) -> list[TimingReplica]:
+def make_timing_replicas(simulation: SimulationConfig) -> list[SizeOnlyReplica]:
     """Returns a replica without parameter values for every rank of a simulation, including joining ranks."""
     vector, batch_size, fragments = simulation.vector, simulation.batch_size, simulation.initial_fragments
-    return [TimingReplica(vector, RankCounters(batch_size, rank), fragments) for rank in range(simulation.slots)]
+    return [SizeOnlyReplica(vector, RankCounters(batch_size, rank), fragments) for rank in range(simulation.slots)]
 
 
 def build_cluster(
@@ -154,7 +154,7 @@ def build_cluster(
     def all_reduce_s(n_bytes: int, fraction: float) -> float:
         return network.all_reduce_s(n_bytes, run_states[0].members, simulation.all_reduce, fraction=fraction)
 
-    buckets = GradientBuckets() if algorithm.averages_gradients else NO_OVERLAP
+    buckets = DDPOverlapModel() if algorithm.averages_gradients else NO_OVERLAP
     communication = CommunicationModel(all_reduce_s, simulation.vector.nbytes, network, buckets, find_codec(wire))
     # Fault injection adds membership checks to every rank's every round, which large simulations should not pay for.
     cluster_class = partial(ElasticCluster, faults=simulation.faults) if simulation.faults else SimulatedCluster

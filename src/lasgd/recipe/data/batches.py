@@ -19,7 +19,7 @@ from torch.utils.data import Dataset
 from lasgd.errors import DataError
 from lasgd.processes.safe_output import escape_controls
 from lasgd.recipe.data import augment, sample_order
-from lasgd.recipe.data.dataset import ImageData, Normalization
+from lasgd.recipe.data.dataset import ImageData, ImageNormalization
 from lasgd.recipe.data.images import Images, Label, Pixels, format_names
 from lasgd.recipe.data.loader import RestartingDataLoader
 
@@ -36,7 +36,7 @@ class Batch:
     labels: Tensor  # (B,) int64
     position: int  # number of samples that the rank drew before this batch
     skipped: tuple[str, ...]  # names of unreadable files, each with the reason
-    normalization: Normalization
+    normalization: ImageNormalization
 
     def on(self, device: torch.device | str) -> tuple[Tensor, Tensor]:
         """Returns the normalized float32 images and the labels on `device`."""

@@ -38,7 +38,7 @@ NUM_PROBED_FILES = 64  # files whose headers are read to decide size and channel
 
 
 @dataclass(frozen=True)
-class Normalization:
+class ImageNormalization:
     """Normalizes images with a per-channel mean and standard deviation, both given in raw pixel values."""
 
     mean: tuple[float, ...]
@@ -51,16 +51,16 @@ class Normalization:
 
 
 @functools.lru_cache
-def _statistics_on_device(normalization: Normalization, device: torch.device) -> Tensor:
+def _statistics_on_device(normalization: ImageNormalization, device: torch.device) -> Tensor:
     """Returns mean and standard deviation as a (2, C, 1, 1) tensor. Cached because copying to a GPU synchronizes."""
     return torch.tensor([normalization.mean, normalization.std], device=device).view(2, -1, 1, 1)
 
 
 # The standard ImageNet statistics, scaled to pixel values of 0 to 255. Grey is the average over the channels.
-RGB = Normalization((0.485 * 255, 0.456 * 255, 0.406 * 255), (0.229 * 255, 0.224 * 255, 0.225 * 255))
-GREY = Normalization((0.449 * 255,), (0.226 * 255,))
+RGB = ImageNormalization((0.485 * 255, 0.456 * 255, 0.406 * 255), (0.229 * 255, 0.224 * 255, 0.225 * 255))
+GREY = ImageNormalization((0.449 * 255,), (0.226 * 255,))
 # Statistics of all 1797 digits, whose pixel values range from 0 to 16.
-DIGITS = Normalization((4.884,), (6.017,))
+DIGITS = ImageNormalization((4.884,), (6.017,))
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ class ImageData:
     train: Images
     val: Images
     augmentation: augment.Augmentation
-    normalization: Normalization
+    normalization: ImageNormalization
     ignored_files: int = 0
     """The number of files in class folders that have no image extension."""
 

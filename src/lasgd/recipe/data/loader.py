@@ -105,7 +105,7 @@ class RestartingDataLoader(Iterator[Item]):
             self._pending.append(index)
             yield index
 
-    def _start_workers(self) -> _MonitoredDataLoaderIter:
+    def _start_workers(self) -> _CrashDetectingLoaderIter:
         # The parent-death signal follows the forking thread, so it is usable only from the main thread.
         parent = os.getpid() if threading.current_thread() is threading.main_thread() else None
         with block_sigint(), warnings.catch_warnings():
@@ -120,7 +120,7 @@ class RestartingDataLoader(Iterator[Item]):
                 multiprocessing_context="fork" if sys.platform == "linux" else None,
                 **self._options,
             )
-            return _MonitoredDataLoaderIter(loader)
+            return _CrashDetectingLoaderIter(loader)
 
 
 def _init_worker(parent: int | None, worker_id: int) -> None:
@@ -131,7 +131,7 @@ def _init_worker(parent: int | None, worker_id: int) -> None:
     warnings.filterwarnings("ignore", module=r"PIL\.")  # warnings about image metadata would repeat in every epoch
 
 
-class _MonitoredDataLoaderIter(_MultiProcessingDataLoaderIter):
+class _CrashDetectingLoaderIter(_MultiProcessingDataLoaderIter):
     """A DataLoader iterator that reports a dead or stalled worker as a ChildProcessError from `next`.
 
     The base class raises from a SIGCHLD handler at an arbitrary point of the training step, which is not recoverable.

@@ -14,8 +14,8 @@ from rich.measure import Measurement
 from rich.table import Table
 from rich.text import Text
 
-from lasgd.core.health import Health
-from lasgd.processes.console import EscapingConsole
+from lasgd.core.replica_health import Health
+from lasgd.processes.escaping_console import EscapingConsole
 from lasgd.recipe.display.progress_view import (
     MAX_WARNINGS,
     ProgressState,
@@ -26,7 +26,7 @@ from lasgd.recipe.display.progress_view import (
     limit_rows,
     parse_progress,
 )
-from lasgd.recipe.stability_margin import MIN_STABILITY_MARGIN, StabilityMargin, run_stability_margin
+from lasgd.recipe.lr_headroom import MIN_STABILITY_MARGIN, LearningRateHeadroom, run_stability_margin
 
 OVERRUN_LIMIT = 0.02
 """Throughput is unreliable if more than this fraction of local steps exceeds the emulated step time."""
@@ -223,7 +223,7 @@ def format_health_event(event: Mapping[str, Any]) -> str:
     return f"rank {event['rank']} {problem} at round {event['round']} and was reset to the mean"
 
 
-def _stability_warning(margin: StabilityMargin, settings: Mapping[str, Any]) -> str:
+def _stability_warning(margin: LearningRateHeadroom, settings: Mapping[str, Any]) -> str:
     fraction = f"{min(margin):.0%}" if min(margin) >= 0.01 else "less than 1%"
     remedies = [] if settings.get("fragments") == "auto" else ["--fragments auto"]
     if margin.mean < margin.replicas:

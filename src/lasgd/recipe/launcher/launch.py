@@ -21,7 +21,7 @@ from lasgd.processes.supervisor import RankExit
 from lasgd.recipe.display.live import ProgressDisplay, print_summary
 from lasgd.recipe.display.run_watcher import RunWatcher
 from lasgd.recipe.launcher.local_ranks import LocalRankManager, log_path
-from lasgd.recipe.settings import Settings, resume_options
+from lasgd.recipe.settings import TrainSettings, resume_options
 from lasgd.run_folder.records import (
     DEPARTED_MESSAGE,
     FaultRecord,
@@ -38,7 +38,7 @@ TRAIN = ("-P", "-m", "lasgd.processes.rank_process", "lasgd.recipe.rank")
 
 
 def launch(
-    settings: Settings,
+    settings: TrainSettings,
     out: Path,
     resume: Path | None,
     *,
@@ -102,7 +102,7 @@ def launch(
 
 
 def _open_network(
-    settings: Settings, join: str | None, stack: contextlib.ExitStack
+    settings: TrainSettings, join: str | None, stack: contextlib.ExitStack
 ) -> tuple[network_namespaces.ShapedNetwork | None, LinkEmulation]:
     """Returns the network namespaces that emulate the `--condition`, if it needs any, and the kind of emulation."""
     condition = settings.condition
@@ -153,7 +153,7 @@ def _rank_error(status: RankExit, world_size: int, faults: Sequence[FaultRecord]
     return LasgdError(f"{rank} {description}; the other ranks were ended.{hint}")
 
 
-def _add_hints(error: LasgdError, settings: Settings, out: Path, rank: int, resume: Path | None) -> LasgdError:
+def _add_hints(error: LasgdError, settings: TrainSettings, out: Path, rank: int, resume: Path | None) -> LasgdError:
     """Returns a copy of `error` that also names the failed rank's log and the command that resumes the run."""
     lines, log = [str(error)], log_path(out, rank)
     if log.exists() and log.stat().st_size:

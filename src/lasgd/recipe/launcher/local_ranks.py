@@ -15,8 +15,8 @@ from lasgd.network.secret import Secret
 from lasgd.network.store_client import StoreClient
 from lasgd.network.store_server import StoreServer
 from lasgd.processes.cores import usable_cores
-from lasgd.processes.supervisor import RankCommand, RankExit, Supervisor
-from lasgd.recipe.settings import DEFAULT_RESTARTS, Settings
+from lasgd.processes.supervisor import ProcessSupervisor, RankCommand, RankExit
+from lasgd.recipe.settings import DEFAULT_RESTARTS, TrainSettings
 from lasgd.rendezvous.lighthouse import allocate_rank
 from lasgd.rendezvous.membership_service import MembershipService
 
@@ -42,7 +42,7 @@ class LocalRankManager:
     local rank of the lost process but gets a new global rank.
     """
 
-    def __init__(self, settings: Settings, out: Path, argv: Sequence[str], network: ShapedNetwork | None):
+    def __init__(self, settings: TrainSettings, out: Path, argv: Sequence[str], network: ShapedNetwork | None):
         self.notes: list[str] = []
         """One message per lost rank."""
         self._settings, self._out, self._argv, self._network = settings, out, tuple(argv), network
@@ -55,7 +55,7 @@ class LocalRankManager:
             "PYTHONUNBUFFERED": os.environ.get("PYTHONUNBUFFERED") or "1",  # keeps the log of a killed rank complete
         }
 
-    def create_supervisor(self, join: str | None, grace_s: float, stack: ExitStack) -> Supervisor:
+    def create_supervisor(self, join: str | None, grace_s: float, stack: ExitStack) -> ProcessSupervisor:
         """Returns a supervisor for the initial ranks, which rendezvous at the lighthouse `join`.
 
         Without `join`, this process hosts a store with a new secret until `stack` closes. Other hosts cannot reach it.
@@ -71,7 +71,7 @@ class LocalRankManager:
             self._environment |= self._single_host_environment() | {"LASGD_STORE": address}
         self._environment |= secret.environment() | {"LASGD_LIGHTHOUSE": self._settings.policy.lighthouse(address)}
         self._store = stack.enter_context(closing(StoreClient(address, secret)))
-        self._supervisor = Supervisor(dict(map(self._allocate, range(world_size))), grace_s=grace_s)
+        self._supervisor = ProcessSupervisor(dict(map(self._allocate, range(world_size))), grace_s=grace_s)
         self._supervisor.tolerate_failure, self._supervisor.forwards_sigterm = self._tolerate_failure, join is not None
         return self._supervisor
 

@@ -9,24 +9,24 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lasgd.core.algorithm_requests import AllReduceMean, AllReduceResult
 from lasgd.core.codec import Codec, QuantizedAllReduce
-from lasgd.core.fences import StagingBuffer
-from lasgd.core.header import HeaderColumn
 from lasgd.core.replica import Replica
-from lasgd.core.requests import AllReduceMean, Mean
 from lasgd.core.run_state import RunState
-from lasgd.rendezvous.group import Group
+from lasgd.core.status_header import RankStatusField
+from lasgd.core.stream_fences import StagingBuffer
+from lasgd.rendezvous.group import RankGroup
 from lasgd.runtime.monitoring.checksum import checksum_if_cheap
 
 
 class Averager:
     """Computes the weighted mean of all ranks' tensors with a full-precision all-reduce."""
 
-    def __init__(self, group: Group, replica: Replica):
+    def __init__(self, group: RankGroup, replica: Replica):
         self._group, self._replica = group, replica
         self._buffer = StagingBuffer(replica.fences.host_buffer)
 
-    def wait_mean(self, request: AllReduceMean, header: Tensor, timeout_s: float) -> tuple[Mean, float]:
+    def wait_mean(self, request: AllReduceMean, header: Tensor, timeout_s: float) -> tuple[AllReduceResult, float]:
         """Runs one all-reduce and returns the mean and its arrival time (time.monotonic()). Raises PeerError."""
         sent = request.sent
         if sent.values.numel():
@@ -38,7 +38,7 @@ class Averager:
         _, arrived_s = self._group.wait_all_reduce(header, vector, timeout_s)
         self._replica.counters.checksum = checksum_if_cheap(vector, header)
         weight = _total_weight(header)
-        return Mean(vector.div_(weight) if weight else None, header), arrived_s
+        return AllReduceResult(vector.div_(weight) if weight else None, header), arrived_s
 
     def state(self) -> dict[str, Any]:
         """Returns the averager's checkpoint state, which is empty without quantization."""
@@ -56,7 +56,7 @@ class Averager:
 class QuantizedAverager(Averager):
     """Computes means with a quantized all-reduce, or in full precision if the run or the request calls for fp32."""
 
-    def __init__(self, wire: Codec, group: Group, replica: Replica, run_state: RunState):
+    def __init__(self, wire: Codec, group: RankGroup, replica: Replica, run_state: RunState):
         super().__init__(group, replica)
         self._run_state = run_state
         self._outgoing, self._incoming = (StagingBuffer(replica.fences.host_buffer) for _ in range(2))
@@ -67,13 +67,13 @@ class QuantizedAverager(Averager):
         self._all_reduce = QuantizedAllReduce(wire, group.members.index(group.rank), len(group.members), latest)
         replica.sends_from_device = True
 
-    def wait_mean(self, request: AllReduceMean, header: Tensor, timeout_s: float) -> tuple[Mean, float]:
+    def wait_mean(self, request: AllReduceMean, header: Tensor, timeout_s: float) -> tuple[AllReduceResult, float]:
         """Runs one round, quantized as an all-to-all plus an all-gather, and returns the mean and its arrival time."""
         sent, values = request.sent, request.sent.values
         if request.exact or not values.numel() or self._run_state.wire == "fp32":
             mean, arrived_s = super().wait_mean(request, header, timeout_s)
             if mean.values is not None and not request.exact:
-                mean = Mean(self._all_reduce.store_mean(mean.values, sent.begin), header)
+                mean = AllReduceResult(self._all_reduce.store_mean(mean.values, sent.begin), header)
             return mean, arrived_s
         self._buffer.release()  # only fp32 rounds use it
         deadline_s = time.monotonic() + timeout_s
@@ -89,13 +89,13 @@ class QuantizedAverager(Averager):
         _, arrived_s = self._group.wait_all_to_all(header, to_host(codes), host_received, timeout_s)
         weight = _total_weight(header)
         if not weight:
-            return Mean(None, header), arrived_s
+            return AllReduceResult(None, header), arrived_s
         received.copy_(host_received)  # a no-op if both are the same tensor
         chunk = to_host(self._all_reduce.reduce(values, received, weight))
         arrived_s = self._group.wait_all_gather(chunk, host_received, max(0.001, deadline_s - time.monotonic()))
         self._replica.counters.checksum = checksum_if_cheap(host_received, header)
         received.copy_(host_received)
-        return Mean(self._all_reduce.finish(values, sent.weight, sent.begin, received), header), arrived_s
+        return AllReduceResult(self._all_reduce.finish(values, sent.weight, sent.begin, received), header), arrived_s
 
     def set_members(self, members: Sequence[int]) -> None:
         """Reassigns the chunks of the quantized all-reduce to `members`, and discards the communication buffers."""
@@ -118,4 +118,4 @@ class QuantizedAverager(Averager):
 
 def _total_weight(header: Tensor) -> float:
     """Returns the sum of the ranks' weights in the weighted mean, read from the all-reduced status header."""
-    return float(header.numpy()[:, HeaderColumn.WEIGHT].sum())
+    return float(header.numpy()[:, RankStatusField.WEIGHT].sum())

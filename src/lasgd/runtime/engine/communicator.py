@@ -10,9 +10,18 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from lasgd.core.requests import AllReduceMean, Answer, Failure, Mean, NextRound, StartAllReduce, Stop, WaitAllReduce
+from lasgd.core.algorithm_requests import (
+    AllReduceMean,
+    AllReduceResult,
+    Answer,
+    RequestFailed,
+    StartAllReduce,
+    StopSignal,
+    WaitAllReduce,
+    WaitNextRound,
+)
 from lasgd.core.run_state import EndReason
-from lasgd.errors import DivergenceError, PeerError, ProtocolError
+from lasgd.errors import DivergenceError, InternalError, PeerError
 from lasgd.runtime.engine.context import RankContext
 from lasgd.runtime.engine.rounds import RoundExecutor
 from lasgd.runtime.lifecycle.component import BackgroundComponent, RequestHandlers
@@ -35,7 +44,7 @@ class Communicator(BackgroundComponent):
         self._context, self._rounds = context, rounds
         self._is_awake = False
         self._requests: queue.SimpleQueue[tuple[AllReduceMean, bool] | None] = queue.SimpleQueue()
-        self._results: queue.SimpleQueue[Mean | Failure] = queue.SimpleQueue()
+        self._results: queue.SimpleQueue[AllReduceResult | RequestFailed] = queue.SimpleQueue()
 
     # Called on the training thread
 
@@ -56,7 +65,7 @@ class Communicator(BackgroundComponent):
         super().close()
         self.finish()
 
-    def wait_mean(self, request: AllReduceMean) -> Mean | Failure:
+    def wait_mean(self, request: AllReduceMean) -> AllReduceResult | RequestFailed:
         """Submits an all-reduce to the background thread and waits for its result."""
         self.submit(request)
         return self.wait_result()
@@ -65,7 +74,7 @@ class Communicator(BackgroundComponent):
         """Queues an all-reduce; only one may be pending. With `keeps_mean`, its mean is collected for evaluation."""
         self._requests.put((request, keeps_mean))
 
-    def wait_result(self) -> Mean | Failure:
+    def wait_result(self) -> AllReduceResult | RequestFailed:
         """Waits for the result of the submitted all-reduce. The wait is bounded, because every round has a timeout."""
         if not self._results.empty():
             return self._results.get()
@@ -76,7 +85,9 @@ class Communicator(BackgroundComponent):
                 break
             except queue.Empty:
                 if self.ended.is_set() and self._results.empty():
-                    return Failure(lifecycle.failure or ProtocolError(f"{lifecycle.where}: the communicator has ended"))
+                    return RequestFailed(
+                        lifecycle.failure or InternalError(f"{lifecycle.where}: the communicator has ended")
+                    )
         if is_training and lifecycle.failure is None:
             self._context.step_timer.record_wait(begin_s, time.monotonic())
         return result
@@ -100,13 +111,13 @@ class Communicator(BackgroundComponent):
 
     def _handle(self, request: Any) -> Answer:
         self._check_end()
-        if isinstance(request, NextRound):
+        if isinstance(request, WaitNextRound):
             return self._wait_due(request.not_before_s)
         if isinstance(request, AllReduceMean):
             return self._rounds.wait_mean(request, keeps_mean=True)
-        raise ProtocolError(f"{self._lifecycle.where}: the communicator cannot answer {type(request).__name__}")
+        raise InternalError(f"{self._lifecycle.where}: the communicator cannot answer {type(request).__name__}")
 
-    def _wait_due(self, delay_s: float) -> Stop | None:
+    def _wait_due(self, delay_s: float) -> StopSignal | None:
         if not self._is_awake:
             self._wait_begun()
             self._is_awake = True
@@ -115,7 +126,7 @@ class Communicator(BackgroundComponent):
         if self._is_active():
             self._rounds.membership.wait_between_rounds()
             self._check_end()
-        return None if self._is_active() else Stop()
+        return None if self._is_active() else StopSignal()
 
     def _wait_request(self) -> tuple[AllReduceMean, bool] | None:
         while True:

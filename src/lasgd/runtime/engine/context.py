@@ -6,12 +6,12 @@ from dataclasses import dataclass
 
 from lasgd.algorithms.registry import Algorithm
 from lasgd.config import AveragingConfig
-from lasgd.core.counters import IntervalCallback, StepTimer
 from lasgd.core.mean_collector import MeanCollector
+from lasgd.core.rank_counters import IntervalCallback, StepTimer
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
-from lasgd.rendezvous.group import Group
-from lasgd.runtime.lifecycle.phase import Lifecycle
+from lasgd.rendezvous.group import RankGroup
+from lasgd.runtime.lifecycle.phase import RunLifecycle
 from lasgd.runtime.monitoring.stats import PeerStats
 
 
@@ -22,12 +22,12 @@ class RankContext:
     algorithm: Algorithm
     config: AveragingConfig
     timeout_s: float
-    group: Group
+    group: RankGroup
     replica: Replica
     run_state: RunState
 
     def __post_init__(self) -> None:
-        self.lifecycle = Lifecycle(self.group.rank, self.run_state)
+        self.lifecycle = RunLifecycle(self.group.rank, self.run_state)
         self.step_timer = StepTimer(self.replica.counters, self.record_interval)
         self.means = MeanCollector(self.replica.layout.size, self.replica.layout.dtype)
         self.peer_stats = PeerStats(self.run_state.members)

@@ -22,18 +22,18 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from lasgd.core.counters import IntervalCallback
-from lasgd.core.layout import TensorCategory
+from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult, RequestFailed
+from lasgd.core.flat_layout import TensorCategory
+from lasgd.core.rank_counters import IntervalCallback
 from lasgd.core.replica import Replica
-from lasgd.core.requests import AllReduceMean, Contribution, Failure, Mean
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.runtime.engine.communicator import Communicator
 from lasgd.runtime.engine.context import RankContext
-from lasgd.runtime.lifecycle.component import Component, RequestHandlers
+from lasgd.runtime.lifecycle.component import RequestHandlers, RuntimeComponent
 from lasgd.runtime.lifecycle.optimizer_hooks import CopySafeHook
-from lasgd.runtime.lifecycle.phase import Lifecycle
+from lasgd.runtime.lifecycle.phase import RunLifecycle
 from lasgd.runtime.membership.broadcast import wait_broadcast
-from lasgd.transport.base import GradientGroup
+from lasgd.transport.base import DDPProcessGroup
 from lasgd.transport.gloo_process_group import release_process_group
 
 
@@ -41,13 +41,13 @@ class GradientSyncedReplica(Replica):
     """A replica whose gradients DistributedDataParallel has already averaged during the backward pass."""
 
     @torch.no_grad()
-    def gradient(self) -> Contribution:
+    def gradient(self) -> AllReduceInput:
         """Returns an empty all-reduce input, whose weight is 0 if any gradient is NaN or Inf."""
         parameters = [slot.tensor() for slot in self.layout.slots if slot.section is not TensorCategory.BUFFER]
         gradients = [parameter.grad for parameter in parameters if parameter.grad is not None and parameter.numel()]
-        return Contribution(_EMPTY, weight=float(_is_finite(gradients)), is_gradient=True)
+        return AllReduceInput(_EMPTY, weight=float(_is_finite(gradients)), is_gradient=True)
 
-    def set_gradient(self, outcome: Mean | Failure) -> None:
+    def set_gradient(self, outcome: AllReduceResult | RequestFailed) -> None:
         """Does nothing, because DDP has averaged the gradients and broadcasts buffers in the next forward pass."""
 
 
@@ -82,7 +82,7 @@ class PendingBucket:
 class BucketWaiter(threading.Thread):
     """The thread that waits for gradient all-reduces in order and completes their futures."""
 
-    def __init__(self, gradient_group: GradientGroup, lifecycle: Lifecycle, record: IntervalCallback):
+    def __init__(self, gradient_group: DDPProcessGroup, lifecycle: RunLifecycle, record: IntervalCallback):
         super().__init__(name="lasgd-reducer", daemon=True)
         self._gradient_group, self._lifecycle, self._record = gradient_group, lifecycle, record
         self._queue: queue.SimpleQueue[PendingBucket | None] = queue.SimpleQueue()
@@ -135,7 +135,7 @@ class BucketWaiter(threading.Thread):
                 bucket.complete()
 
 
-class DDPGradientSync(Component):
+class DDPGradientSync(RuntimeComponent):
     """Wraps the model in DistributedDataParallel, measures its communication time and converts its errors."""
 
     def __init__(self, context: RankContext, model: nn.Module, communicator: Communicator):
@@ -177,7 +177,7 @@ class DDPGradientSync(Component):
         """
         return {AllReduceMean: self._wait_header}
 
-    def _wait_header(self, request: AllReduceMean) -> Mean | Failure:
+    def _wait_header(self, request: AllReduceMean) -> AllReduceResult | RequestFailed:
         if self._header_request is None:
             self._communicator.submit(request)
         self._header_request = request
@@ -280,7 +280,7 @@ class DDPGradientSync(Component):
 class _ReleasableDDP(DistributedDataParallel):
     """A DistributedDataParallel whose forward pass goes through a callback and whose process group can be released."""
 
-    def __init__(self, model: nn.Module, gradient_group: GradientGroup, forward: Callable[..., Any]):
+    def __init__(self, model: nn.Module, gradient_group: DDPProcessGroup, forward: Callable[..., Any]):
         super().__init__(
             model, process_group=gradient_group.process_group, init_sync=False
         )  # attach has broadcast the model

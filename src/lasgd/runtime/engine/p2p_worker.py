@@ -9,11 +9,20 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from lasgd.core.requests import Answer, Channel, Message, NextExchange, Receive, Send, Stop, WaitExchangeEnd
-from lasgd.errors import PeerError, ProtocolError
+from lasgd.core.algorithm_requests import (
+    Answer,
+    MessageChannel,
+    Receive,
+    ReceivedMessage,
+    Send,
+    StopSignal,
+    WaitExchangeEnd,
+    WaitNextExchange,
+)
+from lasgd.errors import InternalError, PeerError
 from lasgd.runtime.engine.context import RankContext
 from lasgd.runtime.lifecycle.component import BackgroundComponent, RequestHandlers
-from lasgd.runtime.lifecycle.phase import Phase
+from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.transport.base import P2PTransport
 
 POLL_INTERVAL_S = 0.05
@@ -48,7 +57,9 @@ class P2PWorker(BackgroundComponent):
         if not self.is_alive:
             self._p2p.leave()
 
-    def wait_receive(self, request: Receive, channel: Channel = Channel.COMPUTE) -> Message | Stop:
+    def wait_receive(
+        self, request: Receive, channel: MessageChannel = MessageChannel.COMPUTE
+    ) -> ReceivedMessage | StopSignal:
         """Waits for a message. Raises PeerError if it has the wrong size, or if a specific peer times out.
 
         Receiving from any rank has no timeout, because the communicator's rounds detect lost ranks.
@@ -63,9 +74,9 @@ class P2PWorker(BackgroundComponent):
                         f"{self._lifecycle.where}: rank {message.source} has sent {message.values.numel():,} values, "
                         f"and the model has {size:,}"
                     )
-                return Message(message.source, message.values, message.weight, message.tag)
+                return ReceivedMessage(message.source, message.values, message.weight, message.tag)
             if is_last_poll:
-                return Stop()
+                return StopSignal()
             if request.peer is not None and time.monotonic() - begin_s > timeout_s:
                 raise PeerError(
                     f"{self._lifecycle.where}: no message from rank {request.peer} within {timeout_s:g} s, although it "
@@ -75,7 +86,7 @@ class P2PWorker(BackgroundComponent):
     def _send(self, request: Send) -> None:
         self._p2p.send(request.peer, request.to, request.values, request.weight, request.tag)
 
-    def _wait_compute_message(self, request: Receive) -> Message | Stop:
+    def _wait_compute_message(self, request: Receive) -> ReceivedMessage | StopSignal:
         begin_s, is_training = time.monotonic(), self._run_state.end is None
         try:
             message = self.wait_receive(request)
@@ -92,7 +103,7 @@ class P2PWorker(BackgroundComponent):
             self._lifecycle.raise_failure()
 
     def _is_aborted(self) -> bool:
-        return self._lifecycle.failure is not None or self._lifecycle.phase is Phase.CLOSED
+        return self._lifecycle.failure is not None or self._lifecycle.phase is LifecyclePhase.CLOSED
 
     # Called on the background thread
 
@@ -107,19 +118,19 @@ class P2PWorker(BackgroundComponent):
             return self._send(request)
         if isinstance(request, Receive):
             begin_s = time.monotonic()
-            message = self.wait_receive(request, Channel.EXCHANGE)
-            if isinstance(message, Message) and message.values is not None:
+            message = self.wait_receive(request, MessageChannel.EXCHANGE)
+            if isinstance(message, ReceivedMessage) and message.values is not None:
                 self._context.record_interval("exchange", begin_s, time.monotonic())
             return message
-        if isinstance(request, NextExchange):
+        if isinstance(request, WaitNextExchange):
             return self._wait_due(request.not_before_s)
-        raise ProtocolError(f"{self._lifecycle.where}: the p2p-worker cannot answer {type(request).__name__}")
+        raise InternalError(f"{self._lifecycle.where}: the p2p-worker cannot answer {type(request).__name__}")
 
-    def _wait_due(self, interval_s: float) -> Stop | None:
+    def _wait_due(self, interval_s: float) -> StopSignal | None:
         now_s = time.monotonic()
         self._due_s = now_s if self._due_s is None else max(now_s, self._due_s + interval_s)
         while self._run_state.end is None and self._is_active():
             if (remaining_s := self._due_s - time.monotonic()) <= 0:
                 return None
             self._closing.wait(min(remaining_s, POLL_INTERVAL_S))
-        return Stop()
+        return StopSignal()

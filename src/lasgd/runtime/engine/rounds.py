@@ -6,8 +6,8 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from lasgd.core.health import Health
-from lasgd.core.requests import AllReduceMean, Failure, Mean
+from lasgd.core.algorithm_requests import AllReduceMean, AllReduceResult, RequestFailed
+from lasgd.core.replica_health import Health
 from lasgd.core.run_state import EndReason
 from lasgd.core.timeouts import AdaptiveTimeout
 from lasgd.errors import PeerError
@@ -36,25 +36,25 @@ class RoundExecutor:
         self._due_s = (self.arrived_s or time.monotonic()) + delay_s
         return self._due_s
 
-    def wait_mean(self, request: AllReduceMean, keeps_mean: bool) -> Mean | Failure:
+    def wait_mean(self, request: AllReduceMean, keeps_mean: bool) -> AllReduceResult | RequestFailed:
         """Runs one round and returns its result. With `keeps_mean`, the mean is also collected for evaluation."""
         lifecycle = self._context.lifecycle
         if lifecycle.failure is not None:
-            return Failure(lifecycle.failure)
+            return RequestFailed(lifecycle.failure)
         self._check_model()
         try:
             with self._context.replica.fences.side_stream():
                 return self.membership.wait_mean(request, partial(self._run_round, keeps_mean=keeps_mean))
         except PeerError as error:
             lifecycle.fail_by_peer(error)
-            return Failure(error)
+            return RequestFailed(error)
 
     def wait_final_confirmed(self) -> None:
         """Waits until all members have the final average, if the run ends with one."""
         if self._context.run_state.end in (EndReason.SAMPLES, EndReason.LEFT):
             self.membership.wait_final_confirmed(partial(self._run_round, keeps_mean=False))
 
-    def _run_round(self, request: AllReduceMean, keeps_mean: bool) -> Mean:
+    def _run_round(self, request: AllReduceMean, keeps_mean: bool) -> AllReduceResult:
         context, sent = self._context, request.sent
         group, replica, run_state = context.group, context.replica, context.run_state
         health = replica.health if sent.weight else replica.health or Health.NOT_FINITE

@@ -2,7 +2,7 @@
 
     training loop      forward, backward | optimizer.step() | forward, backward ...
     hook                          gradient_done()      step_done()
-    completed request                Gradient            Update
+    completed request            ComputeGradient     StepOptimizer
 
 Runtime components, such as the communicator, handle all other requests of the coroutine inside these hooks, and may
 block.
@@ -13,16 +13,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from lasgd.core.requests import AllReduceMean, Answer, Gradient, Update
-from lasgd.errors import ConfigurationError, ProtocolError
+from lasgd.core.algorithm_requests import AllReduceMean, Answer, ComputeGradient, StepOptimizer
+from lasgd.errors import ConfigurationError, InternalError
 from lasgd.runtime.engine.context import RankContext
-from lasgd.runtime.lifecycle.component import Component
+from lasgd.runtime.lifecycle.component import RuntimeComponent
 
 
 class StepDriver:
     """Advances the algorithm's coroutine before and after each optimizer step."""
 
-    def __init__(self, context: RankContext, components: Sequence[Component]):
+    def __init__(self, context: RankContext, components: Sequence[RuntimeComponent]):
         """If several `components` (such as the communicator) handle one type of request, the first takes precedence."""
         self._replica, self._run_state, self._lifecycle = context.replica, context.run_state, context.lifecycle
         self._components, self._timer, self._means = components, context.step_timer, context.means
@@ -49,15 +49,15 @@ class StepDriver:
                 f"{self._lifecycle.where}: a local step after the run has finished, which this algorithm cannot undo. "
                 "Leave the loop when averaging.finished"
             )
-        if isinstance(self._request, Gradient):
+        if isinstance(self._request, ComputeGradient):
             self._timer.has_gradient = True
             for component in self._components:
                 component.begin()
             for component in self._components:
                 component.gradient_done()
-            self.advance()  # to the Update request, or to the end if the run has just finished
-        if not isinstance(self._request, Update | None):
-            raise ProtocolError(f"{self._lifecycle.where}: {self._request!r} was asked for between gradient and update")
+            self.advance()  # to the StepOptimizer request, or to the end if the run has just finished
+        if not isinstance(self._request, StepOptimizer | None):
+            raise InternalError(f"{self._lifecycle.where}: {self._request!r} was asked for between gradient and update")
 
     def step_done(self, now_s: float, skipped: int) -> None:
         """Advances the algorithm after an optimizer step. `skipped` counts steps that a GradScaler has skipped."""
@@ -71,16 +71,16 @@ class StepDriver:
                 component.step_done()
 
     def advance(self) -> None:
-        """Runs the algorithm up to its next Gradient or Update request, and handles all requests before that."""
+        """Runs the algorithm until it requests a gradient or an optimizer step, and handles all earlier requests."""
         try:
             request = self._coroutine.send(None)
-            while not isinstance(request, Gradient | Update):
+            while not isinstance(request, ComputeGradient | StepOptimizer):
                 request = self._coroutine.send(self._handle(request))
         except StopIteration:
             request = None
             for component in self._components:
                 component.finish()
-        if self._is_mean and isinstance(request, Gradient):
+        if self._is_mean and isinstance(request, ComputeGradient):
             self._is_mean = False
             if self._means.is_wanted(self._run_state):
                 self._means.take(0, self._replica.parameters(), self._run_state)
@@ -92,7 +92,7 @@ class StepDriver:
 
     def _handle(self, request: Any) -> Answer:
         if type(request) not in self._handlers:
-            raise ProtocolError(f"{self._lifecycle.where}: the training thread cannot answer {type(request).__name__}")
+            raise InternalError(f"{self._lifecycle.where}: the training thread cannot answer {type(request).__name__}")
         answer = self._handlers[type(request)](request)
         self._lifecycle.raise_failure()
         if isinstance(request, AllReduceMean):

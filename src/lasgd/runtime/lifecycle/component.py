@@ -7,14 +7,14 @@ import threading
 from collections.abc import Callable, Generator, Mapping
 from typing import Any
 
-from lasgd.core.requests import Answer, Request
-from lasgd.runtime.lifecycle.phase import Lifecycle
+from lasgd.core.algorithm_requests import Answer, Request
+from lasgd.runtime.lifecycle.phase import RunLifecycle
 
 RequestHandlers = Mapping[type, Callable[[Any], Answer]]
 """Maps each request type of an algorithm to the function that executes it, blocking, on the training thread."""
 
 
-class Component:
+class RuntimeComponent:
     """Base class for a rank's worker threads and monitors. The training thread calls its hooks, no-ops by default."""
 
     def request_handlers(self) -> RequestHandlers:
@@ -47,13 +47,13 @@ class Component:
         """Waits for shutdown and releases resources. Called after `close` and after leaving the process group."""
 
 
-class BackgroundComponent(Component):
+class BackgroundComponent(RuntimeComponent):
     """A background worker that runs one of the algorithm's coroutines on its own thread.
 
     An exception on that thread is raised on the training thread at the next step boundary. `ended` is always set.
     """
 
-    def __init__(self, name: str, coroutine: Generator[Request, Answer, None] | None, lifecycle: Lifecycle):
+    def __init__(self, name: str, coroutine: Generator[Request, Answer, None] | None, lifecycle: RunLifecycle):
         self.ended = threading.Event()
         self._name, self._coroutine, self._lifecycle = name, coroutine, lifecycle
         self._thread = threading.Thread(target=self._run_guarded, name=f"lasgd-{name}", daemon=True)

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from lasgd.core.momentum import BoostStrength, Hyperparameters, local_hyperparameters
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.lifecycle.component import Component
+from lasgd.runtime.lifecycle.component import RuntimeComponent
 
 MAX_BYPASSED_STEPS = 50
 """How many consecutive steps may run without optimizer hooks. A GradScaler skips a few steps legitimately."""
@@ -183,7 +183,7 @@ def _check_optimizer(optimizer: Optimizer) -> None:
         )
 
 
-class HyperparameterOverride(Component):
+class HyperparameterOverride(RuntimeComponent):
     """Overrides learning rate, momentum and weight decay during each `optimizer.step()`, and restores them afterwards.
 
     Schedulers, logs and checkpoints therefore always see the user's values in `param_groups`.

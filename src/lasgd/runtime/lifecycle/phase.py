@@ -16,10 +16,10 @@ from collections.abc import Callable
 from enum import Enum
 
 from lasgd.core.run_state import RunState
-from lasgd.errors import LasgdError, PeerError, ProtocolError
+from lasgd.errors import InternalError, LasgdError, PeerError
 
 
-class Phase(Enum):
+class LifecyclePhase(Enum):
     """The phases that the averaging of one rank passes through."""
 
     READY = "ready"
@@ -30,26 +30,26 @@ class Phase(Enum):
     CLOSED = "closed"
 
 
-MOVES: dict[tuple[Phase, str], Phase] = {
-    (Phase.READY, "start"): Phase.RUNNING,
-    (Phase.READY, "close"): Phase.CLOSED,
-    (Phase.RUNNING, "agree_end"): Phase.ENDING,
-    (Phase.RUNNING, "fail"): Phase.FAILED,
-    (Phase.RUNNING, "close"): Phase.CLOSED,
-    (Phase.ENDING, "average"): Phase.AVERAGED,
-    (Phase.ENDING, "fail"): Phase.FAILED,
-    (Phase.ENDING, "close"): Phase.CLOSED,
-    (Phase.AVERAGED, "close"): Phase.CLOSED,
-    (Phase.FAILED, "close"): Phase.CLOSED,
-    (Phase.CLOSED, "close"): Phase.CLOSED,
-    (Phase.CLOSED, "agree_end"): Phase.CLOSED,
-    (Phase.CLOSED, "average"): Phase.CLOSED,
-    (Phase.CLOSED, "fail"): Phase.CLOSED,
+MOVES: dict[tuple[LifecyclePhase, str], LifecyclePhase] = {
+    (LifecyclePhase.READY, "start"): LifecyclePhase.RUNNING,
+    (LifecyclePhase.READY, "close"): LifecyclePhase.CLOSED,
+    (LifecyclePhase.RUNNING, "agree_end"): LifecyclePhase.ENDING,
+    (LifecyclePhase.RUNNING, "fail"): LifecyclePhase.FAILED,
+    (LifecyclePhase.RUNNING, "close"): LifecyclePhase.CLOSED,
+    (LifecyclePhase.ENDING, "average"): LifecyclePhase.AVERAGED,
+    (LifecyclePhase.ENDING, "fail"): LifecyclePhase.FAILED,
+    (LifecyclePhase.ENDING, "close"): LifecyclePhase.CLOSED,
+    (LifecyclePhase.AVERAGED, "close"): LifecyclePhase.CLOSED,
+    (LifecyclePhase.FAILED, "close"): LifecyclePhase.CLOSED,
+    (LifecyclePhase.CLOSED, "close"): LifecyclePhase.CLOSED,
+    (LifecyclePhase.CLOSED, "agree_end"): LifecyclePhase.CLOSED,
+    (LifecyclePhase.CLOSED, "average"): LifecyclePhase.CLOSED,
+    (LifecyclePhase.CLOSED, "fail"): LifecyclePhase.CLOSED,
 }
 """The legal lifecycle transitions: (phase, event) -> next phase."""
 
 
-class Lifecycle:
+class RunLifecycle:
     """Tracks the phase of one rank's run and passes background errors to the training thread. Thread-safe."""
 
     def __init__(self, rank: int, run_state: RunState):
@@ -60,7 +60,7 @@ class Lifecycle:
         self.on_failure: Callable[[], None] = lambda: None
         """Called once, on the thread that failed, to wake up threads that would otherwise wait forever."""
         self._rank, self._run_state = rank, run_state
-        self.phase = Phase.READY
+        self.phase = LifecyclePhase.READY
         """The current lifecycle phase of this rank. Change it only through `move`."""
         self._lock = threading.RLock()
 
@@ -69,11 +69,11 @@ class Lifecycle:
         """A prefix for error messages, such as "rank 3 of 8: round 17"."""
         return f"rank {self._rank} of {self._run_state.world_size}: round {self._run_state.round + 1}"
 
-    def move(self, event: str) -> Phase:
-        """Makes the transition for `event` and returns the new phase. Raises ProtocolError if it is illegal."""
+    def move(self, event: str) -> LifecyclePhase:
+        """Makes the transition for `event` and returns the new phase. Raises InternalError if it is illegal."""
         with self._lock:
             if (self.phase, event) not in MOVES:
-                raise ProtocolError(f"{self.where}: {event!r} cannot happen when {self.phase.value}")
+                raise InternalError(f"{self.where}: {event!r} cannot happen when {self.phase.value}")
             self.phase = MOVES[self.phase, event]
             return self.phase
 
@@ -81,7 +81,7 @@ class Lifecycle:
         """Stores `error`, raised by the thread named `source`, as this rank's failure unless there already is one."""
         failure = error
         if not isinstance(failure, LasgdError):  # unexpected exceptions must reach the training thread too
-            failure = ProtocolError(f"{self.where}: {source} stopped: {type(error).__name__}: {error}")
+            failure = InternalError(f"{self.where}: {source} stopped: {type(error).__name__}: {error}")
             failure.__cause__ = error
         with self._lock:
             if self.failure is not None:

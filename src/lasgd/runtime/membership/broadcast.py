@@ -7,13 +7,13 @@ from collections.abc import Iterable, Iterator
 import torch
 from torch import Tensor
 
-from lasgd.rendezvous.group import Group
+from lasgd.rendezvous.group import RankGroup
 
 BUCKET_BYTES = 2**20
 
 
 def wait_broadcast(
-    group: Group, tensors: Iterable[Tensor], timeout_s: float, source: int | None = None, receives: bool = True
+    group: RankGroup, tensors: Iterable[Tensor], timeout_s: float, source: int | None = None, receives: bool = True
 ) -> None:
     """Overwrites `tensors` with the values of rank `source`, by default the lowest rank, bit for bit. Collective.
 

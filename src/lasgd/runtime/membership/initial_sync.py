@@ -10,9 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lasgd.core.layout import Layout, check_not_expanded, describe_tensor, local_tensor, memory_key
+from lasgd.core.flat_layout import FlatLayout, check_not_expanded, describe_tensor, local_tensor, memory_key
 from lasgd.errors import ConfigurationError
-from lasgd.rendezvous.group import Group
+from lasgd.rendezvous.group import RankGroup
 from lasgd.runtime.membership.broadcast import wait_broadcast
 
 ModelSignature = list[tuple[str, list[int], str]]
@@ -20,7 +20,7 @@ ModelSignature = list[tuple[str, list[int], str]]
 
 
 def wait_initial_sync(
-    group: Group, settings: Mapping[str, Any], model: nn.Module, layout: Layout, timeout_s: float
+    group: RankGroup, settings: Mapping[str, Any], model: nn.Module, layout: FlatLayout, timeout_s: float
 ) -> None:
     """Compares settings and models, and gives every rank rank 0's parameters and buffers.
 
@@ -37,12 +37,12 @@ def wait_initial_sync(
     group.wait_retrying(synchronize, timeout_s)
 
 
-def not_averaged(model: nn.Module, layout: Layout) -> list[Tensor]:
+def not_averaged(model: nn.Module, layout: FlatLayout) -> list[Tensor]:
     """Returns the model tensors that are not averaged: frozen parameters, and integer or infinite buffers."""
     return list(_named_not_averaged(model, layout).values())
 
 
-def _named_not_averaged(model: nn.Module, layout: Layout) -> dict[str, Tensor]:
+def _named_not_averaged(model: nn.Module, layout: FlatLayout) -> dict[str, Tensor]:
     averaged = {memory_key(slot.tensor()) for slot in layout.slots}
     return {name: tensor for name, tensor in _unique_state(model).items() if memory_key(tensor) not in averaged}
 
@@ -62,7 +62,7 @@ def _unique_state(model: nn.Module) -> dict[str, Tensor]:
     return dict(state.values())
 
 
-def _wait_equal_settings(group: Group, settings: Mapping[str, Any], timeout_s: float) -> None:
+def _wait_equal_settings(group: RankGroup, settings: Mapping[str, Any], timeout_s: float) -> None:
     all_settings = [json.loads(payload) for payload in group.wait_exchange("settings", _encode(settings), timeout_s)]
     for rank, actual in zip(group.members, all_settings, strict=True):
         # Compare algorithm_settings last, because they may be derived from another setting that differs.
@@ -75,7 +75,7 @@ def _wait_equal_settings(group: Group, settings: Mapping[str, Any], timeout_s: f
                 )
 
 
-def _wait_equal_models(group: Group, averaged: ModelSignature, others: ModelSignature, timeout_s: float) -> None:
+def _wait_equal_models(group: RankGroup, averaged: ModelSignature, others: ModelSignature, timeout_s: float) -> None:
     models = [json.loads(payload) for payload in group.wait_exchange("model", _encode([averaged, others]), timeout_s)]
     first, (first_averaged, first_others) = group.members[0], models[0]
     for rank, (averaged, others) in zip(group.members, models, strict=True):

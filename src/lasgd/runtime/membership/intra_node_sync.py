@@ -24,12 +24,12 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from lasgd.core.health import NodeHealth
-from lasgd.core.layout import Fragment, Layout
+from lasgd.core.flat_layout import FlatLayout, ModelFragment
 from lasgd.core.replica import Replica
+from lasgd.core.replica_health import NodeHealth
 from lasgd.core.run_state import EndReason, RunState
-from lasgd.runtime.lifecycle.component import Component
-from lasgd.runtime.membership.node import Node
+from lasgd.runtime.lifecycle.component import RuntimeComponent
+from lasgd.runtime.membership.multi_gpu_node import MultiGpuNode
 from lasgd.transport.base import Transport
 
 BUFFER_BYTES = 25 * 2**20
@@ -43,7 +43,7 @@ MAX_SYNC_INTERVAL = 4
 END_REASONS = (None, *EndReason)
 
 
-class StatusColumn(IntEnum):
+class NodeStatusField(IntEnum):
     """The columns of the status table that the ranks of a node all-reduce."""
 
     END = 0
@@ -113,16 +113,16 @@ class SyncIntervalTuner:
         self._ended_s, self._steps_before = now_s, steps
 
 
-class IntraNodeSync(Component):
+class IntraNodeSync(RuntimeComponent):
     """Synchronizes run progress and corrections among the ranks of a node. Runs on the training thread."""
 
-    def __init__(self, node: Node, group: Transport, replica: Replica, run_state: RunState, timeout_s: float):
+    def __init__(self, node: MultiGpuNode, group: Transport, replica: Replica, run_state: RunState, timeout_s: float):
         """Takes ownership of `group`, the transport between the ranks of this node."""
         self.agreed = NodeRunState()
         self.node, self._group, self._replica, self._run_state = node, group, replica, run_state
         self._timeout_s = timeout_s
-        self._layouts = [Layout(shard) for shard in node.shards]
-        self._status = torch.zeros(group.world_size, len(StatusColumn), dtype=torch.float64)
+        self._layouts = [FlatLayout(shard) for shard in node.shards]
+        self._status = torch.zeros(group.world_size, len(NodeStatusField), dtype=torch.float64)
         self._applied_begin, self._applied_end = math.inf, 0.0
         self._has_recovered, self._reset = False, replica.on_recovery
         replica.on_apply, replica.node_health = self._record_applied, NodeHealth.HEALTHY
@@ -151,37 +151,37 @@ class IntraNodeSync(Component):
             recovery = RecoveryStage.IN_PROGRESS if replica.is_recovering else RecoveryStage.READY
         status = self._wait_status(
             {
-                StatusColumn.PROGRESS: self._run_state.progress,
-                StatusColumn.CHECKPOINT: self._run_state.checkpoint,
-                StatusColumn.DURABLE_CHECKPOINT: self._run_state.durable_checkpoint,
-                StatusColumn.EVALUATION: self._run_state.evaluation,
-                StatusColumn.WANTS_STOP: replica.counters.wants_stop,
-                StatusColumn.RECOVERY: recovery,
-                StatusColumn.HAS_RECOVERED: self._has_recovered,
-                StatusColumn.APPLIED_BEGIN: self._applied_begin if self._applied_end else 0,
-                StatusColumn.APPLIED_END: self._applied_end,
-                StatusColumn.STEPS: self._interval.steps,
+                NodeStatusField.PROGRESS: self._run_state.progress,
+                NodeStatusField.CHECKPOINT: self._run_state.checkpoint,
+                NodeStatusField.DURABLE_CHECKPOINT: self._run_state.durable_checkpoint,
+                NodeStatusField.EVALUATION: self._run_state.evaluation,
+                NodeStatusField.WANTS_STOP: replica.counters.wants_stop,
+                NodeStatusField.RECOVERY: recovery,
+                NodeStatusField.HAS_RECOVERED: self._has_recovered,
+                NodeStatusField.APPLIED_BEGIN: self._applied_begin if self._applied_end else 0,
+                NodeStatusField.APPLIED_END: self._applied_end,
+                NodeStatusField.STEPS: self._interval.steps,
             }
         )
         self._applied_begin, self._applied_end, self._has_recovered = math.inf, 0.0, False
         leader = status[0]
-        self.agreed.end = END_REASONS[int(leader[StatusColumn.END])]
-        self.agreed.progress = float(leader[StatusColumn.PROGRESS])
+        self.agreed.end = END_REASONS[int(leader[NodeStatusField.END])]
+        self.agreed.progress = float(leader[NodeStatusField.PROGRESS])
         self.agreed.checkpoint, self.agreed.evaluation = (
-            int(leader[StatusColumn.CHECKPOINT]),
-            int(leader[StatusColumn.EVALUATION]),
+            int(leader[NodeStatusField.CHECKPOINT]),
+            int(leader[NodeStatusField.EVALUATION]),
         )
-        self.agreed.durable_checkpoint = int(status[:, StatusColumn.DURABLE_CHECKPOINT].min())
-        replica.counters.wants_stop = bool(status[:, StatusColumn.WANTS_STOP].any())
+        self.agreed.durable_checkpoint = int(status[:, NodeStatusField.DURABLE_CHECKPOINT].min())
+        replica.counters.wants_stop = bool(status[:, NodeStatusField.WANTS_STOP].any())
         replica.node_health = NODE_HEALTH.get(
-            frozenset(status[:, StatusColumn.RECOVERY].tolist()), NodeHealth.UNHEALTHY
+            frozenset(status[:, NodeStatusField.RECOVERY].tolist()), NodeHealth.UNHEALTHY
         )
         self._broadcast_changes(
-            [(int(row[StatusColumn.APPLIED_BEGIN]), int(row[StatusColumn.APPLIED_END])) for row in status]
+            [(int(row[NodeStatusField.APPLIED_BEGIN]), int(row[NodeStatusField.APPLIED_END])) for row in status]
         )
-        if status[:, StatusColumn.HAS_RECOVERED].any():
+        if status[:, NodeStatusField.HAS_RECOVERED].any():
             self._reset()
-        return int(status[:, StatusColumn.STEPS].max())
+        return int(status[:, NodeStatusField.STEPS].max())
 
     def complete(self, model: nn.Module, state: dict[str, Tensor]) -> None:
         """Under DDP, broadcasts each local rank's shard of the state dict `state` within the node. Collective."""
@@ -192,7 +192,7 @@ class IntraNodeSync(Component):
     def wait_finalized(self) -> None:
         """Broadcasts each rank's shard of the final average within the node. Collective."""
         status = self._wait_status({})
-        if {END_REASONS[int(end)] for end in status[:, StatusColumn.END]} <= {EndReason.SAMPLES, EndReason.LEFT}:
+        if {END_REASONS[int(end)] for end in status[:, NodeStatusField.END]} <= {EndReason.SAMPLES, EndReason.LEFT}:
             self._broadcast_changes([(0, layout.size) for layout in self._layouts])
             if len(self._layouts) == 1:  # with fully_shard, buffers differ between the ranks
                 self._broadcast(0, [buffer for buffer in self.node.module.buffers() if buffer.is_floating_point()])
@@ -201,11 +201,11 @@ class IntraNodeSync(Component):
         """Closes the transport within the node."""
         self._group.leave()
 
-    def _wait_status(self, fields: dict[StatusColumn, float]):
+    def _wait_status(self, fields: dict[NodeStatusField, float]):
         table = self._status.numpy()
         table.fill(0.0)
         row = table[self.node.local_rank]
-        row[StatusColumn.END] = END_REASONS.index(self._run_state.end)
+        row[NodeStatusField.END] = END_REASONS.index(self._run_state.end)
         for column, value in fields.items():
             row[column] = value
         self._group.wait_all_reduce(self._status, _EMPTY, self._timeout_s)
@@ -223,7 +223,7 @@ class IntraNodeSync(Component):
         if tensors:
             dist._broadcast_coalesced(self.node.process_group, tensors, BUFFER_BYTES, source)
 
-    def _record_applied(self, fragment: Fragment) -> None:
+    def _record_applied(self, fragment: ModelFragment) -> None:
         self._applied_begin = min(self._applied_begin, fragment.begin)
         self._applied_end = max(self._applied_end, fragment.end)
 

@@ -13,19 +13,19 @@ from dataclasses import astuple
 import torch
 from torch import Tensor
 
-from lasgd.core.layout import Fragment
-from lasgd.core.membership import MemberStatus, plan_transition
+from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult, RequestFailed
+from lasgd.core.flat_layout import ModelFragment
+from lasgd.core.membership import MemberSyncState, plan_transition
 from lasgd.core.replica import Replica
-from lasgd.core.requests import AllReduceMean, Contribution, Failure, Mean
 from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import PeerError
-from lasgd.rendezvous.group import Group
+from lasgd.rendezvous.group import RankGroup
 from lasgd.rendezvous.lighthouse import MODEL_LOST_MESSAGE
 from lasgd.runtime.membership.broadcast import wait_broadcast
 
 EXCHANGE_TIMEOUT_S = 10.0
 
-RoundFunction = Callable[[AllReduceMean], Mean]
+RoundFunction = Callable[[AllReduceMean], AllReduceResult]
 """Runs one all-reduce with the current members, or raises PeerError."""
 
 
@@ -33,7 +33,7 @@ class MembershipManager:
     """Resynchronizes this rank with the others when ranks join, leave or fail. Runs on the communicator thread."""
 
     def __init__(
-        self, group: Group, replica: Replica, run_state: RunState, not_averaged: Sequence[Tensor], timeout_s: float
+        self, group: RankGroup, replica: Replica, run_state: RunState, not_averaged: Sequence[Tensor], timeout_s: float
     ):
         """A joining rank receives the tensors `not_averaged`, such as frozen parameters, within `timeout_s` each."""
         self.callbacks: list[Callable[[Sequence[int]], None]] = []
@@ -63,15 +63,15 @@ class MembershipManager:
         """Whether this rank wants to leave and every fragment has been averaged since its last local step."""
         return self._replica.counters.is_leaving and self._rounds_after_last_step >= len(self._replica.fragments)
 
-    def wait_mean(self, request: AllReduceMean, run_round: RoundFunction) -> Mean | Failure:
-        """Runs one round. If a rank is lost, raises PeerError or returns a Failure, as the membership policy says.
+    def wait_mean(self, request: AllReduceMean, run_round: RoundFunction) -> AllReduceResult | RequestFailed:
+        """Runs one round. If a rank is lost, raises PeerError or returns RequestFailed, as the membership policy says.
 
-        A round of the final average is repeated instead of returning a Failure.
+        A round of the final average is repeated instead of returning a RequestFailed.
         """
         if request.exact:
             return self._wait_final_mean(request.sent, run_round)
         if self._ended_between_rounds:
-            return Failure(PeerError("training has finished in a round that this rank missed"))
+            return RequestFailed(PeerError("training has finished in a round that this rank missed"))
         counters = self._replica.counters
         has_left = counters.has_left
         counters.wants_change = self._rendezvous.is_change_requested or self._may_depart
@@ -79,12 +79,12 @@ class MembershipManager:
             mean = run_round(request)
         except PeerError as error:
             self._group.policy.on_lost_rank(error)
-            return Failure(error)
+            return RequestFailed(error)
         self._rounds_after_last_step += has_left
         self._generation, self._steps_at_round = self._rendezvous.generation, counters.local_steps
         return mean
 
-    def _wait_final_mean(self, sent: Contribution, run_round: RoundFunction) -> Mean:
+    def _wait_final_mean(self, sent: AllReduceInput, run_round: RoundFunction) -> AllReduceResult:
         self._rendezvous.announce_end()
         begin = sent.begin
         while True:
@@ -122,14 +122,14 @@ class MembershipManager:
             has_resent = True
         return has_resent
 
-    def _run_final_round(self, sent: Contribution, contributes: bool, run_round: RoundFunction) -> Mean:
+    def _run_final_round(self, sent: AllReduceInput, contributes: bool, run_round: RoundFunction) -> AllReduceResult:
         if not contributes:
-            sent = Contribution(sent.values.zero_(), 0.0, sent.begin)
+            sent = AllReduceInput(sent.values.zero_(), 0.0, sent.begin)
         mean = run_round(AllReduceMean(sent, exact=True))
         self._final_offsets = [self._fragment_at(at).end if at == sent.begin else at for at in self._final_offsets]
         return mean
 
-    def _fragment_at(self, begin: int) -> Fragment:
+    def _fragment_at(self, begin: int) -> ModelFragment:
         return next(fragment for fragment in self._replica.fragments if fragment.begin == begin)
 
     def wait_reconfigured(self, final_offset: int = 0) -> None:
@@ -151,11 +151,11 @@ class MembershipManager:
     def _synchronize(self, final_offset: int) -> None:
         group, run_state, replica, counters = self._group, self._run_state, self._replica, self._replica.counters
         steps_alone, has_ended = counters.local_steps - self._steps_at_round, run_state.end is not None
-        status = MemberStatus(group.rank, self._generation, run_state.round, replica.health, steps_alone, has_ended)
+        status = MemberSyncState(group.rank, self._generation, run_state.round, replica.health, steps_alone, has_ended)
         payload = json.dumps([astuple(status), replica.cycle_position, run_state.state_dict(), final_offset])
         reports = map(json.loads, group.wait_exchange("member status", payload.encode(), EXCHANGE_TIMEOUT_S))
         rows, positions, states, final_offsets = zip(*reports, strict=True)
-        statuses = [MemberStatus(*row) for row in rows]
+        statuses = [MemberSyncState(*row) for row in rows]
         if (transition := plan_transition(statuses)) is None:
             raise PeerError(MODEL_LOST_MESSAGE)
         source = group.members.index(transition.source)

@@ -1,7 +1,7 @@
 """Detects data corruption by comparing checksums of the average that each rank received.
 
 Every round must produce the same bytes on all ranks. Each rank sends their checksum in its next status header
-(`StatsColumn.CHECKSUM`). TCP's own checksums have only 16 bits and do not cover memory errors.
+(`RankMetricField.CHECKSUM`). TCP's own checksums have only 16 bits and do not cover memory errors.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 from torch import Tensor
 
-from lasgd.core.header import HeaderColumn, StatsColumn
+from lasgd.core.status_header import RankMetricField, RankStatusField
 from lasgd.errors import format_ranks
 
 MAX_CHECKSUM_BYTES_PER_S = 150e6
@@ -25,7 +25,7 @@ PRIME = 9_007_199_254_740_881
 
 def checksum_if_cheap(received: Tensor, header: Tensor) -> int:
     """Returns the checksum of a received average, or 0 if that is too slow for the round times that ranks report."""
-    rounds_s = [seconds for seconds in header.numpy()[:, HeaderColumn.ROUND_S].tolist() if seconds]
+    rounds_s = [seconds for seconds in header.numpy()[:, RankStatusField.ROUND_S].tolist() if seconds]
     return checksum(received) if received.nbytes <= MAX_CHECKSUM_BYTES_PER_S * min(rounds_s, default=0.0) else 0
 
 
@@ -49,7 +49,7 @@ class ChecksumVerifier:
 
     def update(self, members: Sequence[int], table: np.ndarray) -> None:
         """Compares the checksums of the received average in the status `table`, which has one row per member rank."""
-        checksums = table[:, StatsColumn.CHECKSUM]
+        checksums = table[:, RankMetricField.CHECKSUM]
         if (checksums == checksums[0]).all() or not checksums.all():  # a rank without a checksum missed that round
             return
         [(majority, count), *_] = Counter(checksums.tolist()).most_common()

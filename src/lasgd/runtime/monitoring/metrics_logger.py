@@ -18,10 +18,10 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from lasgd.core.counters import RankCounters
+from lasgd.core.rank_counters import RankCounters
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.lifecycle.component import Component
-from lasgd.runtime.monitoring.stats import Stats
+from lasgd.runtime.lifecycle.component import RuntimeComponent
+from lasgd.runtime.monitoring.stats import TrainingStats
 
 LOG_INTERVAL_S = 1.0
 """The seconds between two log entries."""
@@ -38,7 +38,7 @@ EVALUATION_METRICS = ("top1", "val_loss")
 
 
 @dataclass(frozen=True)
-class Evaluation:
+class LoggedEvaluation:
     """Validation metrics that the training loop logged, with the point in the run at which it did."""
 
     samples: int
@@ -53,10 +53,10 @@ class Evaluation:
 class LogEntry:
     """The run statistics and logged metrics of one logging interval."""
 
-    stats: Stats
+    stats: TrainingStats
     logged: Mapping[str, float]
     """The mean of each metric that was logged since the previous entry."""
-    evaluations: Sequence[Evaluation] = ()
+    evaluations: Sequence[LoggedEvaluation] = ()
 
 
 class MetricsSink(Protocol):
@@ -71,10 +71,10 @@ class MetricsSink(Protocol):
         ...
 
 
-class MetricsLogger(Component):
+class MetricsLogger(RuntimeComponent):
     """Averages one rank's logged metrics on a background thread and writes them to the sinks once per second."""
 
-    def __init__(self, counters: RankCounters, stats: Callable[[], Stats], samples: Callable[[], int]):
+    def __init__(self, counters: RankCounters, stats: Callable[[], TrainingStats], samples: Callable[[], int]):
         """Creates a logger without sinks. `samples` returns the number of samples processed by all ranks together."""
         self.warn: Callable[[str], None] = logging.getLogger("lasgd").warning
         """The function that receives warnings, such as the first failure of each sink."""
@@ -169,13 +169,13 @@ class MetricsLogger(Component):
         with _stream_context(stream):
             return {name: _mean(values) for name, values in series.items()}
 
-    def _read_evaluations(self) -> list[Evaluation]:
+    def _read_evaluations(self) -> list[LoggedEvaluation]:
         evaluations = []
         for _ in range(len(self._evaluations)):
             samples, elapsed_s, metrics, stream = self._evaluations.popleft()
             with _stream_context(stream):
                 values = {name: float(metrics[name]) for name in EVALUATION_METRICS if name in metrics}
-            evaluations.append(Evaluation(samples, elapsed_s, **values))
+            evaluations.append(LoggedEvaluation(samples, elapsed_s, **values))
         return evaluations
 
     def _call_guarded(self, source: object, action: Callable[[], None]) -> None:

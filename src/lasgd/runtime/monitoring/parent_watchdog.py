@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 import os
 
-from lasgd.core.counters import RankCounters
-from lasgd.runtime.lifecycle.component import Component
+from lasgd.core.rank_counters import RankCounters
+from lasgd.runtime.lifecycle.component import RuntimeComponent
 
 
-class ParentWatchdog(Component):
+class ParentWatchdog(RuntimeComponent):
     """Stops the run if the torchrun process that launched this rank has died."""
 
     def __init__(self, counters: RankCounters, rank: int):

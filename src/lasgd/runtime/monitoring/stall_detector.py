@@ -16,7 +16,7 @@ from pathlib import Path
 
 import numpy as np
 
-from lasgd.core.header import HeaderColumn
+from lasgd.core.status_header import RankStatusField
 
 MIN_STALL_S = 30.0
 """The minimum seconds without a local step before a rank counts as stalled."""
@@ -52,7 +52,7 @@ class StallDetector:
 
     def update(self, members: Sequence[int], table: np.ndarray, now_s: float) -> None:
         """Checks the step counts in the status `table` of a round that ended at `now_s` for stalled `members`."""
-        steps, step_s = table[:, HeaderColumn.LOCAL_STEPS], table[:, HeaderColumn.STEP_S]
+        steps, step_s = table[:, RankStatusField.LOCAL_STEPS], table[:, RankStatusField.STEP_S]
         if members is not self._members:
             self._members, self._steps = members, steps
             self._latest_s, self._longest_s = np.full(len(members), float(now_s)), np.zeros(len(members))
@@ -62,7 +62,7 @@ class StallDetector:
         usual_s = np.where(step_s > 0, STEP_TIME_FACTOR * step_s, FIRST_STEP_S)
         limits_s = np.maximum(np.maximum(MIN_STALL_S, usual_s), PAUSE_FACTOR * self._longest_s)
         self.limit_s = float(limits_s.max())
-        is_stalled = (now_s - self._latest_s > limits_s) & (table[:, HeaderColumn.LEFT] == 0)
+        is_stalled = (now_s - self._latest_s > limits_s) & (table[:, RankStatusField.LEFT] == 0)
         if self.stalled or is_stalled.any():
             self._report_changes(is_stalled, pause_s)
 

@@ -15,9 +15,9 @@ from typing import Literal
 import numpy as np
 from torch import Tensor
 
-from lasgd.core.header import HEADER_COLUMNS, HeaderColumn, StatsColumn, full_row
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
+from lasgd.core.status_header import HEADER_COLUMNS, RankMetricField, RankStatusField, full_row
 from lasgd.runtime.monitoring.checksum import ChecksumVerifier
 from lasgd.runtime.monitoring.stall_detector import StallDetector
 
@@ -25,7 +25,7 @@ WINDOW_S = 10.0
 """Throughput is measured over the last one to two windows of this many seconds."""
 
 MAX_FLAT_RANKS = 32
-"""The maximum number of ranks in `Stats.flat`, because trackers plot one curve per value."""
+"""The maximum number of ranks in `TrainingStats.flat`, because trackers plot one curve per value."""
 
 State = Literal["training", "stalled", "recovering", "left"]
 
@@ -55,7 +55,7 @@ class RankStats:
 
 
 @dataclass(frozen=True)
-class Stats:
+class TrainingStats:
     """The live statistics of a run and all its ranks. Values that are not known yet are None."""
 
     samples: int
@@ -106,7 +106,9 @@ class Stats:
         return {name: value for name, value in values.items() if value is not None}
 
 
-_RUN_FIELDS = tuple(field.name for field in fields(Stats) if field.name not in ("wire", "rank", "ranks", "per_node"))
+_RUN_FIELDS = tuple(
+    field.name for field in fields(TrainingStats) if field.name not in ("wire", "rank", "ranks", "per_node")
+)
 _RANK_FIELDS = tuple(field.name for field in fields(RankStats) if field.name not in ("rank", "state"))
 
 
@@ -133,9 +135,9 @@ class PeerStats:
         old_members, _, latest = self.headers
         self._last_rows.update(zip(old_members, latest, strict=True))
         new = np.zeros(HEADER_COLUMNS)
-        new[StatsColumn.LOSS], new[HeaderColumn.ELAPSED_S] = (
+        new[RankMetricField.LOSS], new[RankStatusField.ELAPSED_S] = (
             math.nan,
-            latest[:, HeaderColumn.ELAPSED_S].max(initial=0.0),
+            latest[:, RankStatusField.ELAPSED_S].max(initial=0.0),
         )
         table = np.stack([self._last_rows.get(rank, new) for rank in members])
         self._history = deque([(time.monotonic(), table)], maxlen=2)
@@ -156,24 +158,26 @@ class PeerStats:
         self.checksum_verifier.update(self.headers[0], latest)
 
 
-def stats(rank: int, replica: Replica, run_state: RunState, peer_stats: PeerStats, per_node: bool = False) -> Stats:
+def stats(
+    rank: int, replica: Replica, run_state: RunState, peer_stats: PeerStats, per_node: bool = False
+) -> TrainingStats:
     """Builds the run's statistics from all ranks' latest status and this rank's live values, on any thread."""
     (members, earlier, latest), counters = peer_stats.headers, replica.counters
     latest = latest.copy()
-    rounds_s = [seconds for seconds in latest[:, HeaderColumn.ROUND_S].tolist() if seconds]
+    rounds_s = [seconds for seconds in latest[:, RankStatusField.ROUND_S].tolist() if seconds]
     # This rank's own counters are newer than the latest round.
     if rank in members:
         latest[members.index(rank)] = full_row(
             counters, weight=0.0, health=replica.health, round_s=0.0, num_fragments=0
         )
     if run_state.end is not None:
-        latest[:, HeaderColumn.LEFT] = 1
+        latest[:, RankStatusField.LEFT] = 1
     row_pairs = list(zip(earlier.tolist(), latest.tolist(), strict=True))
     stalled = peer_stats.stall_detector.stalled
     rows = [
         _rank_stats(member, *row, stalled.get(member, 0.0)) for member, row in zip(members, row_pairs, strict=False)
     ]
-    speeds = [_speed(*pair, HeaderColumn.SAMPLES) for pair in row_pairs]
+    speeds = [_speed(*pair, RankStatusField.SAMPLES) for pair in row_pairs]
     known = [speed for speed in speeds if speed is not None]
     # Ranks without a measurement are assumed to be as fast as the others.
     samples_per_s = len(rows) * sum(known) / len(known) if any(known) else None
@@ -184,7 +188,7 @@ def stats(rank: int, replica: Replica, run_state: RunState, peer_stats: PeerStat
         left_s = max(0.0, run_state.budget_s - elapsed_s)
     elif samples_per_s is not None:
         left_s = max(0, run_state.expected_samples - run_state.samples) / samples_per_s
-    return Stats(
+    return TrainingStats(
         samples=run_state.samples,
         budget=run_state.expected_samples,
         progress=run_state.progress,
@@ -204,24 +208,24 @@ def stats(rank: int, replica: Replica, run_state: RunState, peer_stats: PeerStat
 
 
 def _rank_stats(rank: int, earlier: Sequence[float], latest: Sequence[float], stalled_s: float = 0.0) -> RankStats:
-    loss = latest[StatsColumn.LOSS]
+    loss = latest[RankMetricField.LOSS]
     state: State = "stalled" if stalled_s else "training"
     return RankStats(
         rank=rank,
-        state="recovering" if latest[HeaderColumn.UNHEALTHY] else "left" if latest[HeaderColumn.LEFT] else state,
-        local_steps=int(latest[HeaderColumn.LOCAL_STEPS]),
-        steps_per_s=_speed(earlier, latest, HeaderColumn.LOCAL_STEPS),
-        samples=int(latest[HeaderColumn.SAMPLES]),
-        staleness_steps=latest[StatsColumn.STALENESS_STEPS],
-        waited_s=latest[StatsColumn.WAITED_S],
+        state="recovering" if latest[RankStatusField.UNHEALTHY] else "left" if latest[RankStatusField.LEFT] else state,
+        local_steps=int(latest[RankStatusField.LOCAL_STEPS]),
+        steps_per_s=_speed(earlier, latest, RankStatusField.LOCAL_STEPS),
+        samples=int(latest[RankStatusField.SAMPLES]),
+        staleness_steps=latest[RankMetricField.STALENESS_STEPS],
+        waited_s=latest[RankMetricField.WAITED_S],
         loss=loss if math.isfinite(loss) else None,
         stalled_s=stalled_s,
     )
 
 
-def _speed(earlier: Sequence[float], latest: Sequence[float], column: HeaderColumn) -> float | None:
+def _speed(earlier: Sequence[float], latest: Sequence[float], column: RankStatusField) -> float | None:
     """Returns the steps or samples per second between two status reports of a rank, or None while the count is 0."""
     if not latest[column]:
         return None
-    seconds = latest[HeaderColumn.ELAPSED_S] - earlier[HeaderColumn.ELAPSED_S]
+    seconds = latest[RankStatusField.ELAPSED_S] - earlier[RankStatusField.ELAPSED_S]
     return (latest[column] - earlier[column]) / seconds if seconds > 0 else 0.0

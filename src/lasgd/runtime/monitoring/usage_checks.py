@@ -11,19 +11,19 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lasgd.core.counters import RankCounters
-from lasgd.core.header import StatsColumn
+from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
+from lasgd.core.status_header import RankMetricField
 from lasgd.errors import ConfigurationError, format_ranks
-from lasgd.runtime.lifecycle.component import Component
+from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.lifecycle.optimizer_hooks import CopySafeHook
-from lasgd.runtime.lifecycle.phase import Lifecycle
+from lasgd.runtime.lifecycle.phase import RunLifecycle
 
 
 class AddedParameterCheck:
     """Detects parameters that were unfrozen or added to an optimizer after `attach`, and would not be averaged."""
 
-    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], replica: Replica, lifecycle: Lifecycle):
+    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], replica: Replica, lifecycle: RunLifecycle):
         self._model, self._optimizers, self._replica, self._lifecycle = model, optimizers, replica, lifecycle
         self._known = {id(parameter): parameter for parameter in self._parameters()}
 
@@ -54,7 +54,7 @@ class AddedParameterCheck:
                 yield from tuple(group["params"])
 
 
-class WeightLoadingMonitor(Component):
+class WeightLoadingMonitor(RuntimeComponent):
     """Warns if the model's `load_state_dict` is called between two local steps."""
 
     def __init__(self, model: nn.Module, replica: Replica):
@@ -108,7 +108,7 @@ class DuplicateBatchDetector:
         """Warns once if the status `table` has equal first-batch hashes for several ranks. Called after every step."""
         if self._is_compared:
             return
-        hashes = table[:, StatsColumn.FIRST_BATCH].tolist()
+        hashes = table[:, RankMetricField.FIRST_BATCH].tolist()
         if any(hashes):
             self._is_compared = True
             if duplicates := [rank for rank, value in enumerate(hashes) if value and hashes.count(value) > 1]:

@@ -29,7 +29,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lasgd.core.layout import Fragment, TensorCategory
+from lasgd.core.flat_layout import ModelFragment, TensorCategory
 
 ROWS = 32
 """The number of weight matrix rows that are whitened together as one tile. Each element costs 4 * ROWS operations."""
@@ -54,7 +54,7 @@ _ONE = 2.0**20  # the fixed-point representation of 1
 _ITERATIONS = 5  # enough to bring every singular value of U within 10% of its target
 
 
-class TileStack(NamedTuple):
+class WeightTileBatch(NamedTuple):
     """Vertically adjacent tiles (blocks of rows) of one weight matrix, which are whitened in one batched operation."""
 
     begin: int  # of the first element, within the fragment
@@ -67,7 +67,7 @@ class TileStack(NamedTuple):
         return values[self.begin :].as_strided(self.shape, strides)
 
 
-def tile_stacks(fragment: Fragment, max_elements: int, max_tiles: int) -> Iterator[TileStack]:
+def tile_stacks(fragment: ModelFragment, max_elements: int, max_tiles: int) -> Iterator[WeightTileBatch]:
     """Yields stacks of row blocks that cover a model slice's weight matrices. Convolution rows are output channels."""
     for rows in fragment.rows:
         row_size = (rows.end - rows.begin) // rows.n_rows
@@ -80,7 +80,7 @@ def tile_stacks(fragment: Fragment, max_elements: int, max_tiles: int) -> Iterat
             tiles = min(remaining // height, max_tiles, max_elements // (height * columns))
             for column in range(0, row_size, columns):
                 begin = rows.begin - fragment.begin + row * row_size + column
-                yield TileStack(begin, row_size, shape=(tiles, height, min(columns, row_size - column)))
+                yield WeightTileBatch(begin, row_size, shape=(tiles, height, min(columns, row_size - column)))
             row += tiles * height
 
 
@@ -109,13 +109,13 @@ class SignFlipCounter:
         return ((MAX_FLIP_RATE - flip_rate) * (1 / (MAX_FLIP_RATE - STEADY_FLIP_RATE))).clamp_(0, 1).view(-1, 1, 1)
 
 
-class Boost:
+class BoostPreconditioner:
     """Adds a whitened (Shampoo-like) copy of the mean's latest update to the mean. Communicator thread only.
 
     It uses up to 5 MB of scratch memory on a CPU and 20 MB on a GPU, plus 80 bytes per tile (block of a weight matrix).
     """
 
-    def __init__(self, fragments: Sequence[Fragment], device: torch.device):
+    def __init__(self, fragments: Sequence[ModelFragment], device: torch.device):
         # A CPU is fastest within its cache, a GPU with few large operations. The result is the same.
         limits = (1 << 18, 16) if device.type == "cpu" else (1 << 20, 96)
         self._stacks = [list(tile_stacks(fragment, *limits)) for fragment in fragments]
@@ -126,7 +126,7 @@ class Boost:
         )
         self._flips = [[SignFlipCounter(stack.shape[0], device) for stack in stacks] for stacks in self._stacks]
 
-    def add(self, fragment: Fragment, mean: Tensor, previous: Tensor, *, strength: float, momentum: float) -> None:
+    def add(self, fragment: ModelFragment, mean: Tensor, previous: Tensor, *, strength: float, momentum: float) -> None:
         """Adds the boost, a whitened copy of a model slice's update `mean - previous`, to both tensors in place.
 
         `momentum` is the outer momentum. The first call adds zero, because there are no sign statistics yet.

@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from lasgd.core.counters import RankCounters
-from lasgd.core.health import Health
-from lasgd.core.requests import Contribution, Failure, Mean
+from lasgd.core.algorithm_requests import AllReduceInput, AllReduceResult, RequestFailed
+from lasgd.core.rank_counters import RankCounters
+from lasgd.core.replica_health import Health
 
 
 class TensorSize(NamedTuple):
@@ -39,20 +39,20 @@ class TensorSize(NamedTuple):
 
 
 @dataclass(frozen=True, eq=False)
-class TimingFragment:
+class SizeOnlyModelFragment:
     """A range of the flattened parameters in a simulation without gradients: it has bounds but no values."""
 
     index: int
     begin: int
     end: int
-    sent: Contribution
-    gradient: Contribution
+    sent: AllReduceInput
+    gradient: AllReduceInput
 
 
-class TimingReplica:
+class SizeOnlyReplica:
     """A model replica without parameter values, which tracks only fragments and staleness for timing simulations."""
 
-    def __init__(self, vector: VectorSize, counters: RankCounters, fragments: int = 1):
+    def __init__(self, vector: ModelSize, counters: RankCounters, fragments: int = 1):
         self.counters = counters
         self._vector = vector
         self._is_frozen = False
@@ -89,7 +89,7 @@ class TimingReplica:
         self.resume_from(position)
         self._health, self._fragments_to_recover = health, len(self.fragments)
 
-    def next_fragment(self, fragments: int) -> TimingFragment:
+    def next_fragment(self, fragments: int) -> SizeOnlyModelFragment:
         """Returns the next model slice to average. A new number of `fragments` applies after the last slice."""
         self._fragment_index += 1
         if self._fragment_index == len(self.fragments):
@@ -98,43 +98,43 @@ class TimingReplica:
             self._recut(fragments)
         return self.fragments[self._fragment_index]
 
-    def snapshot(self, fragment: TimingFragment) -> Contribution:
+    def snapshot(self, fragment: SizeOnlyModelFragment) -> AllReduceInput:
         """Returns the fragment's placeholder for the all-reduce, and records the local step to measure staleness."""
         self._sent_step = self.counters.local_steps
         return fragment.sent
 
     def correct(
         self,
-        fragment: TimingFragment,
-        sent: Contribution,
-        outcome: Mean | Failure,
+        fragment: SizeOnlyModelFragment,
+        sent: AllReduceInput,
+        outcome: AllReduceResult | RequestFailed,
         momentum: float = 0.0,
         boost: float = 0.0,
     ) -> None:
         """Marks an averaging correction of the model slice `fragment` as pending, unless the all-reduce failed."""
-        if isinstance(outcome, Failure):
+        if isinstance(outcome, RequestFailed):
             return
         self._fragments_to_recover = max(0, self._fragments_to_recover - 1)
         if fragment.index not in self._pending:
             self._snapshot_step[fragment.index] = self._sent_step
             self._pending.append(fragment.index)
 
-    def empty_contribution(self) -> Contribution:
+    def empty_contribution(self) -> AllReduceInput:
         """Returns an all-reduce input without elements, for rounds that exchange only the per-rank status header."""
         return _EMPTY_CONTRIBUTION
 
-    def gradient(self) -> Contribution:
+    def gradient(self) -> AllReduceInput:
         """Returns a placeholder of the size of the gradient, as input to a simulated all-reduce."""
         return self.fragments[0].gradient
 
-    def set_gradient(self, outcome: Mean | Failure) -> None:
+    def set_gradient(self, outcome: AllReduceResult | RequestFailed) -> None:
         """Ignores the averaged gradient, because a timing simulation has no values."""
 
     def freeze(self) -> None:
         """Stops applying averaging corrections, in preparation for the final average."""
         self._is_frozen = True
 
-    def adopt(self, fragment: TimingFragment, outcome: Mean | Failure) -> None:
+    def adopt(self, fragment: SizeOnlyModelFragment, outcome: AllReduceResult | RequestFailed) -> None:
         """Ignores the final average of a fragment, because a timing simulation has no values."""
 
     def apply_final_average(self) -> None:
@@ -169,10 +169,10 @@ class TimingReplica:
 
 
 _EMPTY_TENSOR: Any = TensorSize(0, 0)
-_EMPTY_CONTRIBUTION = Contribution(_EMPTY_TENSOR, weight=1.0)
+_EMPTY_CONTRIBUTION = AllReduceInput(_EMPTY_TENSOR, weight=1.0)
 
 
-class VectorSize:
+class ModelSize:
     """The size of the flattened parameter vector, with a cache of its fragments that all simulated ranks share."""
 
     def __init__(self, elements: int, element_bytes: int = 4):
@@ -180,14 +180,14 @@ class VectorSize:
         if elements < 1 or element_bytes < 1:
             raise ValueError(f"elements is {elements}, element_bytes {element_bytes}; expected at least 1")
         self.elements, self.element_bytes = elements, element_bytes
-        self._cuts: dict[int, tuple[TimingFragment, ...]] = {}
+        self._cuts: dict[int, tuple[SizeOnlyModelFragment, ...]] = {}
 
     @property
     def nbytes(self) -> int:
         """The size of the flattened parameter vector in bytes."""
         return self.elements * self.element_bytes
 
-    def cut(self, fragments: int) -> tuple[TimingFragment, ...]:
+    def cut(self, fragments: int) -> tuple[SizeOnlyModelFragment, ...]:
         """Splits the parameter vector into `fragments` about equal ranges, but at most one per element."""
         if fragments not in self._cuts:
             count = min(fragments, self.elements)
@@ -197,7 +197,7 @@ class VectorSize:
             )
         return self._cuts[fragments]
 
-    def _fragment(self, index: int, begin: int, end: int) -> TimingFragment:
+    def _fragment(self, index: int, begin: int, end: int) -> SizeOnlyModelFragment:
         values: Any = TensorSize(end - begin, (end - begin) * self.element_bytes)
-        sent = Contribution(values, weight=1.0, begin=begin)
-        return TimingFragment(index, begin, end, sent=sent, gradient=replace(sent, is_gradient=True))
+        sent = AllReduceInput(values, weight=1.0, begin=begin)
+        return SizeOnlyModelFragment(index, begin, end, sent=sent, gradient=replace(sent, is_gradient=True))

@@ -26,7 +26,7 @@ class PendingAllReduce:
     is_payload: bool
 
 
-class GlooGradientGroup:
+class GlooDDPProcessGroup:
     """Exposes a Gloo process group to DistributedDataParallel and converts its errors to PeerError."""
 
     def __init__(self, connections: GlooProcessGroup, store: dist.Store, rank: int, world_size: int, timeout_s: float):

@@ -11,12 +11,12 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from lasgd.errors import ProtocolError
+from lasgd.errors import InternalError
 from lasgd.lab.cluster.compute_models import is_stalled
 from lasgd.lab.cluster.spec import ClusterSpec
 
 
-class StepPadding:
+class SlowStepEmulator:
     """Sleeps on the training thread, so that forward and backward passes take as long as a `ClusterSpec` specifies.
 
     With `step=`, the target duration is step_s times the rank's straggler factor. Without it, the target is the compute
@@ -108,12 +108,12 @@ class StepPadding:
         self._slept_s += now_s - sleep_start_s
 
     def wait_step_end(self) -> None:
-        """Sleeps until the local step has reached its target duration. Raises ProtocolError without a `begin()`."""
+        """Sleeps until the local step has reached its target duration. Raises InternalError without a `begin()`."""
         if self.is_idle:
             self.steps += 1
             return
         if self._start_s is None:
-            raise ProtocolError(f"rank {self._rank}: wait_step_end() without begin() at local step {self._local_step}")
+            raise InternalError(f"rank {self._rank}: wait_step_end() without begin() at local step {self._local_step}")
         computed_s = self._computed_s(self._start_s)
         if self._spec.step_s is None:
             target_s = computed_s * self._factor

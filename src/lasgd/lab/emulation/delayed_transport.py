@@ -17,7 +17,7 @@ from lasgd.errors import PeerError, format_ranks
 from lasgd.lab.cluster.network_model import MESSAGE_HEADER_BYTES
 from lasgd.lab.cluster.spec import ClusterSpec
 from lasgd.transport import cost
-from lasgd.transport.base import GradientGroup, P2PMessage, P2PTransport, Transport
+from lasgd.transport.base import DDPProcessGroup, P2PMessage, P2PTransport, Transport
 from lasgd.transport.gloo_process_group import megabytes
 
 
@@ -55,7 +55,7 @@ class EmulatedLink:
         return cost.broadcast_s(n_bytes, self._world_size, self.latency_s, self._bandwidth)
 
 
-class PaddedTransport:
+class DelayedTransport:
     """Wraps a transport and sleeps after each collective until it would have finished on an emulated slow link."""
 
     def __init__(
@@ -144,17 +144,17 @@ class PaddedTransport:
         while (remaining_s := end_s - self.clock()) > 0:
             self._sleep(remaining_s)
 
-    def wait_gradient_group(self, timeout_s: float) -> PaddedGradientGroup:
+    def wait_gradient_group(self, timeout_s: float) -> DelayedDDPProcessGroup:
         """Opens a process group for DDP whose gradient all-reduces are slowed down to the emulated link."""
-        return PaddedGradientGroup(self._transport.wait_gradient_group(timeout_s), self)
+        return DelayedDDPProcessGroup(self._transport.wait_gradient_group(timeout_s), self)
 
-    def wait_p2p(self, timeout_s: float) -> PaddedP2PTransport:
+    def wait_p2p(self, timeout_s: float) -> DelayedP2PTransport:
         """Opens point-to-point channels whose messages are slowed down to the emulated link."""
-        return PaddedP2PTransport(self._transport.wait_p2p(timeout_s), self.rank, self.link)
+        return DelayedP2PTransport(self._transport.wait_p2p(timeout_s), self.rank, self.link)
 
 
 @dataclass(frozen=True)
-class PaddedAllReduceHandle:
+class DelayedAllReduceHandle:
     """A running all-reduce on an emulated link. The tiny `marker` all-reduce reveals when the last rank has joined."""
 
     marker: Any
@@ -164,13 +164,13 @@ class PaddedAllReduceHandle:
     timeout_s: float
 
 
-class PaddedGradientGroup:
+class DelayedDDPProcessGroup:
     """Wraps DDP's gradient process group, so that its all-reduces run one after another at an emulated link's speed.
 
     The emulated time of each starts when all ranks have joined it and the previous one has finished.
     """
 
-    def __init__(self, gradient_group: GradientGroup, transport: PaddedTransport):
+    def __init__(self, gradient_group: DDPProcessGroup, transport: DelayedTransport):
         self._gradient_group, self._transport = gradient_group, transport
         self.set_timeout, self.failure = gradient_group.set_timeout, gradient_group.failure
         self.check_peers, self.leave = gradient_group.check_peers, gradient_group.leave
@@ -186,14 +186,14 @@ class PaddedGradientGroup:
         """The Gloo backend of the process group that DDP uses."""
         return self._gradient_group.backend
 
-    def start_all_reduce(self, tensor: Tensor, timeout_s: float, is_payload: bool = True) -> PaddedAllReduceHandle:
+    def start_all_reduce(self, tensor: Tensor, timeout_s: float, is_payload: bool = True) -> DelayedAllReduceHandle:
         """Starts an asynchronous in-place sum of the tensor over all ranks, and returns its handle."""
         begin_s = self._transport.clock()
         marker = self._gradient_group.start_all_reduce(torch.zeros(1), timeout_s, is_payload=False)
         inner = self._gradient_group.start_all_reduce(tensor, timeout_s, is_payload)
-        return PaddedAllReduceHandle(marker, inner, tensor.nbytes, begin_s, timeout_s)
+        return DelayedAllReduceHandle(marker, inner, tensor.nbytes, begin_s, timeout_s)
 
-    def wait_all_reduce(self, handle: PaddedAllReduceHandle) -> None:
+    def wait_all_reduce(self, handle: DelayedAllReduceHandle) -> None:
         """Waits for an asynchronous all-reduce, and then until it would have finished on the emulated link."""
         self._gradient_group.wait_all_reduce(handle.marker)
         joined_s = self._transport.clock()
@@ -207,7 +207,7 @@ class PaddedGradientGroup:
         self._transport.wait_until(self._transport.clock() + self._transport.link.broadcast_s(n_bytes))
 
 
-class PaddedP2PTransport:
+class DelayedP2PTransport:
     """Wraps a point-to-point transport and withholds each message until it would have arrived on emulated links.
 
     A message sent at time t departs at max(t, the previous departure) + its transmission time. It arrives at max(its

@@ -22,10 +22,10 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from lasgd.config import AveragingConfig
-from lasgd.core.layout import local_tensor, memory_key
+from lasgd.core.flat_layout import local_tensor, memory_key
 from lasgd.errors import ConfigurationError, format_ranks
 from lasgd.processes.cores import ranks_sharing_cores, usable_cores
-from lasgd.rendezvous.group import Group
+from lasgd.rendezvous.group import RankGroup
 from lasgd.rendezvous.torchrun import is_single_host, wait_rendezvous, wait_transport
 from lasgd.transport.base import Transport, TransportOptions
 from lasgd.transport.gloo_transport import GlooTransport
@@ -35,7 +35,7 @@ PLACEHOLDER = "placeholder"
 
 
 @dataclass(frozen=True)
-class Node:
+class MultiGpuNode:
     """The ranks of one machine that train synchronously, with DDP or fully_shard."""
 
     module: nn.Module
@@ -49,7 +49,7 @@ class Node:
     """With DDP, the tensors that each rank of the node averages; with fully_shard, this rank's shard only."""
 
     @classmethod
-    def wait_detected(cls, model: nn.Module, timeout_s: float) -> Node | None:
+    def wait_detected(cls, model: nn.Module, timeout_s: float) -> MultiGpuNode | None:
         """Returns the node over whose ranks `model` is wrapped or sharded, or None. Collective if there is a node.
 
         A wrapper over all ranks counts as a node only on a single host and with a device mesh. Raises the same
@@ -101,7 +101,7 @@ class Node:
         """The tensors that this rank averages with the other nodes."""
         return self.shards[self.local_rank if len(self.shards) > 1 else 0]
 
-    def wait_groups(self, config: AveragingConfig) -> tuple[Transport, Group]:
+    def wait_groups(self, config: AveragingConfig) -> tuple[Transport, RankGroup]:
         """Returns a transport within this node, and the group of ranks with the same local rank on all nodes."""
         timeout_s, node_rank, local_rank = config.start_timeout_s, self.nodes.index(self.ranks), self.local_rank
         _, _, store, hosts_store = wait_rendezvous(timeout_s)
@@ -114,7 +114,7 @@ class Node:
         except BaseException as error:
             intra_node.leave(str(error))
             raise
-        return intra_node, Group.from_transport(inter_node, [ranks[local_rank] for ranks in self.nodes])
+        return intra_node, RankGroup.from_transport(inter_node, [ranks[local_rank] for ranks in self.nodes])
 
 
 class ModelShard(nn.Module):

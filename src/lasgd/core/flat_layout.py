@@ -34,7 +34,7 @@ class TensorCategory(IntEnum):
 
 
 @dataclass(frozen=True, eq=False)
-class TensorSlot:
+class FlatTensorEntry:
     """One parameter or buffer of the model and its range of offsets in the flat vector."""
 
     name: str
@@ -59,10 +59,10 @@ class TensorSlot:
 
 
 @dataclass(frozen=True, eq=False)
-class RowRange:
+class TensorRowRange:
     """The slice of one tensor, along its first dimension, that belongs to a fragment."""
 
-    slot: TensorSlot
+    slot: FlatTensorEntry
     first_row: int
     n_rows: int
     is_whole: bool
@@ -79,25 +79,25 @@ class RowRange:
 
 
 @dataclass(frozen=True, eq=False)
-class Fragment:
+class ModelFragment:
     """A contiguous range of the flattened model, elements `begin` to `end`, that is averaged in one round."""
 
     index: int
     begin: int
     end: int
-    rows: tuple[RowRange, ...]
+    rows: tuple[TensorRowRange, ...]
 
     @property
     def size(self) -> int:
         """The number of elements in the fragment."""
         return self.end - self.begin
 
-    def overlaps(self, other: Fragment) -> bool:
+    def overlaps(self, other: ModelFragment) -> bool:
         """Returns whether this fragment shares elements with `other`, a fragment of a different partition."""
         return self.begin < other.end and other.begin < self.end
 
 
-class Layout:
+class FlatLayout:
     """The position of each averaged parameter and buffer of `model` in one flat vector."""
 
     def __init__(self, model: nn.Module):
@@ -120,13 +120,15 @@ class Layout:
             (TensorCategory.BUFFER, buffers),
         ):
             for name, owner, key, tensor in members:
-                slots.append(TensorSlot(name, owner, key, section=section, begin=offset, end=offset + tensor.numel()))
+                slots.append(
+                    FlatTensorEntry(name, owner, key, section=section, begin=offset, end=offset + tensor.numel())
+                )
                 offset += tensor.numel()
-        self.slots: tuple[TensorSlot, ...] = tuple(slots)
+        self.slots: tuple[FlatTensorEntry, ...] = tuple(slots)
         self.size = offset
         """The number of elements in the flat vector, written D in shapes."""
 
-    def cut(self, fragments: int) -> list[Fragment]:
+    def cut(self, fragments: int) -> list[ModelFragment]:
         """Partitions the flat vector into `fragments` ranges of similar size, or fewer if rows are too long."""
         if fragments < 1:
             raise ConfigurationError(f"fragments must be at least 1, got {fragments}")
@@ -137,7 +139,7 @@ class Layout:
                 boundaries.append(offset)
         boundaries.append(self.size)
         return [
-            Fragment(index, begin, end, rows=tuple(self.rows_within(begin, end)))
+            ModelFragment(index, begin, end, rows=tuple(self.rows_within(begin, end)))
             for index, (begin, end) in enumerate(itertools.pairwise(boundaries))
         ]
 
@@ -146,14 +148,14 @@ class Layout:
         row = _row_size(slot.tensor())
         return slot.begin + round((offset - slot.begin) / row) * row
 
-    def rows_within(self, begin: int, end: int) -> Iterator[RowRange]:
+    def rows_within(self, begin: int, end: int) -> Iterator[TensorRowRange]:
         """Yields each tensor's row range between two offsets of the flat vector, which must be row boundaries."""
         for slot in self.slots:
             first, last = max(begin, slot.begin), min(end, slot.end)
             if first >= last:
                 continue
             row = _row_size(slot.tensor())
-            yield RowRange(
+            yield TensorRowRange(
                 slot,
                 first_row=(first - slot.begin) // row,
                 n_rows=(last - first) // row,
@@ -184,7 +186,7 @@ class Layout:
             state[name] = copies[key]
         return state
 
-    def names(self, model: nn.Module) -> dict[str, TensorSlot]:
+    def names(self, model: nn.Module) -> dict[str, FlatTensorEntry]:
         """Returns each averaged tensor's place in the flat vector by state dict key. Tied ones have several keys."""
         averaged = {memory_key(slot.tensor()): slot for slot in self.slots}
         tensors = model.state_dict(keep_vars=True).items()

@@ -4,7 +4,7 @@ An algorithm consists of up to three generator-based coroutines: `compute`, `com
 point-to-point messages. A driver (the runtime, the simulator or a test) executes each request and sends the response
 back. Failures are responses too: no exception is thrown into an algorithm.
 
-Training blocks whenever `compute` yields anything other than Gradient, Update, StartAllReduce or Send.
+Training blocks if `compute` yields anything but ComputeGradient, StepOptimizer, StartAllReduce or Send.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ from torch import Tensor
 
 
 @dataclass(frozen=True)
-class Gradient:
+class ComputeGradient:
     """Requests the forward and backward pass of the next batch. The response is None."""
 
 
 @dataclass(frozen=True)
-class Update:
+class StepOptimizer:
     """Requests an optimizer step. The response is None."""
 
 
 @dataclass(slots=True)
-class NextRound:
-    """Requests a wait until the next averaging round is due. The response is None, or Stop on shutdown."""
+class WaitNextRound:
+    """Requests a wait until the next averaging round is due. The response is None, or StopSignal on shutdown."""
 
     not_before_s: float
     """The seconds to wait after the end of the previous round, or after this request if there was none."""
 
 
 @dataclass(frozen=True)
-class Contribution:
+class AllReduceInput:
     """One rank's input to a weighted average: flat `values` and their `weight`. The values are zero at weight 0."""
 
     values: Tensor
@@ -49,9 +49,9 @@ class Contribution:
 
 @dataclass(slots=True)
 class AllReduceMean:
-    """Requests the weighted mean of all ranks' values and their status table. The response is Mean or Failure."""
+    """Requests the weighted mean of all ranks' values and their status table. The response is an AllReduceResult."""
 
-    sent: Contribution
+    sent: AllReduceInput
     exact: bool = False
     """If True, the round uses full precision regardless of the wire format, as the final average does."""
 
@@ -65,11 +65,11 @@ class StartAllReduce:
 
 @dataclass(frozen=True)
 class WaitAllReduce:
-    """Requests the result of the preceding StartAllReduce, and blocks for it. The response is Mean or Failure."""
+    """Requests the result of the preceding StartAllReduce, and blocks for it. The response is an AllReduceResult."""
 
 
 @dataclass(frozen=True)
-class Mean:
+class AllReduceResult:
     """The result of an averaging round: the mean values and the header with every rank's status.
 
     Point-to-point algorithms construct their own from the values of a few ranks, without a status header.
@@ -82,7 +82,7 @@ class Mean:
     is then read-only; otherwise the rank may modify it."""
 
 
-class Channel(IntEnum):
+class MessageChannel(IntEnum):
     """Selects which coroutine of the receiving rank gets a point-to-point message."""
 
     COMPUTE = 0
@@ -97,7 +97,7 @@ class Send:
     """
 
     peer: int
-    to: Channel
+    to: MessageChannel
     values: Tensor | None = None  # (d,) flat, copied by the driver
     weight: float = 1.0
     tag: int = 0  # an integer tag whose meaning the algorithm defines
@@ -105,15 +105,15 @@ class Send:
 
 @dataclass(frozen=True)
 class Receive:
-    """Requests the next message from `peer`, or from any rank if `peer` is None. The response is Message or Stop."""
+    """Requests the next message from `peer`, or from any rank if `peer` is None, as a ReceivedMessage."""
 
     peer: int | None = None
     until_end: bool = False
-    """If True, the response is Stop once the run has ended, unless a message has already arrived."""
+    """If True, the response is StopSignal once the run has ended, unless a message has already arrived."""
 
 
 @dataclass(frozen=True)
-class Message:
+class ReceivedMessage:
     """A point-to-point message from rank `source`, delivered as the response to Receive."""
 
     source: int
@@ -123,8 +123,8 @@ class Message:
 
 
 @dataclass(slots=True)
-class NextExchange:
-    """Requests a wait until the next gossip exchange is due. The response is None, or Stop once the run has ended."""
+class WaitNextExchange:
+    """Requests a wait until the next gossip exchange is due. The response is StopSignal once the run has ended."""
 
     not_before_s: float
     """The seconds to wait after the previous exchange was due. The first is due with the rank's first gradient."""
@@ -136,29 +136,29 @@ class WaitExchangeEnd:
 
 
 @dataclass(frozen=True)
-class Failure:
+class RequestFailed:
     """The response to a request that failed, with the exception that caused it."""
 
     cause: Exception
 
 
 @dataclass(frozen=True)
-class Stop:
+class StopSignal:
     """The response that makes a coroutine return, because the rank is shutting down or the run has ended."""
 
 
 Request = (
-    Gradient
-    | Update
-    | NextRound
+    ComputeGradient
+    | StepOptimizer
+    | WaitNextRound
     | AllReduceMean
     | StartAllReduce
     | WaitAllReduce
     | Send
     | Receive
-    | NextExchange
+    | WaitNextExchange
     | WaitExchangeEnd
 )
-Answer = Any  # None, Mean, Failure, Message or Stop, depending on the request
+Answer = Any  # None, AllReduceResult, RequestFailed, ReceivedMessage or StopSignal, depending on the request
 Requests = Generator[Request, Answer, None]
 """The type of an algorithm's coroutine: a generator that yields requests and receives their responses."""

@@ -17,7 +17,7 @@ MIN_STABILITY_MARGIN = 0.1
 1/60 and clearly lowers accuracy (docs/experiments.md); with ten fragments, the margin is 1/3."""
 
 
-class StabilityMargin(NamedTuple):
+class LearningRateHeadroom(NamedTuple):
     """The largest stable learning rates, as fractions of that of synchronous SGD with the same total momentum."""
 
     replicas: float  # above this limit the replicas oscillate away from each other
@@ -26,7 +26,7 @@ class StabilityMargin(NamedTuple):
 
 def stability_margin(
     momentum: float, outer_momentum: float, fragments: int, staleness: int, steps_per_round: float
-) -> StabilityMargin:
+) -> LearningRateHeadroom:
     """Returns the stable learning rates relative to synchronous SGD, for averages that are `staleness` steps old."""
     from lasgd.core.stability_analysis import MeanStabilityModel, ReplicaDriftModel  # imports torch
 
@@ -35,10 +35,10 @@ def stability_margin(
     synchronous_limit = 2 * (2 - (1 - momentum) * (1 - outer_momentum))
     replicas = ReplicaDriftModel(steps, delay, momentum).limit()
     mean = MeanStabilityModel(steps, delay, momentum, outer_momentum).limit() if outer_momentum else synchronous_limit
-    return StabilityMargin(min(1.0, replicas / synchronous_limit), min(1.0, mean / synchronous_limit))
+    return LearningRateHeadroom(min(1.0, replicas / synchronous_limit), min(1.0, mean / synchronous_limit))
 
 
-def run_stability_margin(run: Mapping[str, Any]) -> StabilityMargin | None:
+def run_stability_margin(run: Mapping[str, Any]) -> LearningRateHeadroom | None:
     """Returns the stability margin of the stalest rank in a run.json, or None if the run had no stale averages."""
     needed = ("momentum", "outer_momentum", "boost", "fragments", "nodes")
     recorded = {name: value for name, value in (run.get("settings") or {}).items() if name in needed}

@@ -15,7 +15,7 @@ RECENT_MERGES = 10
 
 
 @dataclass(slots=True)
-class Staleness:
+class StalenessStats:
     """Statistics of staleness: the number of local steps between sending weights and applying their average."""
 
     merges: int = 0
@@ -50,7 +50,7 @@ class RankCounters:
     samples: int = 0
     waited_s: float = 0.0
     """Seconds for which the training thread has waited for the network, a lock or another rank."""
-    staleness: Staleness = field(default_factory=Staleness)
+    staleness: StalenessStats = field(default_factory=StalenessStats)
     exchanges: int = 0
     """The number of point-to-point averaging exchanges. Written by the thread that performs them."""
     loss: float = math.nan

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from enum import IntEnum, IntFlag
 
-from lasgd.core.counters import RankCounters
-from lasgd.core.health import Health
+from lasgd.core.rank_counters import RankCounters
+from lasgd.core.replica_health import Health
 
 
-class HeaderColumn(IntEnum):
+class RankStatusField(IntEnum):
     """The columns of the per-rank status header, from which all ranks derive the run's progress and schedule."""
 
     SAMPLES = 0  # samples processed since the start of the run
@@ -19,12 +19,12 @@ class HeaderColumn(IntEnum):
     WEIGHT = 5  # weight of this rank's contribution to this round
     UNHEALTHY = 6  # a Health: the reason why this rank is recovering; 0 if it is healthy
     LEFT = 7  # 1: this rank takes no more local steps
-    REQUESTS = 8  # a combination of RankRequest flags
+    REQUESTS = 8  # a combination of RankRequestFlags flags
     SAVED = 9  # number of the newest checkpoint that this rank has on disk, free of NaN and Inf
     ELAPSED_S = 10  # seconds from the start of the run to this rank's latest step boundary
 
 
-class RankRequest(IntFlag):
+class RankRequestFlags(IntFlag):
     """Bit flags with which one rank requests an action from all ranks through the status header of a round."""
 
     END = 1  # stop the run early
@@ -32,24 +32,24 @@ class RankRequest(IntFlag):
     NO_PAUSE = 4  # run rounds back to back, because this rank is about to leave
 
 
-class StatsColumn(IntEnum):
+class RankMetricField(IntEnum):
     """Monitoring columns of the per-rank status header. They never affect training; simulated ranks omit them."""
 
-    STALENESS_STEPS = len(HeaderColumn)  # local steps between snapshot and merge, average of the latest merges
-    WAITED_S = len(HeaderColumn) + 1  # seconds for which its training thread has waited since the start of the run
-    LOSS = len(HeaderColumn) + 2  # mean of the losses that it has logged recently; NaN: none
-    FIRST_BATCH = len(HeaderColumn) + 3  # hash of the rank's first batch; 0: unknown
-    CHECKSUM = len(HeaderColumn) + 4  # checksum of the average received in the previous round; 0: none
+    STALENESS_STEPS = len(RankStatusField)  # local steps between snapshot and merge, average of the latest merges
+    WAITED_S = len(RankStatusField) + 1  # seconds for which its training thread has waited since the start of the run
+    LOSS = len(RankStatusField) + 2  # mean of the losses that it has logged recently; NaN: none
+    FIRST_BATCH = len(RankStatusField) + 3  # hash of the rank's first batch; 0: unknown
+    CHECKSUM = len(RankStatusField) + 4  # checksum of the average received in the previous round; 0: none
 
 
-HEADER_COLUMNS = len(HeaderColumn) + len(StatsColumn)
+HEADER_COLUMNS = len(RankStatusField) + len(RankMetricField)
 """The number of header columns that real ranks send, including the monitoring columns."""
 
 
 def header_row(
     counters: RankCounters, weight: float, health: Health, round_s: float, num_fragments: int
 ) -> tuple[float, ...]:
-    """Returns one rank's row of the status header that each round all-reduces, in the order of `HeaderColumn`."""
+    """Returns one rank's row of the status header that each round all-reduces, in the order of `RankStatusField`."""
     return (
         counters.samples,
         counters.local_steps,
@@ -59,9 +59,9 @@ def header_row(
         weight,
         health,
         counters.has_left,
-        RankRequest.END * counters.wants_stop
-        + RankRequest.CHANGE * counters.wants_change
-        + RankRequest.NO_PAUSE * counters.is_leaving,
+        RankRequestFlags.END * counters.wants_stop
+        + RankRequestFlags.CHANGE * counters.wants_change
+        + RankRequestFlags.NO_PAUSE * counters.is_leaving,
         counters.saved_checkpoint,
         counters.elapsed_s,
     )
@@ -70,6 +70,6 @@ def header_row(
 def full_row(
     counters: RankCounters, weight: float, health: Health, round_s: float, num_fragments: int
 ) -> tuple[float, ...]:
-    """Returns one rank's row of the all-reduced status header, followed by the monitoring columns (`StatsColumn`)."""
+    """Returns one rank's row of the all-reduced status header, followed by the monitoring columns."""
     stats = (counters.staleness.recent_steps, counters.waited_s, counters.loss, counters.first_batch, counters.checksum)
     return header_row(counters, weight, health, round_s, num_fragments) + stats

@@ -15,7 +15,7 @@ from lasgd.errors import ConfigurationError
 from lasgd.runtime.mean_model import load
 
 
-class FrameworkRun:
+class FrameworkAdapter:
     """Adapts `lasgd.attach` to a framework's epoch-based loop. The budget and the epochs count all ranks together."""
 
     def __init__(
@@ -145,7 +145,7 @@ class ProgressScheduler:
 class UserSteppedScheduler(ProgressScheduler):
     """Wraps a learning rate scheduler that user code steps, either after each optimizer step or once per epoch."""
 
-    def __init__(self, scheduler: Any, steps: float, run: FrameworkRun):
+    def __init__(self, scheduler: Any, steps: float, run: FrameworkAdapter):
         super().__init__(scheduler, steps, lambda: run.progress)
         self._counters, self._last_step, self._is_per_epoch = run.averaging.counters, 0, False
 

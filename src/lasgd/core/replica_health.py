@@ -14,7 +14,7 @@ from enum import Enum, IntEnum
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:  # displays import this module, and must not load torch for it
-    from lasgd.core.layout import Fragment
+    from lasgd.core.flat_layout import ModelFragment
 
 
 class Health(IntEnum):
@@ -108,7 +108,7 @@ class DivergenceDetector:
     def _typical_drift(self) -> float:
         return math.sqrt(math.fsum(largest**2 for _, _, largest in self._history.values()) / len(self._history))
 
-    def remap_fragments(self, before: Sequence[Fragment], after: Sequence[Fragment]) -> None:
+    def remap_fragments(self, before: Sequence[ModelFragment], after: Sequence[ModelFragment]) -> None:
         """Carries the drift history over from the fragments `before` a repartition to those `after` it."""
         history, self._history = self._history, {}
         for fragment in after:
