@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from lasgd.algorithms import registry
-from lasgd.core.codec import find_codec
+from lasgd.core.quantization import find_codec
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState

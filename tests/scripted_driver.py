@@ -18,7 +18,7 @@ from lasgd.core.algorithm_requests import (
     AllReduceMean,
     AllReduceResult,
     ComputeGradient,
-    RequestFailed,
+    FailedResponse,
     StepOptimizer,
     StopSignal,
     WaitNextRound,
@@ -122,7 +122,7 @@ class Ranks:
         """The round fails on every rank."""
         self.faults.append((self.run_states[0].round + 1, error))
         for rank in range(self.n):
-            self._answer(rank, RequestFailed(error))
+            self._answer(rank, FailedResponse(error))
 
     def round(self, round_s: float = 0.0) -> None:
         """A round that nothing interrupts."""

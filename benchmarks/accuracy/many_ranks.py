@@ -42,7 +42,7 @@ from lasgd.lab.cluster.compute_models import ConstantStepTime, StepTimesWithStra
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.simulation import SimulationConfig, simulate
 from lasgd.lab.simulator.size_only_replica import ModelSize
-from lasgd.processes.cores import usable_cores
+from lasgd.processes.cpu_cores import usable_cores
 from lasgd.recipe.data.dataset import open_data
 from shared.reporting import RESULTS, Bar, Report, make_parser, result_path, run_card
 from shared.virtual_training import TrainingLoop, train_simulated

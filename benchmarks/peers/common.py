@@ -37,7 +37,7 @@ from lasgd.recipe.eval_snapshots import EvalSnapshot, EvalSnapshotStore
 from lasgd.recipe.evaluation import ResultWriter, recorded_settings
 from lasgd.recipe.settings import TrainSettings
 from lasgd.recipe.setup import budget, make_model, make_optimizer, open_dataset, rank_seed
-from lasgd.recording.reports import RankReport, build_record
+from lasgd.recording.rank_reports import RankReport, build_record
 from lasgd.rendezvous.torchrun import wait_transport
 from lasgd.run_folder.records import LinkEmulation, RankRecord, RunRecord, StalenessSteps
 from lasgd.run_folder.timeline import Timeline

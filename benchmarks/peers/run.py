@@ -28,7 +28,7 @@ sys.path.insert(0, str(FOLDER.parent))
 
 from pydantic import ValidationError  # noqa: E402
 
-from lasgd.cli.checks import check_data_and_model  # noqa: E402
+from lasgd.cli.settings_validation import check_data_and_model  # noqa: E402
 from lasgd.cli.unexpected_errors import report_unexpected_errors  # noqa: E402
 from lasgd.errors import ConfigurationError, LasgdError  # noqa: E402
 from lasgd.lab.emulation import network_namespaces  # noqa: E402

@@ -26,15 +26,15 @@ from lasgd.rendezvous.base import StaticRendezvous
 from lasgd.rendezvous.group import RankGroup
 from lasgd.rendezvous.lighthouse import LighthouseRendezvous
 from lasgd.rendezvous.torchrun import wait_transport
+from lasgd.runtime.argument_validation import check_algorithm, check_arguments, check_model, unwrap_optimizers
 from lasgd.runtime.averaging import Averaging, close_previous_runs
-from lasgd.runtime.engine.context import RankContext
 from lasgd.runtime.engine.ddp import GradientSyncedReplica
+from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.membership.initial_sync import check_writable, wait_initial_sync
 from lasgd.runtime.membership.intra_node_sync import IntraNodeSync
 from lasgd.runtime.membership.multi_gpu_node import MultiGpuNode
 from lasgd.runtime.rank_runtime import RankRuntime
 from lasgd.runtime.seeding import seed_per_rank
-from lasgd.runtime.validation import check_algorithm, check_arguments, check_model, unwrap_optimizers
 from lasgd.transport.base import Transport
 
 _SCHEDULE = ("wire", "steps_per_round", "evaluations", "checkpoints", "checkpoint_every_s")

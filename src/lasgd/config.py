@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, Literal
 
-from lasgd.core.codec import find_codec
+from lasgd.core.quantization import find_codec
 from lasgd.errors import ConfigurationError, format_count
 from lasgd.network.sockets import parse_address
 from lasgd.rendezvous.membership_policy import MembershipPolicy

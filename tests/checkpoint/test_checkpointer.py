@@ -19,7 +19,7 @@ from lasgd.checkpoint.storage import ShardStorage
 from lasgd.config import attach_arguments
 from lasgd.recipe.resume import RecipeCheckpointState
 from lasgd.recipe.settings import TrainSettings
-from lasgd.run_folder.files import complete_checkpoints
+from lasgd.run_folder.file_utils import complete_checkpoints
 from lasgd.transport.scripted import ScriptedNetwork
 
 

@@ -14,9 +14,9 @@ import torch
 
 from lasgd.checkpoint.storage import ShardStorage
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.run_folder.files import complete_checkpoints
+from lasgd.run_folder.file_utils import complete_checkpoints
 from lasgd.run_folder.records import has_checkpoint, is_safe_to_overwrite
-from lasgd.runtime.resharding import is_healthy
+from lasgd.runtime.checkpoint_resharding import is_healthy
 
 STATE = {"model": {"weight": torch.arange(100_000.0)}}
 

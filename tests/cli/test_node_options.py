@@ -6,9 +6,9 @@ from functools import partial
 import pytest
 
 from helpers import wait_all
-from lasgd.cli.nodes import collapse_nodes, reject_nodes, resolve_nodes
+from lasgd.cli.multi_gpu_options import collapse_nodes, reject_nodes, resolve_nodes
 from lasgd.errors import ConfigurationError
-from lasgd.recipe.nodes import _wait_check_gpus, wait_agreed_nodes
+from lasgd.recipe.intra_node_ddp import _wait_check_gpus, wait_agreed_nodes
 from lasgd.recipe.settings import SimulationSettings, TrainSettings
 from lasgd.transport.scripted import ScriptedNetwork
 

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from lasgd.core.codec import BLOCK, QuantizedAllReduce, chunk_bytes, find_codec
+from lasgd.core.quantization import BLOCK, QuantizedAllReduce, chunk_bytes, find_codec
 from lasgd.errors import ConfigurationError
 
 FORMATS = ("bf16", "int8")

@@ -21,7 +21,7 @@ import lasgd
 from fake_gpu import NONSENSE, FakeGpu
 from lasgd.core import replica as replica_module
 from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult
-from lasgd.core.codec import find_codec
+from lasgd.core.quantization import find_codec
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.status_header import HEADER_COLUMNS, RankStatusField

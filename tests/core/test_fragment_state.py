@@ -7,7 +7,7 @@ from itertools import product
 import pytest
 
 from lasgd.core.flat_layout import FlatLayout
-from lasgd.core.fragment_state import MOVES, FragmentState, PendingCorrectionKind
+from lasgd.core.fragment_state import MOVES, FragmentState, WeightMergeMode
 from lasgd.core.fragment_views import FragmentViews
 from lasgd.errors import InternalError
 from scripted_driver import Point
@@ -15,13 +15,13 @@ from scripted_driver import Point
 EVENTS = {event for _, event in MOVES}
 
 
-def record(holds: PendingCorrectionKind = PendingCorrectionKind.EMPTY) -> FragmentState:
+def record(holds: WeightMergeMode = WeightMergeMode.EMPTY) -> FragmentState:
     layout = FlatLayout(Point([0.0]))
     [fragment] = layout.cut(1)
     return FragmentState(FragmentViews(fragment, *[Point([0.0]).x.detach() for _ in range(2)]), holds)
 
 
-@pytest.mark.parametrize("holds, event", sorted(product(PendingCorrectionKind, EVENTS), key=str))
+@pytest.mark.parametrize("holds, event", sorted(product(WeightMergeMode, EVENTS), key=str))
 def test_a_move_is_in_the_table_or_raises_and_changes_nothing(holds, event):
     one = record(holds)
     if (holds, event) in MOVES:
@@ -48,10 +48,10 @@ def test_a_correction_is_as_old_as_the_first_that_has_not_been_applied():
 @pytest.mark.parametrize(
     "before, after",
     [
-        ((PendingCorrectionKind.EMPTY, PendingCorrectionKind.EMPTY), PendingCorrectionKind.EMPTY),
-        ((PendingCorrectionKind.EMPTY, PendingCorrectionKind.REMAINDER), PendingCorrectionKind.REMAINDER),
-        ((PendingCorrectionKind.REMAINDER, PendingCorrectionKind.CORRECTION), PendingCorrectionKind.CORRECTION),
-        ((PendingCorrectionKind.REPLACEMENT, PendingCorrectionKind.CORRECTION), PendingCorrectionKind.REPLACEMENT),
+        ((WeightMergeMode.EMPTY, WeightMergeMode.EMPTY), WeightMergeMode.EMPTY),
+        ((WeightMergeMode.EMPTY, WeightMergeMode.REMAINDER), WeightMergeMode.REMAINDER),
+        ((WeightMergeMode.REMAINDER, WeightMergeMode.CORRECTION), WeightMergeMode.CORRECTION),
+        ((WeightMergeMode.REPLACEMENT, WeightMergeMode.CORRECTION), WeightMergeMode.REPLACEMENT),
     ],
 )
 def test_a_fragment_of_a_new_partition_holds_what_it_was_cut_from(before, after):
@@ -62,9 +62,9 @@ def test_a_fragment_of_a_new_partition_holds_what_it_was_cut_from(before, after)
 
 def test_a_fragment_of_a_new_partition_is_as_old_as_the_oldest_correction_within():
     old = [
-        record(PendingCorrectionKind.CORRECTION),
-        record(PendingCorrectionKind.CORRECTION),
-        record(PendingCorrectionKind.EMPTY),
+        record(WeightMergeMode.CORRECTION),
+        record(WeightMergeMode.CORRECTION),
+        record(WeightMergeMode.EMPTY),
     ]
     for one, step in zip(old, (8, 5, 1), strict=True):
         one.pending_since_step = step

@@ -12,7 +12,7 @@ from fake_gpu import FakeGpu
 from lasgd.core import replica as replica_module
 from lasgd.core.algorithm_requests import AllReduceResult
 from lasgd.core.boost_preconditioner import BoostPreconditioner
-from lasgd.core.codec import find_codec
+from lasgd.core.quantization import find_codec
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState

@@ -11,9 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
-from lasgd.core.algorithm_requests import AllReduceResult, RequestFailed
+from lasgd.core.algorithm_requests import AllReduceResult, FailedResponse
 from lasgd.core.flat_layout import FlatLayout, TensorCategory
-from lasgd.core.fragment_state import PendingCorrectionKind
+from lasgd.core.fragment_state import WeightMergeMode
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.errors import ConfigurationError
@@ -89,7 +89,7 @@ def test_small_bf16_progress_of_many_rounds_is_not_lost_to_rounding():
     ranks = Ranks(models)
     for _ in range(8):  # 8 x 1/1024 is one bf16 step at 1; each alone would be rounded away
         ranks.replicas[0]._residual.add_(1 / 1024)
-        ranks.replicas[0]._states[0].state = PendingCorrectionKind.REMAINDER
+        ranks.replicas[0]._states[0].state = WeightMergeMode.REMAINDER
         ranks.round()
         ranks.boundary()
     assert ranks.sum_of_z().item() == pytest.approx(2 + 8 / 1024, abs=1e-6)
@@ -517,7 +517,7 @@ def test_a_failed_round_leaves_the_gradients_as_they_are():
     model.fine.grad = torch.tensor([0.5, -0.5])
     replica = Replica(model, RankCounters(1))
     replica.gradient()
-    replica.set_gradient(RequestFailed(RuntimeError("lost")))
+    replica.set_gradient(FailedResponse(RuntimeError("lost")))
     assert model.fine.grad.tolist() == [0.5, -0.5] and model.unused.grad is None
 
 

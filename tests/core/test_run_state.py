@@ -9,7 +9,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lasgd.core.algorithm_requests import AllReduceResult, RequestFailed
+from lasgd.core.algorithm_requests import AllReduceResult, FailedResponse
 from lasgd.core.communication_tuning import MAX_FRAGMENTS, FragmentCountTuner
 from lasgd.core.rank_counters import RankCounters, StalenessStats
 from lasgd.core.run_state import (
@@ -180,7 +180,7 @@ def test_a_failed_round_changes_nothing():
     (run_state,) = run_states(1)
     agree([run_state], [counters(3, step_s=1.0)])
     before = {k: v for k, v in vars(run_state).items() if k != "_header"}
-    run_state.agree(RequestFailed(RuntimeError()))
+    run_state.agree(FailedResponse(RuntimeError()))
     assert {k: v for k, v in vars(run_state).items() if k != "_header"} == before
 
 

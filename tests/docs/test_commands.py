@@ -12,8 +12,8 @@ import pytest
 from documents import DOCUMENTS, ROOT, blocks, text_of
 
 from lasgd.cli.app import app
-from lasgd.cli.checks import check_settings, check_simulation
 from lasgd.cli.compare import ComparisonOptions, build_plan
+from lasgd.cli.settings_validation import check_settings, check_simulation
 from lasgd.errors import LasgdError
 from lasgd.extras import EXTRAS
 from lasgd.lab.simulator.recipe_setup import build_cluster_models

@@ -12,7 +12,7 @@ import pytest
 from documents import DOCUMENTS, ROOT, anchors, blocks, text_of, without_blocks
 
 from lasgd.core import fragment_state
-from lasgd.core.fragment_state import PendingCorrectionKind
+from lasgd.core.fragment_state import WeightMergeMode
 from lasgd.core.status_header import RankStatusField
 from lasgd.lab.cluster.compute_models import ConstantStepTime
 from lasgd.lab.cluster.network_model import NetworkModel
@@ -38,7 +38,7 @@ def diagram(moves: Mapping[tuple[Enum, str], Enum], first: Enum) -> str:
 
 def test_the_state_diagrams_match_the_transition_tables():
     drawn = [block.text for block in blocks("docs/explanation/concurrency.md", "mermaid")]
-    expected = [diagram(fragment_state.MOVES, PendingCorrectionKind.EMPTY), diagram(phase.MOVES, LifecyclePhase.READY)]
+    expected = [diagram(fragment_state.MOVES, WeightMergeMode.EMPTY), diagram(phase.MOVES, LifecyclePhase.READY)]
     assert drawn == expected, "put these into docs/explanation/concurrency.md:\n" + "\n".join(expected)
 
 

@@ -8,7 +8,7 @@ from unittest.mock import ANY, MagicMock
 import pytest
 import torch
 
-from lasgd.recipe import nodes
+from lasgd.recipe import intra_node_ddp
 from lasgd.run_folder.records import read_metrics
 from training_runs import Command, Ranks, finished, running, wait_checkpoint
 from wide_model import WIDE
@@ -37,11 +37,11 @@ def test_on_gpus_nccl_connects_only_the_ranks_of_a_node(monkeypatch):
     distributed, model = MagicMock(ProcessGroup=MagicMock), MagicMock()
     distributed.new_subgroups.return_value = MagicMock(), []
     model.parameters.return_value = iter([MagicMock(device=torch.device("cuda"))])
-    monkeypatch.setattr(nodes, "dist", distributed)
+    monkeypatch.setattr(intra_node_ddp, "dist", distributed)
     monkeypatch.setattr(torch.cuda, "get_device_properties", MagicMock())
     for name in ("_wait_check_gpus", "wait_rendezvous", "DeviceMesh", "DistributedDataParallel"):
-        monkeypatch.setattr(nodes, name, MagicMock())
-    nodes.wait_node_ddp(model, 2, MagicMock(rank=0, world_size=8), 1.0)
+        monkeypatch.setattr(intra_node_ddp, name, MagicMock())
+    intra_node_ddp.wait_node_ddp(model, 2, MagicMock(rank=0, world_size=8), 1.0)
     assert distributed.init_process_group.call_args.args == ("gloo",)
     distributed.new_subgroups.assert_called_once_with(4, timeout=ANY, backend="nccl")
 

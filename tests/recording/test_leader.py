@@ -15,7 +15,7 @@ from lasgd.core.run_state import MembershipChange
 from lasgd.errors import ConfigurationError
 from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
-from lasgd.recording.reports import member_events
+from lasgd.recording.rank_reports import member_events
 from lasgd.recording.trackers import TrackerSink
 from lasgd.rendezvous.membership_service import MembershipService
 from lasgd.run_folder.lock import RankFolderLock, lock_folder

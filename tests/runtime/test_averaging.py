@@ -19,8 +19,8 @@ from lasgd.core.replica import Replica
 from lasgd.core.run_state import EndReason
 from lasgd.core.status_header import RankStatusField
 from lasgd.errors import ConfigurationError, DivergenceError, InternalError, PeerError
+from lasgd.runtime.checkpoint_resharding import is_healthy
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
-from lasgd.runtime.resharding import is_healthy
 from lasgd.transport.scripted import ScriptedNetwork
 from scripted_driver import Point, vector
 

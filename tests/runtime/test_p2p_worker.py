@@ -18,8 +18,8 @@ from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import EndReason, RunState
 from lasgd.errors import ConfigurationError, InternalError, PeerError
-from lasgd.runtime.engine.context import RankContext
 from lasgd.runtime.engine.p2p_worker import P2PWorker
+from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.transport.scripted import ScriptedNetwork
 
 WRITING = [name for name in registry.names() if registry.find(name).uses_p2p]

@@ -7,8 +7,8 @@ from lasgd.core.algorithm_requests import (
     AllReduceMean,
     AllReduceResult,
     ComputeGradient,
+    FailedResponse,
     ReceivedMessage,
-    RequestFailed,
     Requests,
     StepOptimizer,
     StopSignal,
@@ -40,7 +40,7 @@ def final_average(replica: Replica, run_state: RunState) -> Requests:
     for fragment in replica.fragments:
         sent = replica.snapshot(fragment)
         outcome = yield AllReduceMean(sent, exact=True)
-        if isinstance(outcome, RequestFailed):
+        if isinstance(outcome, FailedResponse):
             return
         if outcome.values is None:
             run_state.diverge()

@@ -19,9 +19,9 @@ from lasgd.checkpoint.storage import ShardStorage
 from lasgd.errors import ConfigurationError, format_count
 from lasgd.rendezvous.group import RankGroup
 from lasgd.run_folder.background_writer import BackgroundWriter
-from lasgd.run_folder.files import complete_checkpoints
+from lasgd.run_folder.file_utils import complete_checkpoints
 from lasgd.runtime.averaging import Averaging
-from lasgd.runtime.resharding import is_healthy
+from lasgd.runtime.checkpoint_resharding import is_healthy
 
 FINAL_QUEUE_TIMEOUT_S = 60.0
 """How long the last checkpoint of a run waits for a free slot in the write queue."""

@@ -15,7 +15,7 @@ from typing import Any, BinaryIO
 import torch
 
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.run_folder.files import atomic_write, complete_checkpoints
+from lasgd.run_folder.file_utils import atomic_write, complete_checkpoints
 
 FORMAT_VERSION = 4
 MAX_CREATE_ATTEMPTS = 100

@@ -9,10 +9,10 @@ from cyclopts import Group, Parameter
 from pydantic import Field
 from rich.table import Table
 
-from lasgd.cli.checks import check_data_and_model, check_settings
 from lasgd.cli.config import resolve_settings
-from lasgd.cli.nodes import reject_nodes
+from lasgd.cli.multi_gpu_options import reject_nodes
 from lasgd.cli.option_groups import FLATTEN, CommonPath, ConfigFile
+from lasgd.cli.settings_validation import check_data_and_model, check_settings
 from lasgd.errors import ConfigurationError, format_count, unknown_name_error
 from lasgd.lab.cluster.faults import KINDS, FaultKind, FaultPlan
 from lasgd.lab.cluster.random_faults import draw_fault_plan

@@ -17,10 +17,10 @@ from pydantic import BaseModel, Field, ValidationError
 from rich.console import Console
 from rich.text import Text
 
-from lasgd.cli.checks import check_data_and_model, check_settings
 from lasgd.cli.config import check_keys, format_validation_error, read_config, resolve_settings
-from lasgd.cli.nodes import reject_nodes
+from lasgd.cli.multi_gpu_options import reject_nodes
 from lasgd.cli.option_groups import FLATTEN, CommonPath, ConfigFile, PresetName
+from lasgd.cli.settings_validation import check_data_and_model, check_settings
 from lasgd.cli.unexpected_errors import report_unexpected_errors
 from lasgd.errors import ConfigurationError, unknown_name_error
 from lasgd.lab.cluster.spec import ClusterSpec, parse_condition

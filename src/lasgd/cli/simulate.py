@@ -7,10 +7,10 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from lasgd.cli.checks import check_settings, check_simulation
 from lasgd.cli.config import resolve_settings
-from lasgd.cli.nodes import collapse_nodes
+from lasgd.cli.multi_gpu_options import collapse_nodes
 from lasgd.cli.option_groups import CLUSTER, FLATTEN, CommonPath, ConfigFile
+from lasgd.cli.settings_validation import check_settings, check_simulation
 from lasgd.cli.unexpected_errors import report_unexpected_errors
 from lasgd.errors import ConfigurationError, format_count
 from lasgd.processes.escaping_console import EscapingConsole

@@ -10,10 +10,10 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from lasgd.cli.checks import check_data_and_model, check_settings
 from lasgd.cli.config import read_resumed_settings, resolve_settings
-from lasgd.cli.nodes import resolve_nodes
+from lasgd.cli.multi_gpu_options import resolve_nodes
 from lasgd.cli.option_groups import ELASTIC, FLATTEN, OUTPUT, CommonPath, ConfigFile, PresetName
+from lasgd.cli.settings_validation import check_data_and_model, check_settings
 from lasgd.cli.unexpected_errors import report_unexpected_errors
 from lasgd.errors import ConfigurationError, LasgdError, format_count
 from lasgd.network.sockets import parse_address

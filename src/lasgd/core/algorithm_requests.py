@@ -136,7 +136,7 @@ class WaitExchangeEnd:
 
 
 @dataclass(frozen=True)
-class RequestFailed:
+class FailedResponse:
     """The response to a request that failed, with the exception that caused it."""
 
     cause: Exception
@@ -159,6 +159,6 @@ Request = (
     | WaitNextExchange
     | WaitExchangeEnd
 )
-Answer = Any  # None, AllReduceResult, RequestFailed, ReceivedMessage or StopSignal, depending on the request
+Answer = Any  # None, AllReduceResult, FailedResponse, ReceivedMessage or StopSignal, depending on the request
 Requests = Generator[Request, Answer, None]
 """The type of an algorithm's coroutine: a generator that yields requests and receives their responses."""

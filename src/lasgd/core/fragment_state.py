@@ -22,7 +22,7 @@ from lasgd.core.fragment_views import FragmentViews, SavedWeights
 from lasgd.errors import InternalError
 
 
-class PendingCorrectionKind(Enum):
+class WeightMergeMode(Enum):
     """What a model slice's residual (unapplied update) holds: nothing, a correction, rounding error or new weights."""
 
     EMPTY = "r counts as 0, whatever its memory contains"
@@ -31,21 +31,21 @@ class PendingCorrectionKind(Enum):
     REPLACEMENT = "z = r, and x will become r"
 
 
-MOVES: dict[tuple[PendingCorrectionKind, str], PendingCorrectionKind] = {
-    (PendingCorrectionKind.EMPTY, "correct"): PendingCorrectionKind.CORRECTION,
-    (PendingCorrectionKind.CORRECTION, "correct"): PendingCorrectionKind.CORRECTION,
-    (PendingCorrectionKind.REMAINDER, "correct"): PendingCorrectionKind.CORRECTION,
-    (PendingCorrectionKind.REPLACEMENT, "correct"): PendingCorrectionKind.REPLACEMENT,
-    **{(state, "replace"): PendingCorrectionKind.REPLACEMENT for state in PendingCorrectionKind},
-    (PendingCorrectionKind.CORRECTION, "apply"): PendingCorrectionKind.EMPTY,
-    (PendingCorrectionKind.CORRECTION, "apply partially"): PendingCorrectionKind.REMAINDER,
-    (PendingCorrectionKind.REPLACEMENT, "apply"): PendingCorrectionKind.EMPTY,
-    (PendingCorrectionKind.EMPTY, "load"): PendingCorrectionKind.REMAINDER,
-    (PendingCorrectionKind.REMAINDER, "load"): PendingCorrectionKind.REMAINDER,
+MOVES: dict[tuple[WeightMergeMode, str], WeightMergeMode] = {
+    (WeightMergeMode.EMPTY, "correct"): WeightMergeMode.CORRECTION,
+    (WeightMergeMode.CORRECTION, "correct"): WeightMergeMode.CORRECTION,
+    (WeightMergeMode.REMAINDER, "correct"): WeightMergeMode.CORRECTION,
+    (WeightMergeMode.REPLACEMENT, "correct"): WeightMergeMode.REPLACEMENT,
+    **{(state, "replace"): WeightMergeMode.REPLACEMENT for state in WeightMergeMode},
+    (WeightMergeMode.CORRECTION, "apply"): WeightMergeMode.EMPTY,
+    (WeightMergeMode.CORRECTION, "apply partially"): WeightMergeMode.REMAINDER,
+    (WeightMergeMode.REPLACEMENT, "apply"): WeightMergeMode.EMPTY,
+    (WeightMergeMode.EMPTY, "load"): WeightMergeMode.REMAINDER,
+    (WeightMergeMode.REMAINDER, "load"): WeightMergeMode.REMAINDER,
 }
 """The legal transitions of a residual: (state, event) -> next state."""
 
-_PENDING = (PendingCorrectionKind.CORRECTION, PendingCorrectionKind.REPLACEMENT)
+_PENDING = (WeightMergeMode.CORRECTION, WeightMergeMode.REPLACEMENT)
 
 
 @dataclass(slots=True)
@@ -53,7 +53,7 @@ class FragmentState:
     """One slice of a model: its residual (averaging corrections not yet applied) and the operations on it."""
 
     views: FragmentViews
-    state: PendingCorrectionKind = PendingCorrectionKind.EMPTY
+    state: WeightMergeMode = WeightMergeMode.EMPTY
     sent_step: int = 0
     """The local step count when the latest snapshot was taken."""
     pending_since_step: int = 0
@@ -80,12 +80,12 @@ class FragmentState:
     def read_sum(self, saved: SavedWeights) -> None:
         """Writes parameters plus unapplied corrections into the send buffer. Model buffers use their newest value."""
         views = self.views
-        if self.state is PendingCorrectionKind.REPLACEMENT:
+        if self.state is WeightMergeMode.REPLACEMENT:
             views.sent.copy_(views.residual)
             return
         views.read_model(views.parameter_groups, saved)
         views.sent_parameters.add_(views.residual_parameters)
-        if self.state is PendingCorrectionKind.CORRECTION:
+        if self.state is WeightMergeMode.CORRECTION:
             views.sent_buffers.copy_(views.residual_buffers)
         else:
             views.read_model(views.buffer_groups, saved)
@@ -94,7 +94,7 @@ class FragmentState:
         """Adds `mean` minus the sent parameters to the pending corrections. Model buffers will be set to `mean`."""
         views = self.views
         parameter_mean = mean[: views.parameter_end] if views.buffer_groups else mean
-        if self.state is PendingCorrectionKind.EMPTY:
+        if self.state is WeightMergeMode.EMPTY:
             torch.sub(parameter_mean, views.sent_parameters, out=views.residual_parameters)
         else:
             views.residual_parameters.add_(parameter_mean).sub_(views.sent_parameters)
@@ -116,7 +116,7 @@ class FragmentState:
         disconnected count exactly once (docs/experiments.md).
         """
         views = self.views
-        if self.state is PendingCorrectionKind.EMPTY:
+        if self.state is WeightMergeMode.EMPTY:
             views.residual_parameters.zero_()
         views.read_model(views.parameter_groups, saved)
         views.sent_parameters.add_(views.residual_parameters)  # s = z; may be torn, as in a snapshot
@@ -129,7 +129,7 @@ class FragmentState:
     @torch.no_grad()
     def apply(self) -> None:
         """Applies the pending averaging correction or replacement weights to the model, in place."""
-        replace = self.state is PendingCorrectionKind.REPLACEMENT
+        replace = self.state is WeightMergeMode.REPLACEMENT
         self.views.write_model(replace=replace)
         self.move("apply partially" if self.views.has_low_precision and not replace else "apply")
 
@@ -139,10 +139,10 @@ class FragmentState:
         # If only some fragments hold a replacement, the rank is recovering and will receive the mean of every new
         # fragment anyway. An empty fragment can be combined with others because its r has been zeroed.
         order = (
-            PendingCorrectionKind.REPLACEMENT,
-            PendingCorrectionKind.CORRECTION,
-            PendingCorrectionKind.REMAINDER,
-            PendingCorrectionKind.EMPTY,
+            WeightMergeMode.REPLACEMENT,
+            WeightMergeMode.CORRECTION,
+            WeightMergeMode.REMAINDER,
+            WeightMergeMode.EMPTY,
         )
         self.state = next(state for state in order if state in states)
         self.pending_since_step = min((old.pending_since_step for old in previous if old.is_pending), default=0)

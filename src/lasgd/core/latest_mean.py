@@ -25,7 +25,7 @@ class LatestMean:
     """A flat vector that holds the most recent all-rank mean of each parameter. Elements of buffers are unused.
 
     The communicator owns it; other threads only copy it for checkpoints, under the replica's lock. Such a copy may
-    include a boost (extra step) that the rank's pending corrections lack, so a resumed run briefly has less momentum.
+    be one round ahead of the saved weights, which only reduces the outer momentum briefly after resuming.
     """
 
     def __init__(self, values: Tensor, is_on_host: bool):

@@ -35,9 +35,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lasgd.core.algorithm_requests import AllReduceInput, AllReduceResult, RequestFailed
+from lasgd.core.algorithm_requests import AllReduceInput, AllReduceResult, FailedResponse
 from lasgd.core.flat_layout import FlatLayout, ModelFragment
-from lasgd.core.fragment_state import FragmentState, PendingCorrectionKind
+from lasgd.core.fragment_state import FragmentState, WeightMergeMode
 from lasgd.core.fragment_views import FragmentViews, SavedWeights
 from lasgd.core.latest_mean import LatestMean
 from lasgd.core.rank_counters import RankCounters
@@ -148,7 +148,7 @@ class Replica:
         with self._snapshot_lock, self.fences.side_stream():
             with self._lock:
                 self.fences.before_reading()
-                is_empty = entry.state is PendingCorrectionKind.EMPTY
+                is_empty = entry.state is WeightMergeMode.EMPTY
                 if not is_empty:
                     entry.read_sum(self._saved_weights)
                     self.fences.after_residual_access()
@@ -170,7 +170,7 @@ class Replica:
         self,
         fragment: ModelFragment,
         sent: AllReduceInput,
-        outcome: AllReduceResult | RequestFailed,
+        outcome: AllReduceResult | FailedResponse,
         momentum: float = 0.0,
         boost: float = 0.0,
     ) -> None:
@@ -181,7 +181,7 @@ class Replica:
         the boost (an extra whitened step), which shifts m and m' first and must be equal on all ranks. A failure
         changes nothing. If every rank has diverged, there is no mean, and each continues with its own values.
         """
-        if isinstance(outcome, RequestFailed):
+        if isinstance(outcome, FailedResponse):
             return
         if outcome.values is None:
             if self._health is Health.DIVERGED:
@@ -223,13 +223,13 @@ class Replica:
             self.is_frozen = True
 
     @torch.no_grad()
-    def adopt(self, fragment: ModelFragment, outcome: AllReduceResult | RequestFailed) -> None:
+    def adopt(self, fragment: ModelFragment, outcome: AllReduceResult | FailedResponse) -> None:
         """Stores a round's mean for `apply_final_average` to overwrite the model with. A failure changes nothing.
 
         Local steps taken since the weights were sent are discarded, so this suits the final average and blocking
         algorithms.
         """
-        if isinstance(outcome, RequestFailed) or outcome.values is None:
+        if isinstance(outcome, FailedResponse) or outcome.values is None:
             return
         with self.fences.side_stream(), self._lock:
             self._states[fragment.index].replace(outcome.values)  # the host waits for this copy
@@ -303,7 +303,7 @@ class Replica:
         try:
             if self.is_frozen or self.is_recovering:
                 return
-            has_recovered = all(entry.state is PendingCorrectionKind.REPLACEMENT for entry in self._states)
+            has_recovered = all(entry.state is WeightMergeMode.REPLACEMENT for entry in self._states)
             self.fences.before_merge()
             for entry in self._states:
                 if entry.is_pending:
@@ -340,7 +340,7 @@ class Replica:
         """Overwrites the model with the means stored by `adopt`, which are bit-identical on all ranks."""
         with self._lock:
             for entry in self._states:
-                if entry.state is PendingCorrectionKind.REPLACEMENT:
+                if entry.state is WeightMergeMode.REPLACEMENT:
                     entry.apply()
             self.fences.after_merge()
             was_unhealthy, self._health = self._health is not Health.HEALTHY, Health.HEALTHY
@@ -377,9 +377,9 @@ class Replica:
         return AllReduceInput(values, weight=float(is_finite), is_gradient=True)
 
     @torch.no_grad()
-    def set_gradient(self, outcome: AllReduceResult | RequestFailed) -> None:
+    def set_gradient(self, outcome: AllReduceResult | FailedResponse) -> None:
         """Writes a round's mean into every parameter's `.grad` and into the buffers. A failure changes nothing."""
-        if isinstance(outcome, RequestFailed) or outcome.values is None:
+        if isinstance(outcome, FailedResponse) or outcome.values is None:
             return
         (views,) = (entry.views for entry in self._states)
         with self.fences.side_stream():
@@ -416,7 +416,7 @@ class Replica:
             residual = self._residual.to("cpu", copy=True)
             for entry in self._states:
                 fragment = entry.views.fragment
-                if entry.state in (PendingCorrectionKind.EMPTY, PendingCorrectionKind.REPLACEMENT):
+                if entry.state in (WeightMergeMode.EMPTY, WeightMergeMode.REPLACEMENT):
                     residual[fragment.begin : fragment.end].zero_()
                 else:
                     residual[fragment.begin + entry.views.parameter_end : fragment.end].zero_()
@@ -478,7 +478,7 @@ class Replica:
                 old_states, is_recovering = self._states, self.is_recovering
                 for entry in old_states:
                     views = entry.views
-                    if entry.state is PendingCorrectionKind.EMPTY:
+                    if entry.state is WeightMergeMode.EMPTY:
                         views.residual[: views.parameter_end].zero_()
                     if not entry.is_pending:  # a new fragment takes all its buffers from r
                         views.read_model(views.buffer_groups, self._saved_weights, into_residual=True)

@@ -22,7 +22,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lasgd.core.algorithm_requests import AllReduceResult, RequestFailed
+from lasgd.core.algorithm_requests import AllReduceResult, FailedResponse
 from lasgd.core.communication_tuning import FragmentCountTuner, WireFormatTuner
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica_health import Health
@@ -215,12 +215,12 @@ class RunState:
         table[self.members.index(rank)] = full_row(counters, weight, health, round_s, num_fragments)
         return self._header
 
-    def agree(self, outcome: AllReduceResult | RequestFailed) -> None:
+    def agree(self, outcome: AllReduceResult | FailedResponse) -> None:
         """Updates progress, schedule, health and the run's end from all ranks' status in a round. Ignores a failure.
 
         Repeated calls with the same AllReduceResult have no effect, so simulated ranks can share one RunState.
         """
-        if isinstance(outcome, RequestFailed) or outcome is self._last_outcome:
+        if isinstance(outcome, FailedResponse) or outcome is self._last_outcome:
             return
         self._last_outcome = outcome
         assert outcome.header is not None

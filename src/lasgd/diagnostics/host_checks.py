@@ -19,7 +19,7 @@ import lasgd
 from lasgd.errors import PeerError, format_count
 from lasgd.extras import EXTRAS
 from lasgd.network.interfaces import configured_interface, interfaces, is_loopback, local_address
-from lasgd.processes.cores import usable_cores
+from lasgd.processes.cpu_cores import usable_cores
 
 MIN_FREE_MEMORY_BYTES = 0.5e9  # for one rank with a small model
 MIN_FREE_DISK_BYTES = 1e9

@@ -54,7 +54,7 @@ class Accelerator(accelerate.Accelerator):
         self._run: FrameworkAdapter | None = None
         self._batches_left = 0  # until this rank has processed 1/n of the budget
         self._hit_step_limit = False  # the script broke out of its training loop after that point
-        self._resumed = _ProgressState(self)
+        self._resumed = _CheckpointedSampleCount(self)
         self.register_for_checkpointing(self._resumed)
 
     @property
@@ -233,7 +233,7 @@ class _EpochLoader:
         return getattr(self._loader, name)
 
 
-class _ProgressState:
+class _CheckpointedSampleCount:
     """Stores the number of samples processed by all ranks in Accelerate's checkpoints."""
 
     def __init__(self, accelerator: Accelerator):

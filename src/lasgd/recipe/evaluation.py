@@ -17,7 +17,7 @@ from torch.nn import functional
 
 from lasgd.core.flat_layout import FlatLayout
 from lasgd.errors import LasgdError
-from lasgd.processes.cores import usable_cores
+from lasgd.processes.cpu_cores import usable_cores
 from lasgd.recipe.data.batches import ValidationLoader
 from lasgd.recipe.data.dataset import DEFAULT_IMAGE_SIZE, ImageData
 from lasgd.recipe.display.live import ProgressDisplay

@@ -15,7 +15,7 @@ from lasgd.recipe.data.batches import Batch
 from lasgd.recipe.moving_average import MovingAverage
 from lasgd.recipe.resume import RecipeCheckpointState
 from lasgd.recipe.settings import TrainSettings
-from lasgd.recording.reports import WarningLog
+from lasgd.recording.rank_reports import WarningLog
 
 
 class Trainer:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from lasgd.errors import ConfigurationError, unknown_name_error
-from lasgd.processes.cores import ranks_sharing_cores, usable_cores
+from lasgd.processes.cpu_cores import ranks_sharing_cores, usable_cores
 from lasgd.recipe.settings import DEFAULT_RANKS
 
 IMAGENET: dict[str, Any] = {
@@ -40,7 +40,7 @@ MAX_WORKERS = 8
 def resolve_preset(
     name: str, overrides: Mapping[str, Any], environment: Mapping[str, str], joins: bool = False
 ) -> dict[str, Any]:
-    """Returns the settings of a preset, with the learning rate and the worker count scaled to the number of ranks.
+    """Returns the settings of a preset, with the learning rate and DataLoader workers scaled to the world size.
 
     The number of ranks comes from torchrun's `environment` or the user's `overrides`. It is unknown if the command
     `joins` an elastic run. Raises ConfigurationError for an unknown preset or a missing option.

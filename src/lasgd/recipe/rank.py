@@ -27,7 +27,7 @@ from lasgd.lab.emulation.slow_steps import SlowStepEmulator
 from lasgd.processes.rank_process import INTERRUPTED, SUPERVISOR_PID_VARIABLE
 from lasgd.processes.safe_output import fail_safe_output
 from lasgd.processes.signals import STOP_SIGNALS, graceful_stop
-from lasgd.recipe import nodes, setup
+from lasgd.recipe import intra_node_ddp, setup
 from lasgd.recipe.data.batches import training_batches
 from lasgd.recipe.display.live import ProgressDisplay, format_health_event, print_summary
 from lasgd.recipe.eval_snapshots import EvalSnapshotSaver
@@ -36,7 +36,7 @@ from lasgd.recipe.loop import Trainer
 from lasgd.recipe.moving_average import MovingAverage
 from lasgd.recipe.resume import RecipeCheckpointState
 from lasgd.recipe.settings import TrainSettings
-from lasgd.recording.reports import RankReport, health_events
+from lasgd.recording.rank_reports import RankReport, health_events
 from lasgd.run_folder.disk_space import DiskSpaceMonitor
 from lasgd.run_folder.records import LinkEmulation, read_json, write_json_atomically
 
@@ -209,7 +209,9 @@ class TrainingRun:
             if self.recorder.can_lead() and not averaging.uses_p2p:
                 averaging.on_evaluation(self.snapshots.save_mean)
         elif averaging.rank < settings.world_size // settings.nodes:
-            callbacks.append(nodes.NodeMeanGatherer(averaging, self.model, self.snapshots.save_mean).save_if_due)
+            callbacks.append(
+                intra_node_ddp.NodeMeanGatherer(averaging, self.model, self.snapshots.save_mean).save_if_due
+            )
         if settings.faults:
             injector = RankFaultInjector(settings.faults, averaging.rank, self.out)
             callbacks.append(lambda: injector.at_boundary(self.model, averaging.run_state.round, averaging.counters))
@@ -223,7 +225,7 @@ class TrainingRun:
         record, timelines = self.recorder.wait_results()
         averaging.close()
         self.group.leave()
-        nodes.destroy_process_groups()
+        intra_node_ddp.destroy_process_groups()
         if self.recorder.wait_leadership():
             record.condition, record.link_emulation = self.settings.condition.canonical, self.link_emulation
             record.start_s = (averaging.first_step_s or self.begin_s) - self.begin_s

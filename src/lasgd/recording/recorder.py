@@ -17,7 +17,7 @@ from torch import nn
 from lasgd.core.flat_layout import FlatLayout
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.recording.reports import RankReport, WarningLog, build_record, rank_record
+from lasgd.recording.rank_reports import RankReport, WarningLog, build_record, rank_record
 from lasgd.recording.trackers import lower_ranks
 from lasgd.rendezvous.group import RankGroup
 from lasgd.run_folder.lock import RankFolderLock

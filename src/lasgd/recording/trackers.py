@@ -96,7 +96,7 @@ def check_trackers(trackers: Sequence[str | Tracker]) -> None:
 def lower_ranks(averaging: Averaging) -> Sequence[int]:
     """Returns the live ranks below this one, which take precedence over it as the leader.
 
-    A rank that is still joining, or is part of a node, does not know all members and assumes that all are alive.
+    A joining rank, or one that averages only with a subgroup, lacks the full member list and assumes all are alive.
     """
     if averaging.node is not None or (averaging.group.is_joining and not averaging.counters.local_steps):
         return range(averaging.rank)

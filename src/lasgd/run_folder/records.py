@@ -27,7 +27,7 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel, BeforeValidator, ConfigDict, ValidationError
 
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.run_folder.files import atomic_write, complete_checkpoints
+from lasgd.run_folder.file_utils import atomic_write, complete_checkpoints
 
 Status = Literal["finished", "failed", "interrupted"]
 LinkEmulation = Literal["none", "namespaces", "user space", "virtual"]

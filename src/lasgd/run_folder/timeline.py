@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from lasgd.errors import DataError, InternalError
-from lasgd.run_folder.files import atomic_write
+from lasgd.run_folder.file_utils import atomic_write
 
 COMMUNICATE_KINDS = frozenset({"snapshot", "round", "correction", "exchange"})
 """The kinds of intervals that the communicator adds; the training thread adds all others."""

@@ -23,6 +23,7 @@ from lasgd.core.replica_health import Health
 from lasgd.core.timeouts import IdleTimer
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.rendezvous.membership_policy import MembershipPolicy
+from lasgd.runtime.checkpoint_resharding import reshard
 from lasgd.runtime.data_iterator import Batch, BatchIterator
 from lasgd.runtime.lifecycle.optimizer_hooks import OptimizerHooks
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
@@ -31,7 +32,6 @@ from lasgd.runtime.membership.intra_node_sync import NodeRunState
 from lasgd.runtime.monitoring.stats import TrainingStats
 from lasgd.runtime.monitoring.usage_checks import DuplicateBatchDetector
 from lasgd.runtime.rank_runtime import RankRuntime
-from lasgd.runtime.resharding import reshard
 from lasgd.runtime.seeding import restore_common_seed
 from lasgd.runtime.state_dict import AveragingState
 

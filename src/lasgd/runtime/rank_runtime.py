@@ -9,15 +9,15 @@ from collections.abc import Sequence
 from torch import nn
 from torch.optim import Optimizer
 
-from lasgd.core.codec import find_codec
+from lasgd.core.quantization import find_codec
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, InternalError
 from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.runtime.engine.averager import Averager, QuantizedAverager
 from lasgd.runtime.engine.communicator import Communicator
-from lasgd.runtime.engine.context import RankContext
 from lasgd.runtime.engine.ddp import DDPGradientSync
 from lasgd.runtime.engine.p2p_worker import P2PWorker
+from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.engine.rounds import RoundExecutor
 from lasgd.runtime.engine.step_driver import StepDriver
 from lasgd.runtime.lifecycle.component import RuntimeComponent

@@ -6,11 +6,11 @@ import json
 from typing import Any
 
 from lasgd.errors import ConfigurationError
+from lasgd.runtime.checkpoint_resharding import check_saved_together, is_outlier
 from lasgd.runtime.data_iterator import BatchIterator
 from lasgd.runtime.engine.averager import Averager
-from lasgd.runtime.engine.context import RankContext
+from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.membership.broadcast import wait_broadcast
-from lasgd.runtime.resharding import check_saved_together, is_outlier
 
 VERSION = 1
 

@@ -21,7 +21,7 @@ from torch import Tensor
 from lasgd.errors import ConfigurationError, PeerError, format_ranks
 from lasgd.extras import require
 from lasgd.network import interfaces
-from lasgd.processes.cores import usable_cores
+from lasgd.processes.cpu_cores import usable_cores
 from lasgd.transport.base import P2PTransport, TransportOptions
 from lasgd.transport.connectivity import wait_unreachable_pairs
 from lasgd.transport.cost import all_to_all_bytes_sent, ring_bytes_sent

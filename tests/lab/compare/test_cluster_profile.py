@@ -13,7 +13,7 @@ import pytest
 import safetensors.torch
 import torch
 
-from lasgd.core.codec import chunk_bytes, find_codec
+from lasgd.core.quantization import chunk_bytes, find_codec
 from lasgd.core.status_header import HEADER_COLUMNS
 from lasgd.errors import ConfigurationError, DataError
 from lasgd.lab.cluster.network_model import NetworkModel

@@ -11,7 +11,7 @@ import torch
 from PIL import Image
 
 from lasgd.errors import DataError
-from lasgd.recipe.data import shards as shards_module
+from lasgd.recipe.data import webdataset as shards_module
 from lasgd.recipe.data.batches import training_batches
 from lasgd.recipe.data.dataset import ImageData, open_data
 from lasgd.recipe.dataset_check import describe_dataset

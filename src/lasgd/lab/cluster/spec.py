@@ -183,7 +183,7 @@ class ClusterSpec:
         return model
 
     def network_model(self, world_size: int) -> NetworkModel:
-        """Returns the simulator's model of the links, including TCP's slow start and the packet headers of `link=`."""
+        """Returns the simulator's model of the links, including TCP's slow start and packet header overhead."""
         if (bandwidth := self.bandwidth_bytes_per_s) is None:
             network, mtu = self.network or NetworkModel(world_size, math.inf), STANDARD_MTU_BYTES
         else:

@@ -15,7 +15,7 @@ from lasgd.lab.report.document import ReportDocument
 from lasgd.lab.report.run_report import build_run_report
 from lasgd.lab.report.timeline_chart import plot_timeline
 from lasgd.processes.safe_output import escape_controls
-from lasgd.run_folder.files import atomic_write
+from lasgd.run_folder.file_utils import atomic_write
 
 _RETENTION_NOTE = (
     "Retention is an algorithm's local steps per second relative to independent ranks, which never communicate, under "

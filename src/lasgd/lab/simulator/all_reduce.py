@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult
-from lasgd.core.codec import Codec, QuantizedAllReduce, chunk_bytes
+from lasgd.core.quantization import Codec, QuantizedAllReduce, chunk_bytes
 from lasgd.core.run_state import RunState
 from lasgd.lab.simulator.rank_state import SimulatedRank
 

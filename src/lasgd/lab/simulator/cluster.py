@@ -38,8 +38,8 @@ from lasgd.core.algorithm_requests import (
     StepOptimizer,
     WaitNextRound,
 )
-from lasgd.core.codec import Codec
 from lasgd.core.mean_collector import MeanCollector
+from lasgd.core.quantization import Codec
 from lasgd.core.rank_counters import StepTimer
 from lasgd.core.replica_distance import mean_replica
 from lasgd.core.run_state import RunState

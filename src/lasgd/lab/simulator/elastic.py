@@ -15,7 +15,7 @@ import copy
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from lasgd.core.algorithm_requests import AllReduceMean, Answer, RequestFailed, WaitNextRound
+from lasgd.core.algorithm_requests import AllReduceMean, Answer, FailedResponse, WaitNextRound
 from lasgd.core.membership import MembershipTransition, MemberSyncState, plan_transition
 from lasgd.core.run_state import RunState
 from lasgd.errors import ConfigurationError, LasgdError, PeerError
@@ -160,7 +160,7 @@ class ElasticCluster(SimulatedCluster):
         retries = [coroutine for coroutine in interrupted if coroutine.request.exact]
         for coroutine in interrupted:
             if coroutine.index not in self._dead and not coroutine.request.exact:
-                self._resume(coroutine, RequestFailed(PeerError("the group's members are changing")))
+                self._resume(coroutine, FailedResponse(PeerError("the group's members are changing")))
         if transition is None:
             return  # until a rank that has the model returns
         self._apply_transition(transition)
@@ -198,7 +198,7 @@ class ElasticCluster(SimulatedCluster):
     def _join(self, coroutine: RankCoroutine, request: AllReduceMean) -> Answer:
         if coroutine.index in self._members:
             return super()._join(coroutine, request)
-        return PENDING if request.exact else RequestFailed(PeerError("this rank is currently not a member"))
+        return PENDING if request.exact else FailedResponse(PeerError("this rank is currently not a member"))
 
     def _start_all_reduce(self) -> None:
         if not self._has_lost_member:

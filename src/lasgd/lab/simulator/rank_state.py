@@ -11,10 +11,10 @@ from lasgd.core.algorithm_requests import (
     AllReduceMean,
     AllReduceResult,
     Answer,
+    FailedResponse,
     Receive,
     ReceivedMessage,
     Request,
-    RequestFailed,
 )
 from lasgd.core.rank_counters import IntervalCallback, RankCounters, StepTimer
 from lasgd.core.run_state import RunState
@@ -116,7 +116,7 @@ class RunStateView(RunState):
         self._shared = shared
         vars(self).update(vars(shared))
 
-    def agree(self, outcome: AllReduceResult | RequestFailed) -> None:
+    def agree(self, outcome: AllReduceResult | FailedResponse) -> None:
         """Applies a round's result to the ranks' shared progress and schedule, only once, and refreshes this copy."""
         self._shared.agree(outcome)
         vars(self).update(vars(self._shared))

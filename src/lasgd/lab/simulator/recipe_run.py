@@ -22,7 +22,7 @@ from lasgd.errors import DivergenceError, LasgdError
 from lasgd.lab.emulation.fault_injection import match_fault_records, missed_faults_error
 from lasgd.lab.simulator.recipe_setup import build_simulation, check_memory, lacks_step_time, load_workload
 from lasgd.lab.simulator.simulation import SimulationResult, build_cluster, collect_result, make_timing_replicas
-from lasgd.processes.cores import usable_cores
+from lasgd.processes.cpu_cores import usable_cores
 from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.signals import STOP_SIGNALS, graceful_stop
 from lasgd.recipe import local_step
@@ -34,7 +34,7 @@ from lasgd.recipe.eval_snapshots import EvalSnapshot, EvalSnapshotStore
 from lasgd.recipe.evaluation import ResultWriter, recorded_settings
 from lasgd.recipe.settings import SimulationSettings
 from lasgd.recipe.setup import make_optimizer, pick_device, rank_seed
-from lasgd.recording.reports import RankReport, WarningLog, build_record, rank_record
+from lasgd.recording.rank_reports import RankReport, WarningLog, build_record, rank_record
 from lasgd.run_folder.records import write_json_atomically, write_unfinished
 from lasgd.run_folder.timeline import Timeline
 from lasgd.runtime.lifecycle.optimizer_hooks import HyperparameterOverride

@@ -15,8 +15,8 @@ from functools import partial
 from typing import Any, Literal
 
 from lasgd.algorithms.registry import Algorithm
-from lasgd.core.codec import find_codec
 from lasgd.core.mean_collector import MeanCollector
+from lasgd.core.quantization import find_codec
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.run_state import RunState
 from lasgd.lab.cluster.compute_models import ComputeModel, stall_s

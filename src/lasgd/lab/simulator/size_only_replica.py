@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from lasgd.core.algorithm_requests import AllReduceInput, AllReduceResult, RequestFailed
+from lasgd.core.algorithm_requests import AllReduceInput, AllReduceResult, FailedResponse
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica_health import Health
 
@@ -107,12 +107,12 @@ class SizeOnlyReplica:
         self,
         fragment: SizeOnlyModelFragment,
         sent: AllReduceInput,
-        outcome: AllReduceResult | RequestFailed,
+        outcome: AllReduceResult | FailedResponse,
         momentum: float = 0.0,
         boost: float = 0.0,
     ) -> None:
         """Marks an averaging correction of the model slice `fragment` as pending, unless the all-reduce failed."""
-        if isinstance(outcome, RequestFailed):
+        if isinstance(outcome, FailedResponse):
             return
         self._fragments_to_recover = max(0, self._fragments_to_recover - 1)
         if fragment.index not in self._pending:
@@ -127,14 +127,14 @@ class SizeOnlyReplica:
         """Returns a placeholder of the size of the gradient, as input to a simulated all-reduce."""
         return self.fragments[0].gradient
 
-    def set_gradient(self, outcome: AllReduceResult | RequestFailed) -> None:
+    def set_gradient(self, outcome: AllReduceResult | FailedResponse) -> None:
         """Ignores the averaged gradient, because a timing simulation has no values."""
 
     def freeze(self) -> None:
         """Stops applying averaging corrections, in preparation for the final average."""
         self._is_frozen = True
 
-    def adopt(self, fragment: SizeOnlyModelFragment, outcome: AllReduceResult | RequestFailed) -> None:
+    def adopt(self, fragment: SizeOnlyModelFragment, outcome: AllReduceResult | FailedResponse) -> None:
         """Ignores the final average of a fragment, because a timing simulation has no values."""
 
     def apply_final_average(self) -> None:

@@ -28,7 +28,7 @@ from lasgd.recipe.data.images import (
     list_classes,
     open_image,
 )
-from lasgd.recipe.data.shards import WebDatasetFiles, find_shards
+from lasgd.recipe.data.webdataset import WebDatasetFiles, find_shards
 
 BUILT_IN_DATASETS = ("digits",)
 MAX_NATIVE_SIZE = 96  # equally sized square images up to this side length are not resized

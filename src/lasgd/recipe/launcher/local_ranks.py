@@ -14,7 +14,7 @@ from lasgd.lab.emulation.network_namespaces import ShapedNetwork
 from lasgd.network.secret import Secret
 from lasgd.network.store_client import StoreClient
 from lasgd.network.store_server import StoreServer
-from lasgd.processes.cores import usable_cores
+from lasgd.processes.cpu_cores import usable_cores
 from lasgd.processes.supervisor import ProcessSupervisor, RankCommand, RankExit
 from lasgd.recipe.settings import DEFAULT_RESTARTS, TrainSettings
 from lasgd.rendezvous.lighthouse import allocate_rank

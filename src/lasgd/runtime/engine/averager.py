@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from lasgd.core.algorithm_requests import AllReduceMean, AllReduceResult
-from lasgd.core.codec import Codec, QuantizedAllReduce
+from lasgd.core.quantization import Codec, QuantizedAllReduce
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import RunState
 from lasgd.core.status_header import RankStatusField

@@ -14,7 +14,7 @@ from lasgd.core.algorithm_requests import (
     AllReduceMean,
     AllReduceResult,
     Answer,
-    RequestFailed,
+    FailedResponse,
     StartAllReduce,
     StopSignal,
     WaitAllReduce,
@@ -22,7 +22,7 @@ from lasgd.core.algorithm_requests import (
 )
 from lasgd.core.run_state import EndReason
 from lasgd.errors import DivergenceError, InternalError, PeerError
-from lasgd.runtime.engine.context import RankContext
+from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.engine.rounds import RoundExecutor
 from lasgd.runtime.lifecycle.component import BackgroundComponent, RequestHandlers
 
@@ -44,7 +44,7 @@ class Communicator(BackgroundComponent):
         self._context, self._rounds = context, rounds
         self._is_awake = False
         self._requests: queue.SimpleQueue[tuple[AllReduceMean, bool] | None] = queue.SimpleQueue()
-        self._results: queue.SimpleQueue[AllReduceResult | RequestFailed] = queue.SimpleQueue()
+        self._results: queue.SimpleQueue[AllReduceResult | FailedResponse] = queue.SimpleQueue()
 
     # Called on the training thread
 
@@ -65,7 +65,7 @@ class Communicator(BackgroundComponent):
         super().close()
         self.finish()
 
-    def wait_mean(self, request: AllReduceMean) -> AllReduceResult | RequestFailed:
+    def wait_mean(self, request: AllReduceMean) -> AllReduceResult | FailedResponse:
         """Submits an all-reduce to the background thread and waits for its result."""
         self.submit(request)
         return self.wait_result()
@@ -74,7 +74,7 @@ class Communicator(BackgroundComponent):
         """Queues an all-reduce; only one may be pending. With `keeps_mean`, its mean is collected for evaluation."""
         self._requests.put((request, keeps_mean))
 
-    def wait_result(self) -> AllReduceResult | RequestFailed:
+    def wait_result(self) -> AllReduceResult | FailedResponse:
         """Waits for the result of the submitted all-reduce. The wait is bounded, because every round has a timeout."""
         if not self._results.empty():
             return self._results.get()
@@ -85,7 +85,7 @@ class Communicator(BackgroundComponent):
                 break
             except queue.Empty:
                 if self.ended.is_set() and self._results.empty():
-                    return RequestFailed(
+                    return FailedResponse(
                         lifecycle.failure or InternalError(f"{lifecycle.where}: the communicator has ended")
                     )
         if is_training and lifecycle.failure is None:

@@ -22,13 +22,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult, RequestFailed
+from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult, FailedResponse
 from lasgd.core.flat_layout import TensorCategory
 from lasgd.core.rank_counters import IntervalCallback
 from lasgd.core.replica import Replica
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.runtime.engine.communicator import Communicator
-from lasgd.runtime.engine.context import RankContext
+from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.lifecycle.component import RequestHandlers, RuntimeComponent
 from lasgd.runtime.lifecycle.optimizer_hooks import CopySafeHook
 from lasgd.runtime.lifecycle.phase import RunLifecycle
@@ -47,7 +47,7 @@ class GradientSyncedReplica(Replica):
         gradients = [parameter.grad for parameter in parameters if parameter.grad is not None and parameter.numel()]
         return AllReduceInput(_EMPTY, weight=float(_is_finite(gradients)), is_gradient=True)
 
-    def set_gradient(self, outcome: AllReduceResult | RequestFailed) -> None:
+    def set_gradient(self, outcome: AllReduceResult | FailedResponse) -> None:
         """Does nothing, because DDP has averaged the gradients and broadcasts buffers in the next forward pass."""
 
 
@@ -177,7 +177,7 @@ class DDPGradientSync(RuntimeComponent):
         """
         return {AllReduceMean: self._wait_header}
 
-    def _wait_header(self, request: AllReduceMean) -> AllReduceResult | RequestFailed:
+    def _wait_header(self, request: AllReduceMean) -> AllReduceResult | FailedResponse:
         if self._header_request is None:
             self._communicator.submit(request)
         self._header_request = request

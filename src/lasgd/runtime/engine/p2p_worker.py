@@ -20,7 +20,7 @@ from lasgd.core.algorithm_requests import (
     WaitNextExchange,
 )
 from lasgd.errors import InternalError, PeerError
-from lasgd.runtime.engine.context import RankContext
+from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.lifecycle.component import BackgroundComponent, RequestHandlers
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.transport.base import P2PTransport

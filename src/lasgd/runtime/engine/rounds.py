@@ -6,13 +6,13 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from lasgd.core.algorithm_requests import AllReduceMean, AllReduceResult, RequestFailed
+from lasgd.core.algorithm_requests import AllReduceMean, AllReduceResult, FailedResponse
 from lasgd.core.replica_health import Health
 from lasgd.core.run_state import EndReason
 from lasgd.core.timeouts import AdaptiveTimeout
 from lasgd.errors import PeerError
 from lasgd.runtime.engine.averager import Averager
-from lasgd.runtime.engine.context import RankContext
+from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.membership.manager import MembershipManager
 
 
@@ -36,18 +36,18 @@ class RoundExecutor:
         self._due_s = (self.arrived_s or time.monotonic()) + delay_s
         return self._due_s
 
-    def wait_mean(self, request: AllReduceMean, keeps_mean: bool) -> AllReduceResult | RequestFailed:
+    def wait_mean(self, request: AllReduceMean, keeps_mean: bool) -> AllReduceResult | FailedResponse:
         """Runs one round and returns its result. With `keeps_mean`, the mean is also collected for evaluation."""
         lifecycle = self._context.lifecycle
         if lifecycle.failure is not None:
-            return RequestFailed(lifecycle.failure)
+            return FailedResponse(lifecycle.failure)
         self._check_model()
         try:
             with self._context.replica.fences.side_stream():
                 return self.membership.wait_mean(request, partial(self._run_round, keeps_mean=keeps_mean))
         except PeerError as error:
             lifecycle.fail_by_peer(error)
-            return RequestFailed(error)
+            return FailedResponse(error)
 
     def wait_final_confirmed(self) -> None:
         """Waits until all members have the final average, if the run ends with one."""

@@ -15,7 +15,7 @@ from typing import Any
 
 from lasgd.core.algorithm_requests import AllReduceMean, Answer, ComputeGradient, StepOptimizer
 from lasgd.errors import ConfigurationError, InternalError
-from lasgd.runtime.engine.context import RankContext
+from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 
 

@@ -13,7 +13,7 @@ from dataclasses import astuple
 import torch
 from torch import Tensor
 
-from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult, RequestFailed
+from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult, FailedResponse
 from lasgd.core.flat_layout import ModelFragment
 from lasgd.core.membership import MemberSyncState, plan_transition
 from lasgd.core.replica import Replica
@@ -63,15 +63,15 @@ class MembershipManager:
         """Whether this rank wants to leave and every fragment has been averaged since its last local step."""
         return self._replica.counters.is_leaving and self._rounds_after_last_step >= len(self._replica.fragments)
 
-    def wait_mean(self, request: AllReduceMean, run_round: RoundFunction) -> AllReduceResult | RequestFailed:
-        """Runs one round. If a rank is lost, raises PeerError or returns RequestFailed, as the membership policy says.
+    def wait_mean(self, request: AllReduceMean, run_round: RoundFunction) -> AllReduceResult | FailedResponse:
+        """Runs one round. If a rank is lost, raises PeerError or returns FailedResponse, as the policy says.
 
-        A round of the final average is repeated instead of returning a RequestFailed.
+        A round of the final average is repeated instead of returning a FailedResponse.
         """
         if request.exact:
             return self._wait_final_mean(request.sent, run_round)
         if self._ended_between_rounds:
-            return RequestFailed(PeerError("training has finished in a round that this rank missed"))
+            return FailedResponse(PeerError("training has finished in a round that this rank missed"))
         counters = self._replica.counters
         has_left = counters.has_left
         counters.wants_change = self._rendezvous.is_change_requested or self._may_depart
@@ -79,7 +79,7 @@ class MembershipManager:
             mean = run_round(request)
         except PeerError as error:
             self._group.policy.on_lost_rank(error)
-            return RequestFailed(error)
+            return FailedResponse(error)
         self._rounds_after_last_step += has_left
         self._generation, self._steps_at_round = self._rendezvous.generation, counters.local_steps
         return mean

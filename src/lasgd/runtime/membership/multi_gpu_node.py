@@ -24,7 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 from lasgd.config import AveragingConfig
 from lasgd.core.flat_layout import local_tensor, memory_key
 from lasgd.errors import ConfigurationError, format_ranks
-from lasgd.processes.cores import ranks_sharing_cores, usable_cores
+from lasgd.processes.cpu_cores import ranks_sharing_cores, usable_cores
 from lasgd.rendezvous.group import RankGroup
 from lasgd.rendezvous.torchrun import is_single_host, wait_rendezvous, wait_transport
 from lasgd.transport.base import Transport, TransportOptions

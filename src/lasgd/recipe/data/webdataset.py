@@ -20,7 +20,7 @@ import numpy as np
 from lasgd.errors import DataError, LasgdError
 from lasgd.recipe.data.archive import StrictTarInfo
 from lasgd.recipe.data.images import EXTENSIONS, ImageFiles, format_names
-from lasgd.run_folder.files import atomic_write
+from lasgd.run_folder.file_utils import atomic_write
 
 SPLITS = ("train", "val")
 INDEX_VERSION = 3  # part of the cache key
