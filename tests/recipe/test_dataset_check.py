@@ -12,7 +12,7 @@ from PIL import Image
 from helpers import wait_all
 from lasgd import ConfigurationError, RankGroup
 from lasgd.recipe.data.dataset import open_data
-from lasgd.recipe.dataset_check import wait_same_data
+from lasgd.recipe.dataset_consistency import wait_same_data
 from lasgd.transport.scripted import ScriptedNetwork
 
 HOSTS = 3
@@ -90,7 +90,7 @@ def test_all_ranks_name_the_first_difference_and_who_has_what(tmp_path, change, 
 
 
 def test_where_a_few_files_are_compared_the_names_of_all_still_are(tmp_path, monkeypatch):
-    monkeypatch.setattr("lasgd.recipe.dataset_check.NUM_SIZE_PROBES", 1)
+    monkeypatch.setattr("lasgd.recipe.dataset_consistency.NUM_SIZE_PROBES", 1)
     hosts = [make_host(tmp_path / str(number)) for number in range(2)]
     (hosts[1] / "train/cat/2.bmp").rename(hosts[1] / "train/cat/7.bmp")
     assert "rank 1 has images in train/cat whose names have the digest" in str(compare_hosts(hosts)[0])

@@ -54,7 +54,7 @@ _ONE = 2.0**20  # the fixed-point representation of 1
 _ITERATIONS = 5  # enough to bring every singular value of U within 10% of its target
 
 
-class WeightTileBatch(NamedTuple):
+class WeightMatrixBlocks(NamedTuple):
     """Vertically adjacent tiles (blocks of rows) of one weight matrix, which are whitened in one batched operation."""
 
     begin: int  # of the first element, within the fragment
@@ -67,7 +67,7 @@ class WeightTileBatch(NamedTuple):
         return values[self.begin :].as_strided(self.shape, strides)
 
 
-def tile_stacks(fragment: ModelFragment, max_elements: int, max_tiles: int) -> Iterator[WeightTileBatch]:
+def tile_stacks(fragment: ModelFragment, max_elements: int, max_tiles: int) -> Iterator[WeightMatrixBlocks]:
     """Yields stacks of row blocks that cover a model slice's weight matrices. Convolution rows are output channels."""
     for rows in fragment.rows:
         row_size = (rows.end - rows.begin) // rows.n_rows
@@ -80,7 +80,7 @@ def tile_stacks(fragment: ModelFragment, max_elements: int, max_tiles: int) -> I
             tiles = min(remaining // height, max_tiles, max_elements // (height * columns))
             for column in range(0, row_size, columns):
                 begin = rows.begin - fragment.begin + row * row_size + column
-                yield WeightTileBatch(begin, row_size, shape=(tiles, height, min(columns, row_size - column)))
+                yield WeightMatrixBlocks(begin, row_size, shape=(tiles, height, min(columns, row_size - column)))
             row += tiles * height
 
 

@@ -31,7 +31,7 @@ MAX_STABLE_GROWTH = 1 - 1e-9
 
 
 @dataclass(frozen=True)
-class _LinearDynamicsModel:
+class _SGDStabilityModel:
     """A linear model of delayed averaging: weights are sent every `steps` steps, and their mean is `delay` steps late.
 
     The delay is steps / F if F fragments are averaged back to back, and 0 for local SGD, which waits for the mean.
@@ -74,7 +74,7 @@ class _LinearDynamicsModel:
 
 
 @dataclass(frozen=True)
-class ReplicaDriftModel(_LinearDynamicsModel):
+class ReplicaDriftModel(_SGDStabilityModel):
     """A linear model of how far a replica drifts from the mean of all replicas under delayed averaging."""
 
     gain: float = 1.0
@@ -87,7 +87,7 @@ class ReplicaDriftModel(_LinearDynamicsModel):
 
 
 @dataclass(frozen=True)
-class MeanStabilityModel(_LinearDynamicsModel):
+class MeanStabilityModel(_SGDStabilityModel):
     """A linear model of the distance between the mean of all replicas and the optimum, under delayed outer momentum."""
 
     outer_momentum: float = 0.0

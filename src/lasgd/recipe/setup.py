@@ -17,7 +17,7 @@ from lasgd.core.flat_layout import FlatLayout
 from lasgd.lab.cluster.spec import ClusterSpec
 from lasgd.lab.emulation.delayed_transport import DelayedTransport, EmulatedLink
 from lasgd.recipe.data.dataset import ImageData, open_data
-from lasgd.recipe.dataset_check import wait_same_data
+from lasgd.recipe.dataset_consistency import wait_same_data
 from lasgd.recipe.intra_node_ddp import wait_agreed_nodes, wait_node_ddp
 from lasgd.recipe.models import build_model, check_model, check_single_images
 from lasgd.recipe.settings import MAY_DIFFER, TrainSettings

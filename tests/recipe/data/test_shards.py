@@ -14,7 +14,7 @@ from lasgd.errors import DataError
 from lasgd.recipe.data import webdataset as shards_module
 from lasgd.recipe.data.batches import training_batches
 from lasgd.recipe.data.dataset import ImageData, open_data
-from lasgd.recipe.dataset_check import describe_dataset
+from lasgd.recipe.dataset_consistency import describe_dataset
 
 
 def image(number: int) -> bytes:

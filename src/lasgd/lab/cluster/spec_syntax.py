@@ -17,7 +17,7 @@ from lasgd.errors import ConfigurationError, unknown_name_error
 
 
 @dataclass(frozen=True)
-class UnitSpec:
+class MeasurementUnits:
     """A kind of number in a command-line option's value, such as a duration, with its units and its valid range."""
 
     description: str
@@ -38,11 +38,13 @@ class UnitSpec:
             check_value(name, value, self.minimum <= value <= self.maximum, f"{self.minimum:g} to {self.maximum:g}")
 
 
-BANDWIDTH = UnitSpec("a bandwidth", {"gbit": "125e6", "mbit": "125e3", "kbit": "125"}, 125.0, 1.25e11)  # in bytes/s
-DURATION = UnitSpec("a duration", {"s": "1", "ms": "1e-3", "us": "1e-6"}, 1e-6, 3600.0)
-SIZE = UnitSpec("a size", {"gb": "1e9", "mb": "1e6", "kb": "1e3", "b": "1"}, 0.0, math.inf)
-PROBABILITY = UnitSpec("a percentage", {"%": "0.01"}, 0.0, 1.0)
-SLOWDOWN = UnitSpec("a factor", {"x": "1"}, 1.0, 1000.0)
+BANDWIDTH = MeasurementUnits(
+    "a bandwidth", {"gbit": "125e6", "mbit": "125e3", "kbit": "125"}, 125.0, 1.25e11
+)  # in bytes/s
+DURATION = MeasurementUnits("a duration", {"s": "1", "ms": "1e-3", "us": "1e-6"}, 1e-6, 3600.0)
+SIZE = MeasurementUnits("a size", {"gb": "1e9", "mb": "1e6", "kb": "1e3", "b": "1"}, 0.0, math.inf)
+PROBABILITY = MeasurementUnits("a percentage", {"%": "0.01"}, 0.0, 1.0)
+SLOWDOWN = MeasurementUnits("a factor", {"x": "1"}, 1.0, 1000.0)
 
 DECIMAL_PATTERN = r"\d+\.?\d*|\.\d+"
 
@@ -83,7 +85,7 @@ class OptionTermParser:
             self.fail(f"{text!r} is not {description}")
         return int(text)
 
-    def parse_quantity(self, text: str, quantity: UnitSpec) -> float:
+    def parse_quantity(self, text: str, quantity: MeasurementUnits) -> float:
         """Parses a number with a unit into base units, such as `100ms` into 0.1, and checks its range."""
         match = re.fullmatch(f"({DECIMAL_PATTERN})([a-z%]+)", text.casefold(), re.ASCII)
         if match is None or match[2] not in quantity.units:
