@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import shutil
 import signal
 from pathlib import Path
 
@@ -60,7 +61,12 @@ def test_hosts_without_a_common_disk_resume_each_from_its_own(tmp_path):
         codes = [end.wait(200) for end in start(both, Path("run"), folder="--resume")]
         assert codes == [0, 0], output(both)
         assert finished(disks[0]).resumed_from_samples
-        assert not any((disk / "replicas").exists() for disk in disks), "nobody needs them any more"
+        assert not any((disk / "replicas").exists() for disk in disks), "they are no longer needed"
+        shutil.rmtree(disks[0])
+        model = (disks[1] / "model.safetensors").read_bytes()
+        assert all(end.wait(200) for end in start(both, Path("run"), "--samples 1000"))
+        assert "on this host holds a finished run" in output(both)
+        assert (disks[1] / "model.safetensors").read_bytes() == model
 
 
 OWN_LOOP = """

@@ -92,7 +92,7 @@ def _format_usage_error(error: CycloptsError) -> list[str]:
 
 def _report_error(lines: list[str], code: int) -> int:
     console, rank = EscapingConsole(stderr=True), os.environ.get("RANK", "0")
-    prefix = "lasgd:" if rank == "0" else f"lasgd: rank {rank}:"
+    prefix = "lasgd:" if rank == "0" or lines[0].startswith(f"rank {rank} of ") else f"lasgd: rank {rank}:"
     for line in lines:
         console.print(Text.assemble((prefix, "bold red"), " ", line), soft_wrap=not console.is_terminal)
     return code

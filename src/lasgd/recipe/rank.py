@@ -22,6 +22,7 @@ import torch
 
 from lasgd import Checkpointer, LasgdError, PeerError, Recorder
 from lasgd.core.run_state import EndReason
+from lasgd.errors import ConfigurationError
 from lasgd.lab.emulation.fault_injection import RankFaultInjector
 from lasgd.lab.emulation.slow_steps import SlowStepEmulator
 from lasgd.processes.rank_process import INTERRUPTED, SUPERVISOR_PID_VARIABLE
@@ -38,7 +39,7 @@ from lasgd.recipe.resume import RecipeCheckpointState
 from lasgd.recipe.settings import TrainSettings
 from lasgd.recording.rank_reports import RankReport, health_events
 from lasgd.run_folder.disk_space import DiskSpaceMonitor
-from lasgd.run_folder.records import LinkEmulation, read_json, write_json_atomically
+from lasgd.run_folder.records import LinkEmulation, is_finished, read_json, write_json_atomically
 
 WRITE_TIMEOUT_S = 600.0
 
@@ -99,6 +100,8 @@ class TrainingRun:
         stack.push(lambda _, error, __: self.averaging.close(_describe(error)))
         if self.settings.nodes != settings.nodes and self.group.rank == 0:
             self.warn("the machines have different numbers of ranks or GPUs, so every rank trains by itself")
+        if is_finished(out):  # the command has checked only the disk of rank 0
+            raise ConfigurationError(f"--out: {out} on this host holds a finished run. Choose another folder.")
         self._wait_restore(resume)
         if self.recorder.is_leader():
             self._prepare_folder()
