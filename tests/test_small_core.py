@@ -27,7 +27,7 @@ IN_EXTRAS = {package for packages in EXTRAS.values() for package in packages}
 
 ALONE = f"""
 import sys
-sys.modules.update(dict.fromkeys({sorted(IN_EXTRAS - {"jinja2", "markupsafe"})}))  # as good as not installed
+sys.modules.update(dict.fromkeys({sorted(IN_EXTRAS - {"jinja2"})}))  # as good as not installed
 import torch, lasgd
 from lasgd.algorithms import registry
 

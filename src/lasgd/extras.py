@@ -15,7 +15,7 @@ EXTRAS = {
     "gossip": _GOSSIP,
     "record": _RECORD,
     "train": _TRAIN,
-    "compare": (*_TRAIN, "jinja2", "markupsafe", "matplotlib"),
+    "compare": (*_TRAIN, "jinja2", "matplotlib"),
     "tensorboard": ("tensorboard",),
     "wandb": ("wandb",),
     "accelerate": ("accelerate",),

@@ -97,7 +97,9 @@ def test_a_condition_that_a_peer_cannot_have_is_refused(monkeypatch):
 
     with pytest.raises(ConfigurationError, match="round= is emulated in lasgd's transport"):
         run.check_condition(TrainSettings(condition="round=1s"), 4)
-    monkeypatch.setattr(run.links, "namespaces_unavailable_reason", lambda *_: "network namespaces need root")
+    monkeypatch.setattr(
+        run.network_namespaces, "namespaces_unavailable_reason", lambda *_: "network namespaces need root"
+    )
     with pytest.raises(ConfigurationError, match=r"network namespaces only.*need root"):
         run.check_condition(TrainSettings(condition="link=20mbit"), 4)
     run.check_condition(TrainSettings(condition="link=20mbit"), 1)

@@ -69,5 +69,5 @@ def test_the_reference_explains_every_parameter_of_attach(site):
 
 
 def test_options_and_diagrams_are_in_the_pages_and_need_no_script(site):
-    assert "Number of samples in a local step" in (site / "docs/reference/commands.html").read_text("utf-8")
+    assert "Batch size per rank" in (site / "docs/reference/commands.html").read_text("utf-8")
     assert (site / "docs/explanation/concurrency.html").read_text("utf-8").count('<div class="diagram"><svg') == 2

@@ -190,5 +190,7 @@ def test_a_rank_with_nothing_to_train_averages_a_single_zero():
 
 
 def test_nodes_with_different_numbers_of_ranks_are_refused():
-    with pytest.raises(ConfigurationError, match=r"ranks 3, 4 are 2, ranks 0, 1, 2 are 3\. .* start as many on every"):
+    with pytest.raises(
+        ConfigurationError, match=r"ranks 3, 4 are 2, ranks 0, 1, 2 are 3\. Start the same number of ranks on every"
+    ):
         _check_equal_sizes(((0, 1, 2), (3, 4)))
