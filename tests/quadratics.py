@@ -20,7 +20,7 @@ from lasgd.algorithms import registry
 from lasgd.core.quantization import find_codec
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank
@@ -123,7 +123,7 @@ class Run:
             for replica, work, duration in zip(self.replicas, self.works, each, strict=True)
         ]
         self.run_states = [
-            RunState(n, n * steps, steps_per_round, evaluations=evaluations)
+            SharedRunState(n, n * steps, steps_per_round, evaluations=evaluations)
             for _ in range(1 if text.shares_run_state else n)
         ]
         self.trace: list[tuple[int, str, float, float]] = []

@@ -20,12 +20,12 @@ from lasgd.core.algorithm_requests import (
     ComputeGradient,
     FailedResponse,
     StepOptimizer,
-    StopSignal,
+    StopResponse,
     WaitNextRound,
 )
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.core.status_header import RankStatusField
 
 
@@ -52,7 +52,7 @@ class Ranks:
             Replica(model, counters, first, keeps_mean=text.keeps_mean)
             for model, counters in zip(models, self.tallies, strict=True)
         ]
-        self.run_states = [RunState(n, samples, fragments=fragments, **pace_options) for _ in models]
+        self.run_states = [SharedRunState(n, samples, fragments=fragments, **pace_options) for _ in models]
         self._compute = [text.compute(r, p) for r, p in zip(self.replicas, self.run_states, strict=True)]
         self._communicate = [text.communicate(r, p) for r, p in zip(self.replicas, self.run_states, strict=True)]
         for part in self._compute:
@@ -149,7 +149,7 @@ class Ranks:
     def close(self) -> None:
         for rank, asked in enumerate(self.pending):
             if isinstance(asked, WaitNextRound):
-                self._answer(rank, StopSignal())
+                self._answer(rank, StopResponse())
 
     def z(self, rank: int) -> Tensor:
         """What the rank stands for: x + r of the parameters, float64, (d,)."""

@@ -37,7 +37,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.algorithms import registry
 from lasgd.core.communication_tuning import QUANTIZE_DELAY_STEPS
-from lasgd.core.momentum import default_outer_settings
+from lasgd.core.outer_momentum import default_outer_settings
 from lasgd.lab.cluster.compute_models import ConstantStepTime, StepTimesWithStragglers
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.simulation import SimulationConfig, simulate

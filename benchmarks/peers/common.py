@@ -39,7 +39,7 @@ from lasgd.recipe.settings import TrainSettings
 from lasgd.recipe.setup import budget, make_model, make_optimizer, open_dataset, rank_seed
 from lasgd.recording.rank_reports import RankReport, build_record
 from lasgd.rendezvous.torchrun import wait_transport
-from lasgd.run_folder.records import LinkEmulation, RankRecord, RunRecord, StalenessSteps
+from lasgd.run_folder.records import LinkEmulation, RankSummary, RunRecord, StalenessSummary
 from lasgd.run_folder.timeline import Timeline
 
 FINISH_TIMEOUT_S = 3600.0
@@ -263,14 +263,14 @@ class PeerRun:
 
     def _report(self) -> RankReport:
         counts = self.counts
-        record = RankRecord(
+        record = RankSummary(
             rank=self.rank,
             local_steps=counts.local_steps,
             samples=counts.local_steps * self.settings.batch_size,
             rounds=counts.rounds,
             compute_s=self.end_s - self.begin_s - counts.waited_s,
             waited_s=counts.waited_s,
-            staleness_steps=StalenessSteps(mean=None, max=None),
+            staleness_steps=StalenessSummary(mean=None, max=None),
             bytes_sent=self._bytes_sent,
         )
         return RankReport(

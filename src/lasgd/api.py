@@ -16,15 +16,15 @@ from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
 from lasgd.config import AveragingConfig, check_budget
 from lasgd.core.flat_layout import FlatLayout
-from lasgd.core.momentum import MIN_FRAGMENTS, check_momentum, default_outer_settings
+from lasgd.core.outer_momentum import MIN_FRAGMENTS, check_momentum, default_outer_settings
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.network.secret import Secret
 from lasgd.recording.trackers import Tracker, TrackerSink, check_trackers
 from lasgd.rendezvous.base import StaticRendezvous
 from lasgd.rendezvous.group import RankGroup
-from lasgd.rendezvous.lighthouse import LighthouseRendezvous
+from lasgd.rendezvous.lighthouse_client import LighthouseRendezvous
 from lasgd.rendezvous.torchrun import wait_transport
 from lasgd.runtime.argument_validation import check_algorithm, check_arguments, check_model, unwrap_optimizers
 from lasgd.runtime.averaging import Averaging, close_previous_runs
@@ -135,7 +135,7 @@ def attach(
         if samples is not None:
             check_budget(f"samples: {samples:,}", samples, group.world_size, batch_size)
         fragments = spec.fragments(config.fragments)
-        run_state = RunState(group.world_size, fragments=fragments, min_fragments=spec.min_fragments, **schedule)
+        run_state = SharedRunState(group.world_size, fragments=fragments, min_fragments=spec.min_fragments, **schedule)
         run_state.members = group.members
         node_sync = None
         if node is not None and node_transport is not None:

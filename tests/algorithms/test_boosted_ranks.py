@@ -16,7 +16,7 @@ from lasgd.algorithms import registry
 from lasgd.config import attach_arguments
 from lasgd.core.algorithm_requests import AllReduceResult
 from lasgd.core.boost_preconditioner import BoostPreconditioner
-from lasgd.core.momentum import default_outer_settings
+from lasgd.core.outer_momentum import default_outer_settings
 from lasgd.core.replica_health import Health
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.lifecycle.optimizer_hooks import HyperparameterOverride

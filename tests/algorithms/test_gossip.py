@@ -16,7 +16,7 @@ from lasgd.algorithms import ad_psgd, sgp
 from lasgd.core.algorithm_requests import Receive, ReceivedMessage, Send
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.lab.cluster.network_model import NetworkModel
 from quadratics import Run
 
@@ -142,7 +142,7 @@ def test_an_even_rank_of_ad_psgd_does_not_wait_for_a_partner_that_computes():
 def test_a_passive_rank_serves_who_has_not_seen_the_end_yet_after_another_one_has_left():
     # Rank 0 sees the end first and leaves; rank 2 asks once more before it does.
     replica = Replica(torch.nn.Linear(1, 1), RankCounters(batch_size=1, rank=1))
-    coroutine = ad_psgd.exchange(replica, RunState(4, samples=10), ad_psgd.AlgorithmSettings())
+    coroutine = ad_psgd.exchange(replica, SharedRunState(4, samples=10), ad_psgd.AlgorithmSettings())
     assert isinstance(next(coroutine), Receive)
     assert isinstance(coroutine.send(ReceivedMessage(0, None, 1.0, ad_psgd.GossipHandshakeTag.DONE)), Receive)
     answer = coroutine.send(ReceivedMessage(2, None, 1.0, ad_psgd.GossipHandshakeTag.REQUEST))
@@ -157,7 +157,7 @@ def test_a_passive_rank_serves_who_has_not_seen_the_end_yet_after_another_one_ha
 
 def test_what_a_rank_of_sgp_gives_away_is_a_share_of_the_weight_that_it_has():
     replica = Replica(torch.nn.Linear(1, 1), RankCounters(batch_size=1, rank=0))
-    coroutine = sgp.compute(replica, RunState(2, samples=10), sgp.AlgorithmSettings())
+    coroutine = sgp.compute(replica, SharedRunState(2, samples=10), sgp.AlgorithmSettings())
     given = []
     request = next(coroutine)
     while len(given) < 3:

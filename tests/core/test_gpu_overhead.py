@@ -15,7 +15,7 @@ from lasgd.core.boost_preconditioner import BoostPreconditioner
 from lasgd.core.quantization import find_codec
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.core.stream_fences import _CudaFences, _OffloadFences
 from lasgd.runtime.engine.averager import QuantizedAverager
 
@@ -80,7 +80,7 @@ def test_repartitioning_pins_no_memory_under_the_lock(gpu, monkeypatch, offload)
 
 def test_outer_momentum_and_quantization_allocate_one_latest_mean(allocations):
     replica = Replica(nn.Linear(10, 10, bias=False), RankCounters(1), fragments=2, keeps_mean=True)
-    QuantizedAverager(find_codec("int8"), SimpleNamespace(rank=0, members=(0,)), replica, RunState(1, 100))
+    QuantizedAverager(find_codec("int8"), SimpleNamespace(rank=0, members=(0,)), replica, SharedRunState(1, 100))
     assert allocations.count(100) == 2, "the residual and the latest mean"
 
 

@@ -13,17 +13,19 @@ from lasgd.core.algorithm_requests import AllReduceResult
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.replica_health import Health
-from lasgd.core.run_state import EndReason, HealthIncident, MembershipChange, RunState
+from lasgd.core.run_state import EndReason, HealthIncident, MembershipChange, SharedRunState
 
 # The agreement
 
 
-def set_members(run_states: list[RunState], members: tuple[int, ...], has_joining_ranks: bool = False) -> None:
+def set_members(run_states: list[SharedRunState], members: tuple[int, ...], has_joining_ranks: bool = False) -> None:
     for run_state in run_states:
         run_state.set_members(members, has_joining_ranks)
 
 
-def round_of(run_states: list[RunState], members: tuple[int, ...], samples: tuple[int, ...], unhealthy=()) -> None:
+def round_of(
+    run_states: list[SharedRunState], members: tuple[int, ...], samples: tuple[int, ...], unhealthy=()
+) -> None:
     headers = [
         run_state.header(
             rank, counters(done, step_s=0.1), 1.0, unhealthy.get(rank, 0) if unhealthy else 0, 0.05, 4
@@ -36,7 +38,7 @@ def round_of(run_states: list[RunState], members: tuple[int, ...], samples: tupl
 
 
 def test_what_lost_ranks_had_counted_stays_counted():
-    run_states = [RunState(3, samples=100) for _ in range(3)]
+    run_states = [SharedRunState(3, samples=100) for _ in range(3)]
     agree(run_states, [counters(10), counters(20), counters(30)])
     set_members(run_states[:2], (0, 1))
     assert run_states[0].samples == 60
@@ -45,7 +47,7 @@ def test_what_lost_ranks_had_counted_stays_counted():
 
 
 def test_one_that_comes_back_is_counted_once():
-    run_states = [RunState(2, samples=100) for _ in range(2)]
+    run_states = [SharedRunState(2, samples=100) for _ in range(2)]
     agree(run_states, [counters(10), counters(20)])
     set_members(run_states[:1], (0,))
     round_of(run_states[:1], (0,), (15,))
@@ -56,8 +58,10 @@ def test_one_that_comes_back_is_counted_once():
 
 
 def test_a_joining_rank_draws_the_same_conclusions_as_the_others():
-    def new() -> RunState:
-        return RunState(2, samples=1000, fragments="auto", min_fragments=4, wire="auto", checkpoints=10, evaluations=5)
+    def new() -> SharedRunState:
+        return SharedRunState(
+            2, samples=1000, fragments="auto", min_fragments=4, wire="auto", checkpoints=10, evaluations=5
+        )
 
     members, newcomer = [new(), new()], new()
     for done in range(10, 200, 10):
@@ -75,7 +79,7 @@ def test_a_joining_rank_draws_the_same_conclusions_as_the_others():
 
 
 def test_averages_are_sent_in_fp32_while_a_joining_rank_recovers():
-    run_states = [RunState(2, samples=1000, wire="int8") for _ in range(2)]
+    run_states = [SharedRunState(2, samples=1000, wire="int8") for _ in range(2)]
     set_members(run_states, (0, 1), has_joining_ranks=True)
     assert run_states[0].wire == "fp32"
     round_of(run_states, (0, 1), (1, 1), unhealthy={1: Health.JOINING})
@@ -85,7 +89,7 @@ def test_averages_are_sent_in_fp32_while_a_joining_rank_recovers():
 
 
 def test_ranks_keep_their_numbers_in_health_incidents():
-    run_states = [RunState(2, samples=1000) for _ in range(2)]
+    run_states = [SharedRunState(2, samples=1000) for _ in range(2)]
     set_members(run_states, (3, 8))
     round_of(run_states, (3, 8), (1, 1), unhealthy={8: Health.JOINING})
     assert run_states[0].health_incidents == [HealthIncident(8, 1, Health.JOINING)]

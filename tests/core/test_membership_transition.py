@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lasgd.core.membership import MAX_STEPS_ALONE, MembershipTransition, MemberSyncState, plan_transition
+from lasgd.core.membership_transition import MAX_STEPS_ALONE, MembershipTransition, MemberSyncState, plan_transition
 from lasgd.core.replica_health import Health
 
 

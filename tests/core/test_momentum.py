@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lasgd.core.momentum import MAX_LOCAL_MOMENTUM, default_outer_momentum, local_hyperparameters
+from lasgd.core.outer_momentum import MAX_LOCAL_MOMENTUM, default_outer_momentum, local_hyperparameters
 from lasgd.recipe.settings import TrainSettings
 from lasgd.recipe.setup import make_algorithm
 

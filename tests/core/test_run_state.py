@@ -18,7 +18,7 @@ from lasgd.core.run_state import (
     MAX_ROUND_INTERVAL_S,
     EndReason,
     HealthIncident,
-    RunState,
+    SharedRunState,
 )
 from lasgd.core.status_header import RankStatusField
 from lasgd.errors import ConfigurationError
@@ -29,7 +29,12 @@ def counters(samples=0, step_s=0.0, **flags) -> RankCounters:
 
 
 def agree(
-    run_states: list[RunState], tallies: list[RankCounters], weights=None, unhealthy=(), round_s=0.0, num_fragments=1
+    run_states: list[SharedRunState],
+    tallies: list[RankCounters],
+    weights=None,
+    unhealthy=(),
+    round_s=0.0,
+    num_fragments=1,
 ) -> None:
     """One round: the headers' sum reaches every rank."""
     weights = weights or [1.0] * len(run_states)
@@ -42,8 +47,8 @@ def agree(
         run_state.agree(AllReduceResult(None, total.clone()))
 
 
-def run_states(n: int, samples: int = 100, **options) -> list[RunState]:
-    return [RunState(n, samples, **options) for _ in range(n)]
+def run_states(n: int, samples: int = 100, **options) -> list[SharedRunState]:
+    return [SharedRunState(n, samples, **options) for _ in range(n)]
 
 
 def test_the_next_round_is_due_after_the_median_ranks_step_not_after_the_stragglers():
@@ -193,7 +198,7 @@ def test_resume_resumes_from_the_agreement_of_the_checkpoint():
 
 
 def test_the_header_is_zero_but_for_the_own_row():
-    run_state = RunState(3, 10)
+    run_state = SharedRunState(3, 10)
     header = run_state.header(1, counters(5), 1.0, False, 0.0, 2)
     assert header[[0, 2]].abs().sum() == 0
     assert header[1, RankStatusField.SAMPLES] == 5
@@ -227,7 +232,7 @@ class SimulatedLink:
 
     def __init__(self, latency=0.0, bandwidth=0.0, noise=0.0, most_parts=1000, seed=0, least=1):
         self.latency, self.bandwidth, self.noise, self.most_parts = latency, bandwidth, noise, most_parts
-        self.run_state = RunState(1, 10**9, fragments="auto", min_fragments=least)
+        self.run_state = SharedRunState(1, 10**9, fragments="auto", min_fragments=least)
         self.num_fragments, self.cycle_position, self.latest = 1, -1, (0.0, 0)
         self.random = random.Random(seed)
         self.asked: list[int] = []
@@ -355,7 +360,7 @@ def test_whatever_is_measured_the_number_stays_within_its_bounds(samples):
 
 
 def test_ranks_that_ask_for_no_header_hold_no_table_of_all_ranks():
-    RunState(10**13, 1)  # the table would be larger than any memory
+    SharedRunState(10**13, 1)  # the table would be larger than any memory
 
 
 def spent(elapsed_s: list[float], samples: int = 10) -> AllReduceResult:
@@ -366,7 +371,7 @@ def spent(elapsed_s: list[float], samples: int = 10) -> AllReduceResult:
 
 
 def test_a_budget_in_seconds_is_used_up_by_the_rank_that_has_come_furthest():
-    run_state = RunState(2, samples=None, seconds=8.0, evaluations=4)
+    run_state = SharedRunState(2, samples=None, seconds=8.0, evaluations=4)
     run_state.agree(spent([2.0, 1.0]))
     assert (run_state.progress, run_state.evaluation, run_state.end) == (0.25, 1, None)
     assert run_state.expected_samples == 80  # 20 in a quarter of the time
@@ -378,7 +383,7 @@ def test_a_budget_in_seconds_is_used_up_by_the_rank_that_has_come_furthest():
 
 
 def test_checkpoints_are_due_by_time_too_and_at_first_sooner():
-    ranks, due = [RunState(2, samples=10**6, checkpoint_every_s=100.0) for _ in range(2)], []
+    ranks, due = [SharedRunState(2, samples=10**6, checkpoint_every_s=100.0) for _ in range(2)], []
     for second in range(1, 500):
         before = ranks[0].checkpoint
         for run_state in ranks:
@@ -389,7 +394,7 @@ def test_checkpoints_are_due_by_time_too_and_at_first_sooner():
 
 
 def test_a_checkpoint_by_time_is_due_only_where_the_budget_has_brought_none_and_never_at_the_end():
-    run_state = RunState(1, samples=None, seconds=1000.0, checkpoints=10, checkpoint_every_s=150.0)
+    run_state = SharedRunState(1, samples=None, seconds=1000.0, checkpoints=10, checkpoint_every_s=150.0)
     due = []
     for second in range(1, 1001):
         before = run_state.checkpoint
@@ -400,7 +405,7 @@ def test_a_checkpoint_by_time_is_due_only_where_the_budget_has_brought_none_and_
 
 
 def test_a_resumed_run_has_its_next_checkpoint_by_time_after_the_same_interval():
-    run_state = RunState(1, samples=10**6, checkpoint_every_s=100.0)
+    run_state = SharedRunState(1, samples=10**6, checkpoint_every_s=100.0)
     run_state.resume(round_=5, samples=5, checkpoint=7, evaluation=0, elapsed_s=1000.0)
     run_state.agree(spent([1099.0]))
     assert run_state.checkpoint == 7
@@ -409,7 +414,7 @@ def test_a_resumed_run_has_its_next_checkpoint_by_time_after_the_same_interval()
 
 
 def test_a_round_comes_sooner_where_the_time_is_nearly_up():
-    run_state = RunState(1, samples=None, seconds=10.0, steps_per_round=100)
+    run_state = SharedRunState(1, samples=None, seconds=10.0, steps_per_round=100)
     outcome = spent([8.0])
     assert outcome.header is not None
     outcome.header[:, RankStatusField.STEP_S] = 0.1
@@ -418,7 +423,7 @@ def test_a_round_comes_sooner_where_the_time_is_nearly_up():
 
 
 def test_ranks_that_agree_on_nothing_end_by_their_own_clock():
-    run_state, counters = RunState(2, samples=None, seconds=1.0), RankCounters(batch_size=1)
+    run_state, counters = SharedRunState(2, samples=None, seconds=1.0), RankCounters(batch_size=1)
     counters.start_clock(50.0)
     counters.count_step(50.6)
     run_state.update_locally(counters)
@@ -440,4 +445,4 @@ def test_a_resumed_run_continues_counting_its_seconds():
 @pytest.mark.parametrize("budget", [{"samples": None}, {"samples": 3, "seconds": 1.0}])
 def test_a_budget_is_one_of_two(budget):
     with pytest.raises(ConfigurationError, match="either a number of samples or one of seconds"):
-        RunState(1, **budget)
+        SharedRunState(1, **budget)

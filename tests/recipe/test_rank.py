@@ -13,7 +13,7 @@ from lasgd.recipe.settings import TrainSettings
 
 def test_ctrl_c_does_not_kill_a_rank_that_is_done_while_others_still_write(monkeypatch, tmp_path):
     run = SimpleNamespace(stop=lambda: None, train=lambda: None, finish=lambda: 0)
-    monkeypatch.setattr(rank, "TrainingRun", lambda *_: run)
+    monkeypatch.setattr(rank, "RankTrainingRun", lambda *_: run)
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv(SUPERVISOR_PID_VARIABLE, "1")
     before = signal.pthread_sigmask(signal.SIG_BLOCK, ())

@@ -12,7 +12,7 @@ from lasgd.network.secret import Secret
 from lasgd.network.store_client import SharedStore, StoreClient
 from lasgd.network.store_server import StoreServer
 from lasgd.rendezvous.group import RankGroup
-from lasgd.rendezvous.lighthouse import RETAINED_GENERATIONS, LighthouseRendezvous
+from lasgd.rendezvous.lighthouse_client import RETAINED_GENERATIONS, LighthouseRendezvous
 from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.rendezvous.membership_service import MembershipService
 from lasgd.transport import gloo_transport

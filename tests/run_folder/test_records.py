@@ -18,9 +18,9 @@ from lasgd.recipe.settings import TrainSettings
 from lasgd.run_folder.records import (
     EvalResult,
     HealthEvent,
-    RankRecord,
+    RankSummary,
     RunRecord,
-    StalenessSteps,
+    StalenessSummary,
     append_metrics,
     atomic_write,
     environment,
@@ -34,14 +34,14 @@ from lasgd.run_folder.records import (
 
 
 def record(**changes) -> RunRecord:
-    rank = RankRecord(
+    rank = RankSummary(
         rank=0,
         local_steps=10,
         samples=320,
         rounds=9,
         compute_s=1.5,
         waited_s=0.01,
-        staleness_steps=StalenessSteps(mean=1.5, max=3),
+        staleness_steps=StalenessSummary(mean=1.5, max=3),
         bytes_sent=4096,
     )
     values = {

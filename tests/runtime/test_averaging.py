@@ -14,7 +14,7 @@ import torch
 import lasgd
 from helpers import LIMIT_S, alone, raise_any, small_model, train_step, wait_all
 from lasgd.config import attach_arguments
-from lasgd.core.momentum import MIN_FRAGMENTS
+from lasgd.core.outer_momentum import MIN_FRAGMENTS
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import EndReason
 from lasgd.core.status_header import RankStatusField

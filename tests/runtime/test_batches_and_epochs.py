@@ -10,7 +10,7 @@ import lasgd
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, wait_all
 from lasgd.config import attach_arguments
 from lasgd.core.rank_counters import RankCounters
-from lasgd.core.run_state import EndReason, RunState
+from lasgd.core.run_state import EndReason, SharedRunState
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.data_iterator import WARN_AFTER_BATCHES, BatchIterator
 from lasgd.transport.scripted import ScriptedNetwork
@@ -21,7 +21,7 @@ class Run:
     """One rank's loop, and all that it hears of the others: the progress that the test sets."""
 
     def __init__(self, budget: int = 100):
-        self.run_state, self.counters = RunState(2, budget), RankCounters(1)
+        self.run_state, self.counters = SharedRunState(2, budget), RankCounters(1)
         self.begun: list = []
         self.ends_waited = 0
         self.loop = BatchIterator(self.run_state, self.counters, self.begun.append, self._wait_end)

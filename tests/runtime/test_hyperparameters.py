@@ -7,7 +7,7 @@ import copy
 import pytest
 import torch
 
-from lasgd.core.momentum import ADAM_LR_EXPONENT
+from lasgd.core.outer_momentum import ADAM_LR_EXPONENT
 from lasgd.runtime.lifecycle.optimizer_hooks import HyperparameterOverride
 
 RANKS = 2 ** (1 / ADAM_LR_EXPONENT)

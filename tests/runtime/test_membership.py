@@ -15,7 +15,7 @@ from lasgd.core.algorithm_requests import AllReduceMean, AllReduceResult
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.replica_health import Health
-from lasgd.core.run_state import EndReason, RunState
+from lasgd.core.run_state import EndReason, SharedRunState
 from lasgd.core.status_header import RankStatusField
 from lasgd.errors import PeerError
 from lasgd.rendezvous.membership_policy import MembershipPolicy
@@ -114,7 +114,7 @@ class Member:
             model.weight = nn.Parameter(values)
         self.replica, self.run_state = (
             Replica(model, RankCounters(1, rank), fragments),
-            RunState(len(hub.members), samples=10),
+            SharedRunState(len(hub.members), samples=10),
         )
         self.run_state.end = EndReason.SAMPLES
         self.group = FakeGroup(hub, rank, is_joining)

@@ -9,7 +9,7 @@ from torch import nn
 from helpers import alone, small_model, train_step
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.lifecycle.phase import RunLifecycle
 from lasgd.runtime.monitoring.usage_checks import AddedParameterCheck
@@ -23,7 +23,9 @@ def attached():
     return (
         model,
         optimizer,
-        AddedParameterCheck(model, [optimizer], Replica(model, RankCounters(1, 0)), RunLifecycle(0, RunState(1, 1))),
+        AddedParameterCheck(
+            model, [optimizer], Replica(model, RankCounters(1, 0)), RunLifecycle(0, SharedRunState(1, 1))
+        ),
     )
 
 

@@ -15,7 +15,7 @@ from lasgd.core.flat_layout import FlatLayout
 from lasgd.core.replica_health import NodeHealth
 from lasgd.core.status_header import HEADER_COLUMNS
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.membership.intra_node_sync import SyncIntervalTuner
+from lasgd.runtime.membership.intra_node_sync import NodeSyncIntervalTuner
 from lasgd.runtime.membership.multi_gpu_node import (
     ModelShard,
     _check_equal_sizes,
@@ -146,7 +146,7 @@ def assert_they_learnt_although_one_held_nan(told: list[dict]) -> None:
 def test_ranks_talk_the_more_seldom_the_longer_it_takes_beside_a_step_of_50_ms(monkeypatch, talk_s, steps):
     now_s = 100.0
     monkeypatch.setattr("time.monotonic", lambda: now_s)
-    pauses = SyncIntervalTuner()
+    pauses = NodeSyncIntervalTuner()
     for _ in range(5):
         now_s += 0.05 * pauses.steps
         pauses.begin()

@@ -13,10 +13,10 @@ import lasgd
 from helpers import LIMIT_S, raise_any, run_attached, small_model, train_step, until_finished, values, wait_all
 from lasgd.algorithms import osgp, registry
 from lasgd.config import attach_arguments
-from lasgd.core.algorithm_requests import MessageChannel, Receive, StopSignal
+from lasgd.core.algorithm_requests import MessageChannel, Receive, StopResponse
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import EndReason, RunState
+from lasgd.core.run_state import EndReason, SharedRunState
 from lasgd.errors import ConfigurationError, InternalError, PeerError
 from lasgd.runtime.engine.p2p_worker import P2PWorker
 from lasgd.runtime.engine.rank_context import RankContext
@@ -218,8 +218,8 @@ def test_ranks_that_disagree_on_an_algorithms_setting_are_told():
         assert "ranks disagree on algorithm_settings" in str(error)
 
 
-def make_worker(network: ScriptedNetwork, is_over=lambda: False, timeout_s=LIMIT_S) -> tuple[P2PWorker, RunState]:
-    run_state = RunState(2, samples=10)
+def make_worker(network: ScriptedNetwork, is_over=lambda: False, timeout_s=LIMIT_S) -> tuple[P2PWorker, SharedRunState]:
+    run_state = SharedRunState(2, samples=10)
     p2p = network.group(0).wait_p2p(LIMIT_S)
     replica, group = (
         Replica(torch.nn.Linear(1, 1, bias=False), RankCounters(1), 1),
@@ -243,7 +243,7 @@ def test_after_the_end_only_what_is_there_is_received():
     run_state.end = EndReason.SAMPLES
     network.group(1).wait_p2p(LIMIT_S).send(0, MessageChannel.COMPUTE, torch.ones(1), 1.0, 4)
     assert worker.wait_receive(Receive(1, until_end=True)).tag == 4
-    assert isinstance(worker.wait_receive(Receive(1, until_end=True)), StopSignal)
+    assert isinstance(worker.wait_receive(Receive(1, until_end=True)), StopResponse)
 
 
 def test_values_that_do_not_fit_the_model_are_averaged_with_nothing():
@@ -256,4 +256,4 @@ def test_values_that_do_not_fit_the_model_are_averaged_with_nothing():
 
 def test_who_is_being_closed_waits_for_no_message():
     worker, _ = make_worker(ScriptedNetwork(2), is_over=lambda: True)
-    assert isinstance(worker.wait_receive(Receive(1)), StopSignal)
+    assert isinstance(worker.wait_receive(Receive(1)), StopResponse)

@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.errors import InternalError, PeerError
 from lasgd.runtime.lifecycle import phase
 from lasgd.runtime.lifecycle.phase import MOVES, LifecyclePhase, RunLifecycle
@@ -17,7 +17,7 @@ EVENTS = ("start", "agree_end", "average", "fail", "close")
 def test_every_sequence_of_up_to_six_events_follows_the_table_and_an_illegal_move_changes_nothing():
     for length in range(7):
         for events in itertools.product(EVENTS, repeat=length):
-            lifecycle, expected = RunLifecycle(0, RunState(1, samples=1)), LifecyclePhase.READY
+            lifecycle, expected = RunLifecycle(0, SharedRunState(1, samples=1)), LifecyclePhase.READY
             for event in events:
                 if (expected, event) in MOVES:
                     expected = MOVES[expected, event]
@@ -29,7 +29,7 @@ def test_every_sequence_of_up_to_six_events_follows_the_table_and_an_illegal_mov
 
 
 def test_an_illegal_move_names_rank_round_event_and_phase():
-    run_state = RunState(8, samples=1)
+    run_state = SharedRunState(8, samples=1)
     run_state.round = 16
     with pytest.raises(InternalError, match=r"rank 3 of 8: round 17: 'average' cannot happen when ready"):
         RunLifecycle(3, run_state).move("average")
@@ -70,6 +70,6 @@ def test_what_a_group_says_of_a_peer_is_said_with_rank_and_round():
 
 
 def running() -> RunLifecycle:
-    lifecycle = RunLifecycle(0, RunState(2, samples=1))
+    lifecycle = RunLifecycle(0, SharedRunState(2, samples=1))
     lifecycle.move("start")
     return lifecycle

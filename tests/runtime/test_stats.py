@@ -11,7 +11,7 @@ import torch
 from helpers import alone, raise_any, run_attached, small_model, train_step
 from lasgd.core.status_header import HEADER_COLUMNS, RankMetricField, RankStatusField
 from lasgd.runtime.monitoring import stats as module
-from lasgd.runtime.monitoring.stats import PeerStats
+from lasgd.runtime.monitoring.stats import RankStatusHistory
 
 
 def header(*rows: dict) -> torch.Tensor:
@@ -71,7 +71,7 @@ def test_flat_stats_are_numbers_that_any_logger_takes():
 def test_speeds_are_those_of_the_latest_seconds(monkeypatch):
     now_s = 0.0
     monkeypatch.setattr(module.time, "monotonic", lambda: now_s)
-    peer_stats = PeerStats(range(2))
+    peer_stats = RankStatusHistory(range(2))
     for now_s in range(1, 101):  # rank 1 takes ten steps a second, and after a minute a single one
         steps = 10 * now_s if now_s <= 60 else 600 + now_s - 60
         ranks = [{RankStatusField.LOCAL_STEPS: count, RankStatusField.ELAPSED_S: now_s} for count in (5 * now_s, steps)]
@@ -89,7 +89,7 @@ def test_speeds_are_those_of_the_latest_seconds(monkeypatch):
 
 
 def test_when_members_change_speeds_are_those_since_then():
-    peer_stats = PeerStats((0, 1))
+    peer_stats = RankStatusHistory((0, 1))
     peer_stats.update(header(*2 * [{RankStatusField.LOCAL_STEPS: 500, RankStatusField.ELAPSED_S: 100.0}]))
     peer_stats.set_members((1,))
     peer_stats.set_members((0, 1, 2))

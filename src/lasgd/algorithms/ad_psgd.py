@@ -34,12 +34,12 @@ from lasgd.core.algorithm_requests import (
     Requests,
     Send,
     StepOptimizer,
-    StopSignal,
-    WaitExchangeEnd,
-    WaitNextExchange,
+    StopResponse,
+    WaitGossipEnd,
+    WaitNextGossip,
 )
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 
 
 @dataclass(frozen=True)
@@ -60,17 +60,17 @@ class GossipHandshakeTag(IntEnum):
     DONE = 3  # an active rank will send no more requests
 
 
-def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
+def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Takes local steps without blocking, and applies the corrections from pairwise averaging after each."""
     while run_state.end is None:
         yield ComputeGradient()
         yield StepOptimizer()
         replica.merge()
-    yield WaitExchangeEnd()
+    yield WaitGossipEnd()
     yield from final_average(replica, run_state)
 
 
-def exchange(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
+def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Runs pairwise averaging in the background: even ranks initiate it, and odd ranks respond."""
     rank = replica.counters.rank
     partners = topology.partners(settings.topology, rank, run_state.world_size)
@@ -80,12 +80,12 @@ def exchange(replica: Replica, run_state: RunState, settings: AlgorithmSettings)
         yield from _initiate(replica, run_state, partners)
 
 
-def _initiate(replica: Replica, run_state: RunState, partners: tuple[int, ...]) -> Requests:
+def _initiate(replica: Replica, run_state: SharedRunState, partners: tuple[int, ...]) -> Requests:
     rng = random.Random(replica.counters.rank)
-    while not isinstance((yield WaitNextExchange(run_state.round_interval_s)), StopSignal):
+    while not isinstance((yield WaitNextGossip(run_state.round_interval_s)), StopResponse):
         peer = rng.choice(partners)
         yield Send(peer, MessageChannel.EXCHANGE, tag=GossipHandshakeTag.REQUEST)
-        if isinstance((yield Receive(peer)), StopSignal):
+        if isinstance((yield Receive(peer)), StopResponse):
             return
         yield from _average_with(peer, replica)
     for peer in partners:
@@ -95,7 +95,7 @@ def _initiate(replica: Replica, run_state: RunState, partners: tuple[int, ...]) 
 def _respond(replica: Replica, active_peers: set[int]) -> Requests:
     while active_peers:
         request = yield Receive()
-        if isinstance(request, StopSignal):
+        if isinstance(request, StopResponse):
             return
         if request.tag == GossipHandshakeTag.DONE:
             active_peers.discard(request.source)
@@ -109,7 +109,7 @@ def _average_with(peer: int, replica: Replica) -> Requests:
     sent = replica.snapshot(fragment)
     yield Send(peer, MessageChannel.EXCHANGE, sent.values, sent.weight)
     message = yield Receive(peer)
-    if isinstance(message, StopSignal):
+    if isinstance(message, StopResponse):
         return
     pair = WeightedMean(sent, 0.5)
     pair.add(message, 0.5)

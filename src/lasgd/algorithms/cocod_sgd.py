@@ -17,10 +17,10 @@ from __future__ import annotations
 from lasgd.algorithms.common import final_average, local_steps
 from lasgd.core.algorithm_requests import AllReduceMean, Requests, StartAllReduce, WaitAllReduce
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 
 
-def compute(replica: Replica, run_state: RunState) -> Requests:
+def compute(replica: Replica, run_state: SharedRunState) -> Requests:
     """Overlaps each all-reduce with a fixed number of local steps, then waits for it and applies the correction."""
     (fragment,) = replica.fragments
     yield from local_steps(run_state.local_steps_between_rounds)

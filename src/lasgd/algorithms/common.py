@@ -11,11 +11,11 @@ from lasgd.core.algorithm_requests import (
     ReceivedMessage,
     Requests,
     StepOptimizer,
-    StopSignal,
+    StopResponse,
     WaitNextRound,
 )
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import EndReason, RunState
+from lasgd.core.run_state import EndReason, SharedRunState
 
 
 def local_steps(count: int) -> Requests:
@@ -25,7 +25,7 @@ def local_steps(count: int) -> Requests:
         yield StepOptimizer()
 
 
-def final_average(replica: Replica, run_state: RunState) -> Requests:
+def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
     """Averages all replicas in full precision at the end of the run, for `replica.apply_final_average()` to apply.
 
         x <- mean_j (x_j + r_j) ;  r <- 0          x: weights, r: unapplied corrections; applied all at once
@@ -48,11 +48,11 @@ def final_average(replica: Replica, run_state: RunState) -> Requests:
         replica.adopt(fragment, outcome)
 
 
-def header_rounds(replica: Replica, run_state: RunState) -> Requests:
+def header_rounds(replica: Replica, run_state: SharedRunState) -> Requests:
     """All-reduces only per-rank status in the background, so point-to-point algorithms share progress and end together.
     together."""
     while run_state.end is None:
-        if isinstance((yield WaitNextRound(run_state.due_s)), StopSignal):
+        if isinstance((yield WaitNextRound(run_state.due_s)), StopResponse):
             return
         run_state.agree((yield AllReduceMean(replica.empty_contribution())))
 

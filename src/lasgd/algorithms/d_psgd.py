@@ -29,10 +29,10 @@ from lasgd.core.algorithm_requests import (
     Requests,
     Send,
     StepOptimizer,
-    StopSignal,
+    StopResponse,
 )
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 
 
 @dataclass(frozen=True)
@@ -45,13 +45,13 @@ class AlgorithmSettings:
         topology.check(self.topology)
 
 
-def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
+def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Trains with blocking neighbour averaging until the run ends, then computes the final average."""
     yield from _mixing_steps(replica, run_state, settings)
     yield from final_average(replica, run_state)
 
 
-def _mixing_steps(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
+def _mixing_steps(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Alternates local steps and neighbour averaging until the run ends. An exchange in progress then is dropped."""
     rank = replica.counters.rank
     weights = topology.mixing_weights(settings.topology, rank, run_state.world_size)
@@ -66,7 +66,7 @@ def _mixing_steps(replica: Replica, run_state: RunState, settings: AlgorithmSett
         mixed = WeightedMean(sent, weights[rank])
         for peer in neighbours:
             message = yield Receive(peer, until_end=True)
-            if isinstance(message, StopSignal):
+            if isinstance(message, StopResponse):
                 return
             mixed.add(message, weights[peer])
         if not sent.weight:  # g_i is NaN or Inf like x_i, so it must not be applied to the neighbours' mean

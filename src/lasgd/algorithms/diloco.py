@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from lasgd.algorithms.common import local_steps
 from lasgd.core.algorithm_requests import AllReduceMean, AllReduceResult, ComputeGradient, Requests, StepOptimizer
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.errors import ConfigurationError
 
 
@@ -39,7 +39,7 @@ class AlgorithmSettings:
             raise ConfigurationError(f"outer_momentum should be from 0 to below 1, got {self.outer_momentum!r}")
 
 
-def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
+def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Alternates local steps with a blocking all-reduce and an outer Nesterov step on the averaged update."""
     (fragment,) = replica.fragments
     yield ComputeGradient()  # a checkpoint may be loaded until the first gradient, so read the model only after it

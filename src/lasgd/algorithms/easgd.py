@@ -27,11 +27,11 @@ from lasgd.core.algorithm_requests import (
     Requests,
     Send,
     StepOptimizer,
-    StopSignal,
-    WaitExchangeEnd,
+    StopResponse,
+    WaitGossipEnd,
 )
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.errors import ConfigurationError
 
 
@@ -50,7 +50,7 @@ class AlgorithmSettings:
         return 0.9 / world_size if self.pull is None else self.pull
 
 
-def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
+def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Runs an EASGD worker: takes local steps, then fetches the central model and moves towards it."""
     (fragment,) = replica.fragments
     alpha = settings.alpha(run_state.world_size)
@@ -64,29 +64,29 @@ def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) 
         sent = replica.snapshot(fragment)
         yield Send(SERVER, MessageChannel.EXCHANGE, sent.values, sent.weight)
         message = yield Receive(SERVER, until_end=True)
-        if isinstance(message, StopSignal):
+        if isinstance(message, StopResponse):
             break
         pulled = sent.values.clone().lerp_(message.values, alpha if sent.weight else 1.0)
         replica.correct(fragment, sent, AllReduceResult(pulled))
         replica.merge()
         replica.counters.exchanges += 1
         steps = run_state.local_steps_between_rounds
-    yield WaitExchangeEnd()
+    yield WaitGossipEnd()
     yield from final_average(replica, run_state)
 
 
-def exchange(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
+def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Runs the EASGD server on rank 0: replies with the central model and moves it towards each worker's model."""
     if replica.counters.rank != SERVER:
         return
     alpha = settings.alpha(run_state.world_size)
     initial = yield Receive(SERVER, until_end=True)
-    if isinstance(initial, StopSignal):
+    if isinstance(initial, StopResponse):
         return
     center = initial.values
     while True:
         message = yield Receive(until_end=True)
-        if isinstance(message, StopSignal):
+        if isinstance(message, StopResponse):
             return
         yield Send(message.source, MessageChannel.COMPUTE, center)
         if message.weight:

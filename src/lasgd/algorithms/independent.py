@@ -7,12 +7,12 @@ The replicas differ at the end and are not averaged. Each of the n ranks stops b
 
 from __future__ import annotations
 
-from lasgd.core.algorithm_requests import ComputeGradient, Requests, StepOptimizer, StopSignal, WaitNextRound
+from lasgd.core.algorithm_requests import ComputeGradient, Requests, StepOptimizer, StopResponse, WaitNextRound
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import INITIAL_ROUND_INTERVAL_S, RunState
+from lasgd.core.run_state import INITIAL_ROUND_INTERVAL_S, SharedRunState
 
 
-def compute(replica: Replica, run_state: RunState) -> Requests:
+def compute(replica: Replica, run_state: SharedRunState) -> Requests:
     """Takes local steps and tracks the run's progress from this rank's own sample count and elapsed time alone."""
     while True:
         yield ComputeGradient()
@@ -20,8 +20,8 @@ def compute(replica: Replica, run_state: RunState) -> Requests:
         run_state.update_locally(replica.counters)
 
 
-def communicate(replica: Replica, run_state: RunState) -> Requests:
+def communicate(replica: Replica, run_state: SharedRunState) -> Requests:
     """Keeps the communicator thread idle until this rank finishes. Nothing is sent."""
     while run_state.end is None:
-        if isinstance((yield WaitNextRound(INITIAL_ROUND_INTERVAL_S)), StopSignal):
+        if isinstance((yield WaitNextRound(INITIAL_ROUND_INTERVAL_S)), StopResponse):
             return

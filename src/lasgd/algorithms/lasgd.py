@@ -17,7 +17,7 @@ changes only through local steps, outer momentum and the boost.
 
 With beta = 0, the default here, only the local optimizers have momentum. With beta = 0.9 and no local momentum, the
 mean moves as if each optimizer had momentum 0.9, but one rank's noise moves its replica only a tenth as far before it
-is averaged. `lasgd.attach` splits a momentum of 0.9 into outer momentum 0.8 and local momentum 0.5 (core/momentum.py,
+is averaged. `lasgd.attach` splits a momentum of 0.9 into 0.8 outer and 0.5 local momentum (core/outer_momentum.py,
 docs/explanation/theory.md), and from five ranks on replaces the local momentum of SGD with the boost.
 Source of outer momentum: J. Wang, V. Tantia, N. Ballas, M. Rabbat, "SlowMo" (2020), arXiv 1910.00643.
 
@@ -35,12 +35,12 @@ from lasgd.core.algorithm_requests import (
     ComputeGradient,
     Requests,
     StepOptimizer,
-    StopSignal,
+    StopResponse,
     WaitNextRound,
 )
-from lasgd.core.momentum import BoostStrength, boost_strength
+from lasgd.core.outer_momentum import BoostStrength, boost_strength
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.errors import ConfigurationError
 
 
@@ -57,7 +57,7 @@ class AlgorithmSettings:
         if self.boost != "auto" and not (isinstance(self.boost, int | float) and 0 <= self.boost <= 10):
             raise ConfigurationError(f"boost should be 'auto' or a number from 0 to 10, got {self.boost!r}")
 
-    def strength(self, run_state: RunState) -> float:
+    def strength(self, run_state: SharedRunState) -> float:
         """Returns the strength of the boost (an extra whitened step of the mean); 0 while a rank is joining."""
         return (
             0.0
@@ -71,7 +71,7 @@ class AlgorithmSettings:
         return self.outer_momentum > 0 or self.boost not in (0, "auto")
 
 
-def compute(replica: Replica, run_state: RunState) -> Requests:
+def compute(replica: Replica, run_state: SharedRunState) -> Requests:
     """Takes local steps on the training thread without blocking, applying pending averaging corrections after each."""
     while True:
         yield ComputeGradient()
@@ -79,10 +79,10 @@ def compute(replica: Replica, run_state: RunState) -> Requests:
         replica.merge()
 
 
-def communicate(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
+def communicate(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Averages one model slice per round in the background until the run ends, then computes the final average."""
     while run_state.end is None:
-        if isinstance((yield WaitNextRound(run_state.due_s)), StopSignal):
+        if isinstance((yield WaitNextRound(run_state.due_s)), StopResponse):
             return
         fragment = replica.next_fragment(run_state.fragments)
         sent = replica.snapshot(fragment)

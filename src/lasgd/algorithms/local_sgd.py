@@ -14,10 +14,10 @@ from __future__ import annotations
 from lasgd.algorithms.common import local_steps
 from lasgd.core.algorithm_requests import AllReduceMean, Requests
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 
 
-def compute(replica: Replica, run_state: RunState) -> Requests:
+def compute(replica: Replica, run_state: SharedRunState) -> Requests:
     """Alternates a fixed number of local steps with a blocking average of the whole model."""
     while run_state.end is None:
         yield from local_steps(run_state.local_steps_between_rounds)

@@ -26,30 +26,30 @@ from lasgd.core.algorithm_requests import (
     MessageChannel,
     Requests,
     StepOptimizer,
-    StopSignal,
-    WaitExchangeEnd,
-    WaitNextExchange,
+    StopResponse,
+    WaitGossipEnd,
+    WaitNextGossip,
 )
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 
 
-def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
+def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Takes local steps without blocking, and applies the corrections from background gossip after each."""
     while run_state.end is None:
         yield ComputeGradient()
         yield StepOptimizer()
         replica.merge()
-    yield WaitExchangeEnd()
+    yield WaitGossipEnd()
     yield from final_average(replica, run_state)
 
 
-def exchange(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
+def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Runs push-sum gossip rounds in the background. The round in progress at the end of the run is dropped."""
     (fragment,) = replica.fragments
     w = 1.0
     for round in count():
-        if isinstance((yield WaitNextExchange(run_state.round_interval_s)), StopSignal):
+        if isinstance((yield WaitNextGossip(run_state.round_interval_s)), StopResponse):
             return
         sent = replica.snapshot(fragment)
         mixture = yield from push_sum(

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from lasgd.algorithms.common import final_average, local_steps
 from lasgd.core.algorithm_requests import AllReduceMean, AllReduceResult, Requests, StartAllReduce, WaitAllReduce
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.errors import ConfigurationError
 
 
@@ -38,7 +38,7 @@ class AlgorithmSettings:
             raise ConfigurationError(f"anchor_momentum should be from 0 to below 1, got {self.anchor_momentum!r}")
 
 
-def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
+def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Overlaps each all-reduce with local steps, then pulls the replica towards the anchor, a mean with momentum."""
     (fragment,) = replica.fragments
     anchor = velocity = None

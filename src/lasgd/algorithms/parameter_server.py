@@ -31,11 +31,11 @@ from lasgd.core.algorithm_requests import (
     Requests,
     Send,
     StepOptimizer,
-    StopSignal,
-    WaitExchangeEnd,
+    StopResponse,
+    WaitGossipEnd,
 )
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 
 SERVER = 0
 """The rank that runs the parameter server in a background thread."""
@@ -48,7 +48,7 @@ class AlgorithmSettings:
     staleness_aware: bool = False  # divides an update by its staleness
 
 
-def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
+def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Runs a worker: takes local steps, pushes its update to the server and waits for the server's model."""
     (fragment,) = replica.fragments
     yield ComputeGradient()  # a checkpoint may be loaded until the first gradient, so read the model only after it
@@ -62,7 +62,7 @@ def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) 
         sent = replica.snapshot(fragment)
         yield Send(SERVER, MessageChannel.EXCHANGE, sent.values.sub_(server_model), sent.weight, tag=version)
         message = yield Receive(SERVER, until_end=True)
-        if isinstance(message, StopSignal):
+        if isinstance(message, StopResponse):
             break
         replica.counters.staleness.add(message.tag - version - 1)
         replica.counters.exchanges += 1
@@ -70,21 +70,21 @@ def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) 
         replica.adopt(fragment, AllReduceResult(server_model))
         replica.apply_final_average()
         steps = run_state.local_steps_between_rounds
-    yield WaitExchangeEnd()
+    yield WaitGossipEnd()
     yield from final_average(replica, run_state)
 
 
-def exchange(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
+def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Runs the parameter server on rank 0: applies each pushed update and replies with the current model."""
     if replica.counters.rank != SERVER:
         return
     initial = yield Receive(SERVER, until_end=True)
-    if isinstance(initial, StopSignal):
+    if isinstance(initial, StopResponse):
         return
     parameters, version = initial.values, 0
     while True:
         push = yield Receive(until_end=True)
-        if isinstance(push, StopSignal):
+        if isinstance(push, StopResponse):
             return
         if push.weight:
             staleness = max(1, version - push.tag) if settings.staleness_aware else 1

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from lasgd.algorithms import local_sgd, sync_sgd
 from lasgd.core.algorithm_requests import Requests
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.errors import ConfigurationError
 
 
@@ -36,7 +36,7 @@ class AlgorithmSettings:
             raise ConfigurationError(f"synchronous_fraction should be from 0 to 1, got {self.synchronous_fraction!r}")
 
 
-def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
+def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Runs synchronous SGD for the first `synchronous_fraction` of the budget, and local SGD for the rest."""
     while run_state.end is None and run_state.progress < settings.synchronous_fraction:
         yield from sync_sgd.step(replica, run_state)

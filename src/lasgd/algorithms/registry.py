@@ -26,7 +26,7 @@ from lasgd.algorithms import (
     sync_sgd,
 )
 from lasgd.core.algorithm_requests import Requests
-from lasgd.core.momentum import MAX_LOCAL_MOMENTUM, MIN_FRAGMENTS, BoostStrength
+from lasgd.core.outer_momentum import MAX_LOCAL_MOMENTUM, MIN_FRAGMENTS, BoostStrength
 from lasgd.errors import ConfigurationError, unknown_name_error
 
 CoroutineFactory = Callable[..., Requests]
@@ -55,7 +55,7 @@ class Algorithm:
     supports_quantization: bool = False
     """True if rounds may use a quantized wire format, because the algorithm feeds the quantization error back."""
     supports_outer_momentum: bool = False
-    """True if some of the optimizer's momentum can be converted to outer momentum (core/momentum.py)."""
+    """True if some of the optimizer's momentum can be converted to outer momentum (core/outer_momentum.py)."""
     supports_uneven_steps: bool = True
     """True if a rank may take fewer local steps than the others and still finish the run with them."""
     must_run_after_leaving: bool = True

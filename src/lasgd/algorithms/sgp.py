@@ -22,9 +22,9 @@ from itertools import count
 
 from lasgd.algorithms import topology
 from lasgd.algorithms.common import WeightedMean, final_average, local_steps
-from lasgd.core.algorithm_requests import Answer, MessageChannel, Receive, Request, Requests, Send, StopSignal
+from lasgd.core.algorithm_requests import Answer, MessageChannel, Receive, Request, Requests, Send, StopResponse
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,7 @@ class AlgorithmSettings:
         topology.check(self.topology)
 
 
-def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
+def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Alternates local steps with a blocking round of push-sum gossip, then computes the final average."""
     (fragment,) = replica.fragments
     w = 1.0
@@ -59,7 +59,7 @@ def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) 
 
 
 def push_sum(
-    replica: Replica, run_state: RunState, graph: str, round: int, channel: MessageChannel, sent, w: float
+    replica: Replica, run_state: SharedRunState, graph: str, round: int, channel: MessageChannel, sent, w: float
 ) -> Generator[Request, Answer, WeightedMean | None]:
     """Runs one push-sum round. Returns the weighted mean of the local and received models, or None if the run ended."""
     rank, n = replica.counters.rank, run_state.world_size
@@ -70,7 +70,7 @@ def push_sum(
     mixture = WeightedMean(sent, weight)
     for peer in topology.sources(graph, rank, n, round):
         message = yield Receive(peer, until_end=True)
-        if isinstance(message, StopSignal):
+        if isinstance(message, StopResponse):
             return None
         mixture.add(message)
     return mixture

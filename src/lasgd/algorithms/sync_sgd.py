@@ -19,16 +19,16 @@ from __future__ import annotations
 
 from lasgd.core.algorithm_requests import AllReduceMean, ComputeGradient, Requests, StepOptimizer
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 
 
-def compute(replica: Replica, run_state: RunState) -> Requests:
+def compute(replica: Replica, run_state: SharedRunState) -> Requests:
     """Takes synchronous data-parallel steps until the run ends."""
     while run_state.end is None:
         yield from step(replica, run_state)
 
 
-def step(replica: Replica, run_state: RunState) -> Requests:
+def step(replica: Replica, run_state: SharedRunState) -> Requests:
     """Computes a gradient, averages it over all ranks and takes one optimizer step."""
     yield ComputeGradient()
     outcome = yield AllReduceMean(replica.gradient())

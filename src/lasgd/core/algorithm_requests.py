@@ -29,7 +29,7 @@ class StepOptimizer:
 
 @dataclass(slots=True)
 class WaitNextRound:
-    """Requests a wait until the next averaging round is due. The response is None, or StopSignal on shutdown."""
+    """Requests a wait until the next averaging round is due. The response is None, or StopResponse on shutdown."""
 
     not_before_s: float
     """The seconds to wait after the end of the previous round, or after this request if there was none."""
@@ -109,7 +109,7 @@ class Receive:
 
     peer: int | None = None
     until_end: bool = False
-    """If True, the response is StopSignal once the run has ended, unless a message has already arrived."""
+    """If True, the response is StopResponse once the run has ended, unless a message has already arrived."""
 
 
 @dataclass(frozen=True)
@@ -123,15 +123,15 @@ class ReceivedMessage:
 
 
 @dataclass(slots=True)
-class WaitNextExchange:
-    """Requests a wait until the next gossip exchange is due. The response is StopSignal once the run has ended."""
+class WaitNextGossip:
+    """Requests a wait until the next gossip exchange is due. The response is StopResponse once the run has ended."""
 
     not_before_s: float
     """The seconds to wait after the previous exchange was due. The first is due with the rank's first gradient."""
 
 
 @dataclass(frozen=True)
-class WaitExchangeEnd:
+class WaitGossipEnd:
     """Requests a wait until this rank's `exchange` coroutine has returned. The response is None."""
 
 
@@ -143,7 +143,7 @@ class FailedResponse:
 
 
 @dataclass(frozen=True)
-class StopSignal:
+class StopResponse:
     """The response that makes a coroutine return, because the rank is shutting down or the run has ended."""
 
 
@@ -156,9 +156,9 @@ Request = (
     | WaitAllReduce
     | Send
     | Receive
-    | WaitNextExchange
-    | WaitExchangeEnd
+    | WaitNextGossip
+    | WaitGossipEnd
 )
-Answer = Any  # None, AllReduceResult, FailedResponse, ReceivedMessage or StopSignal, depending on the request
+Answer = Any  # None, AllReduceResult, FailedResponse, ReceivedMessage or StopResponse, depending on the request
 Requests = Generator[Request, Answer, None]
 """The type of an algorithm's coroutine: a generator that yields requests and receives their responses."""

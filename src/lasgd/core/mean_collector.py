@@ -10,8 +10,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from lasgd.core.run_state import RunState
-from lasgd.core.timeouts import IdleTimer
+from lasgd.core.run_state import SharedRunState
+from lasgd.core.timeouts import NoProgressTimeout
 
 
 @dataclass(frozen=True)
@@ -70,13 +70,13 @@ class MeanCollector:
         """Skips the evaluations up to number `evaluation`, which took place before this rank started."""
         self._evaluation = evaluation
 
-    def is_wanted(self, run_state: RunState) -> bool:
+    def is_wanted(self, run_state: SharedRunState) -> bool:
         """Returns whether the current mean is needed, for `mean_weights` or for an evaluation that is due."""
         if self._latest is not None or self._collecting is not None:
             return True
         return self._callback is not None and run_state.evaluation > self._evaluation
 
-    def take(self, begin: int, values: Tensor, run_state: RunState) -> None:
+    def take(self, begin: int, values: Tensor, run_state: SharedRunState) -> None:
         """Copies an averaged fragment that starts at offset `begin`, if it is needed for evaluation."""
         if self._latest is not None:
             with self._lock:
@@ -98,7 +98,7 @@ class MeanCollector:
         Returns None if no fragment arrives for `timeout_s`, or once `is_over()` is true.
         """
         self.keep()
-        idle_timer = IdleTimer(timeout_s, self._fragments_received)
+        idle_timer = NoProgressTimeout(timeout_s, self._fragments_received)
         while not self._is_complete.wait(0.05):
             if is_over() or idle_timer.has_expired(self._fragments_received):
                 return None

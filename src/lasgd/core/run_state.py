@@ -86,10 +86,10 @@ _SHARED_ATTRIBUTES = (
     "_checkpoint_due_s",
     "_wire",
 )
-"""The attributes of RunState that a joining rank copies unchanged from a member."""
+"""The attributes of SharedRunState that a joining rank copies unchanged from a member."""
 
 
-class RunState:
+class SharedRunState:
     """The progress, schedule and membership of a run, identical on all ranks. Any thread may read the attributes."""
 
     def __init__(
@@ -218,7 +218,7 @@ class RunState:
     def agree(self, outcome: AllReduceResult | FailedResponse) -> None:
         """Updates progress, schedule, health and the run's end from all ranks' status in a round. Ignores a failure.
 
-        Repeated calls with the same AllReduceResult have no effect, so simulated ranks can share one RunState.
+        Repeated calls with the same AllReduceResult have no effect, so simulated ranks can share one SharedRunState.
         """
         if isinstance(outcome, FailedResponse) or outcome is self._last_outcome:
             return

@@ -43,7 +43,7 @@ class AdaptiveTimeout:
         return min(self._max_s, max(MIN_S, SAFETY_FACTOR * (median + deviation)))
 
 
-class IdleTimer:
+class NoProgressTimeout:
     """Detects that a progress counter has not changed for `limit_s` seconds."""
 
     def __init__(self, limit_s: float, progress: int):

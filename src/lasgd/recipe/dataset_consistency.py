@@ -15,7 +15,7 @@ import numpy as np
 
 from lasgd import RankGroup
 from lasgd.errors import ConfigurationError, format_count
-from lasgd.recipe.data.dataset import ImageData
+from lasgd.recipe.data.dataset import ImageSplits
 from lasgd.recipe.data.images import ImageFiles, Images, InMemoryImageDataset
 
 NUM_SIZE_PROBES, NUM_CONTENT_PROBES = 1000, 50
@@ -23,7 +23,7 @@ NUM_SIZE_PROBES, NUM_CONTENT_PROBES = 1000, 50
 MAX_CONTENT_BYTES = 2**16  # per probed file
 
 
-def wait_same_data(group: RankGroup, name: str, data: ImageData, timeout_s: float) -> None:
+def wait_same_data(group: RankGroup, name: str, data: ImageSplits, timeout_s: float) -> None:
     """Raises ConfigurationError on all ranks if their datasets differ. `name` is this rank's path. Collective."""
     sections = describe_dataset(data)
     reports = _wait_all_gather(group, "data", [name, [_digest("\n".join(lines)) for lines in sections]], timeout_s)
@@ -58,7 +58,7 @@ def _wait_all_gather(group: RankGroup, topic: str, value: object, timeout_s: flo
     return [json.loads(text) for text in group.wait_exchange(topic, json.dumps(value).encode(), timeout_s)]
 
 
-def describe_dataset(data: ImageData) -> list[list[str]]:
+def describe_dataset(data: ImageSplits) -> list[list[str]]:
     """Returns a fingerprint of the dataset as sections of readable lines, with the most informative section first."""
     classes = [[f"the class {name!r}" for name in data.classes]]
     splits = [_describe_split(images, list(data.classes)) for images in (data.train, data.val)]

@@ -19,7 +19,7 @@ from lasgd.core.flat_layout import FlatLayout
 from lasgd.errors import LasgdError
 from lasgd.processes.cpu_cores import usable_cores
 from lasgd.recipe.data.batches import ValidationLoader
-from lasgd.recipe.data.dataset import DEFAULT_IMAGE_SIZE, ImageData
+from lasgd.recipe.data.dataset import DEFAULT_IMAGE_SIZE, ImageSplits
 from lasgd.recipe.display.live import ProgressDisplay
 from lasgd.recipe.eval_snapshots import EvalSnapshotStore
 from lasgd.recipe.settings import TrainSettings
@@ -39,7 +39,7 @@ MAX_BYTES_PER_PASS = 64 * 2**20
 @torch.no_grad()
 def evaluate(
     models: Sequence[nn.Module],
-    data: ImageData,
+    data: ImageSplits,
     device: torch.device,
     workers: int,
     should_stop: Callable[[], bool] = lambda: False,
@@ -84,7 +84,7 @@ class ResultWriter:
 
     out: Path
     settings: TrainSettings
-    data: ImageData | None
+    data: ImageSplits | None
     models: Sequence[nn.Module]
     """The final model, optionally followed by its moving average. Empty after a simulation without gradients."""
     display: ProgressDisplay | None = None

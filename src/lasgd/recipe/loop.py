@@ -18,7 +18,7 @@ from lasgd.recipe.settings import TrainSettings
 from lasgd.recording.rank_reports import WarningLog
 
 
-class Trainer:
+class TrainingLoop:
     """Runs one rank's training loop until the run finishes. Not thread-safe."""
 
     def __init__(

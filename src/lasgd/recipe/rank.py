@@ -33,7 +33,7 @@ from lasgd.recipe.data.batches import training_batches
 from lasgd.recipe.display.live import ProgressDisplay, format_health_event, print_summary
 from lasgd.recipe.eval_snapshots import EvalSnapshotSaver
 from lasgd.recipe.evaluation import ResultWriter, recorded_settings
-from lasgd.recipe.loop import Trainer
+from lasgd.recipe.loop import TrainingLoop
 from lasgd.recipe.moving_average import MovingAverage
 from lasgd.recipe.resume import RecipeCheckpointState
 from lasgd.recipe.settings import TrainSettings
@@ -50,7 +50,7 @@ def run_rank(
     """Trains the rank given by the RANK environment variable. Returns 0, or 130 if interrupted. Raises LasgdError."""
     is_supervised = SUPERVISOR_PID_VARIABLE in os.environ
     with ExitStack() as stack:
-        run = TrainingRun(settings, out, resume, link_emulation, trackers, stack)
+        run = RankTrainingRun(settings, out, resume, link_emulation, trackers, stack)
         stack.enter_context(graceful_stop(run.stop, [signal.SIGINT] if is_supervised else STOP_SIGNALS))
         run.train()
         code = run.finish()
@@ -59,7 +59,7 @@ def run_rank(
         return code
 
 
-class TrainingRun:
+class RankTrainingRun:
     """Sets up, trains and finishes one rank of an image classification run. `stack` releases its resources."""
 
     def __init__(
@@ -176,7 +176,7 @@ class TrainingRun:
             pin_memory=self.device.type == "cuda",
         )
         with closing(batches):
-            trainer = Trainer(
+            trainer = TrainingLoop(
                 settings,
                 self.model,
                 self.optimizer,

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, PlainValidator, field_validator, model_validator
 
 from lasgd import MembershipPolicy
-from lasgd.core.momentum import default_outer_settings, local_hyperparameters
+from lasgd.core.outer_momentum import default_outer_settings, local_hyperparameters
 from lasgd.lab.cluster.faults import FaultPlan, parse_faults
 from lasgd.lab.cluster.spec import ClusterSpec, parse_condition
 

@@ -16,7 +16,7 @@ from lasgd.config import check_budget
 from lasgd.core.flat_layout import FlatLayout
 from lasgd.lab.cluster.spec import ClusterSpec
 from lasgd.lab.emulation.delayed_transport import DelayedTransport, EmulatedLink
-from lasgd.recipe.data.dataset import ImageData, open_data
+from lasgd.recipe.data.dataset import ImageSplits, open_data
 from lasgd.recipe.dataset_consistency import wait_same_data
 from lasgd.recipe.intra_node_ddp import wait_agreed_nodes, wait_node_ddp
 from lasgd.recipe.models import build_model, check_model, check_single_images
@@ -44,7 +44,7 @@ def pick_device(name: str) -> torch.device:
     return device
 
 
-def make_model(settings: TrainSettings, data: ImageData) -> nn.Module:
+def make_model(settings: TrainSettings, data: ImageSplits) -> nn.Module:
     """Returns the seeded model that the settings name, after a trial forward pass. Raises ConfigurationError."""
     torch.manual_seed(settings.seed)
     model = build_model(settings.model, num_classes=len(data.classes), channels=data.channels, norm=settings.norm)
@@ -82,14 +82,14 @@ def make_algorithm(settings: TrainSettings) -> Algorithm:
     return algorithm
 
 
-def open_dataset(settings: TrainSettings) -> ImageData:
+def open_dataset(settings: TrainSettings) -> ImageSplits:
     """Returns the training and validation images of a run. Raises ConfigurationError or DataError."""
     data = open_data(settings.data, settings.image_size, settings.augmentation)
     samples = budget(settings, data)
     return data if samples is None else data.for_run(samples / len(data.train))
 
 
-def budget(settings: TrainSettings, data: ImageData | None) -> int | None:
+def budget(settings: TrainSettings, data: ImageSplits | None) -> int | None:
     """Returns how many samples all ranks train on in total, from --samples or --epochs, or None for --seconds.
 
     Raises ConfigurationError if that is less than one batch per rank, or if epochs are given without `data`.
@@ -120,7 +120,7 @@ def transport_factory(settings: TrainSettings, link_emulation: LinkEmulation, mo
 
 
 def wait_connected(
-    settings: TrainSettings, data: ImageData, transport: TransportFactory, resumes: bool
+    settings: TrainSettings, data: ImageSplits, transport: TransportFactory, resumes: bool
 ) -> tuple[RankGroup, TrainSettings]:
     """Connects to the other ranks and checks that all have the same dataset and node layout.
 

@@ -12,9 +12,9 @@ from typing import Any
 from pydantic import BaseModel
 
 from lasgd.core.rank_counters import RankCounters
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.processes.safe_output import escape_controls
-from lasgd.run_folder.records import HealthEvent, MemberEvent, RankRecord, RunRecord, StalenessSteps, environment
+from lasgd.run_folder.records import HealthEvent, MemberEvent, RankSummary, RunRecord, StalenessSummary, environment
 
 
 @dataclass
@@ -45,23 +45,23 @@ class WarningLog:
 class RankReport(BaseModel):
     """The statistics (steps, samples, times, traffic) and warnings that one rank contributes to run.json."""
 
-    record: RankRecord
+    record: RankSummary
     padded_steps: int = 0  # local steps that were padded to an emulated duration
     overruns: int = 0  # padded steps that computed for longer than that duration
     skipped_images: list[str] = []
     notes: list[str] = []
 
 
-def rank_record(rank: int, counters: RankCounters, rounds: int, compute_s: float, bytes_sent: int) -> RankRecord:
+def rank_record(rank: int, counters: RankCounters, rounds: int, compute_s: float, bytes_sent: int) -> RankSummary:
     """Returns one rank's statistics for run.json, such as its steps, samples, waiting time and bytes sent."""
-    return RankRecord(
+    return RankSummary(
         rank=rank,
         local_steps=counters.local_steps,
         samples=counters.samples,
         rounds=rounds,
         compute_s=compute_s,
         waited_s=counters.waited_s,
-        staleness_steps=StalenessSteps(
+        staleness_steps=StalenessSummary(
             mean=counters.staleness.mean_steps,
             max=float(counters.staleness.max_steps),
             histogram=dict(sorted(counters.staleness.histogram.items())),
@@ -70,7 +70,7 @@ def rank_record(rank: int, counters: RankCounters, rounds: int, compute_s: float
     )
 
 
-def build_record(reports: Sequence[RankReport], run_state: RunState | None, **fields: Any) -> RunRecord:
+def build_record(reports: Sequence[RankReport], run_state: SharedRunState | None, **fields: Any) -> RunRecord:
     """Returns the contents of run.json, given the reports of all ranks and the remaining `fields` of `RunRecord`.
 
     `run_state` is None for a run that was trained by another library.
@@ -95,7 +95,7 @@ def build_record(reports: Sequence[RankReport], run_state: RunState | None, **fi
     return record
 
 
-def health_events(run_state: RunState) -> list[HealthEvent]:
+def health_events(run_state: SharedRunState) -> list[HealthEvent]:
     """Returns an event for each time that a rank diverged or had non-finite parameters."""
     return [
         HealthEvent.model_validate({"rank": event.rank, "round": event.round, "found": event.health.name.lower()})
@@ -104,7 +104,7 @@ def health_events(run_state: RunState) -> list[HealthEvent]:
     ]
 
 
-def member_events(run_state: RunState) -> list[MemberEvent]:
+def member_events(run_state: SharedRunState) -> list[MemberEvent]:
     """Returns an event for each time that a rank joined, left or returned to the run."""
     events, lost = [], set()
     for change in run_state.changes:

@@ -26,9 +26,9 @@ from lasgd.run_folder.progress import ProgressWriter, progress_line
 from lasgd.run_folder.records import (
     DEPARTED_MESSAGE,
     EvalResult,
-    RankRecord,
+    RankSummary,
     RunRecord,
-    StalenessSteps,
+    StalenessSummary,
     Status,
     append_metrics,
     truncate_metrics,
@@ -245,14 +245,14 @@ class Recorder(RuntimeComponent):
                 reports[rank] = RankReport.model_validate_json(self._registration.read_report(rank))
         for row in averaging.stats().ranks:
             if row.rank not in reports or reports[row.rank].record.local_steps < row.local_steps:
-                record = RankRecord(
+                record = RankSummary(
                     rank=row.rank,
                     local_steps=row.local_steps,
                     samples=row.samples,
                     rounds=run_state.round,
                     compute_s=max(0.0, run_state.elapsed_s - row.waited_s),
                     waited_s=row.waited_s,
-                    staleness_steps=StalenessSteps(mean=row.staleness_steps, max=None),
+                    staleness_steps=StalenessSummary(mean=row.staleness_steps, max=None),
                     bytes_sent=averaging.bytes_sent,  # all ranks send the same amount in an all-reduce
                 )
                 reports.setdefault(row.rank, RankReport(record=record)).record = record

@@ -56,7 +56,7 @@ class EvalResult(_JsonRecord):
     loss: FiniteOrNone
 
 
-class StalenessSteps(_JsonRecord):
+class StalenessSummary(_JsonRecord):
     """Statistics of staleness, the number of local steps between sending weights and applying their average."""
 
     mean: FiniteOrNone
@@ -65,7 +65,7 @@ class StalenessSteps(_JsonRecord):
     """The number of merges for each staleness value."""
 
 
-class RankRecord(_JsonRecord):
+class RankSummary(_JsonRecord):
     """The step, sample, time and traffic totals of one rank in run.json. `waited_s` is included in the run's `wall_s`.
 
     The ranks' `samples` add up to slightly more than the run's, because each rank also counts the local steps that it
@@ -78,7 +78,7 @@ class RankRecord(_JsonRecord):
     rounds: int
     compute_s: float
     waited_s: float
-    staleness_steps: StalenessSteps
+    staleness_steps: StalenessSummary
     bytes_sent: int
 
 
@@ -142,7 +142,7 @@ class RunRecord(_JsonRecord):
     """The number of fragments into which the model was split at the end of the run."""
     wire: str | None = None
     """The wire format (fp32, bf16 or int8) in use at the end of the run."""
-    ranks: list[RankRecord] = []
+    ranks: list[RankSummary] = []
     error: str | None = None
     health: list[HealthEvent] = []
     counted: dict[int, int] = {}

@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 from lasgd.core.mean_collector import MeanSnapshot
 from lasgd.core.rank_counters import IntervalCallback
 from lasgd.core.replica_health import Health
-from lasgd.core.timeouts import IdleTimer
+from lasgd.core.timeouts import NoProgressTimeout
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.runtime.checkpoint_resharding import reshard
@@ -33,7 +33,7 @@ from lasgd.runtime.monitoring.stats import TrainingStats
 from lasgd.runtime.monitoring.usage_checks import DuplicateBatchDetector
 from lasgd.runtime.rank_runtime import RankRuntime
 from lasgd.runtime.seeding import restore_common_seed
-from lasgd.runtime.state_dict import AveragingState
+from lasgd.runtime.state_dict import AveragingStateSaver
 
 CLOSED_MESSAGE = "this averaging is closed; call lasgd.attach again for another run"
 
@@ -90,7 +90,7 @@ class Averaging:
         )
         self._loop = BatchIterator(runtime.loop_state, self.counters, self._on_batch, self.wait_end)
         self._mean = MeanModelProvider(runtime, model)
-        self._state = AveragingState(context, self._loop, runtime.averager)
+        self._state = AveragingStateSaver(context, self._loop, runtime.averager)
         self._recovery_callbacks: list[Callable[[], None]] = []
         for optimizer in optimizers:
             _attached[optimizer] = weakref.ref(self)
@@ -262,7 +262,7 @@ class Averaging:
         self.replica.rejoin(self.replica.cycle_position, Health.JOINING)
         self.start()
         self._runtime.communicator.begin()
-        idle_timer = IdleTimer(timeout_s, self.run_state.round)
+        idle_timer = NoProgressTimeout(timeout_s, self.run_state.round)
         while self.replica.is_recovering:
             self._lifecycle.raise_failure()
             if idle_timer.has_expired(self.run_state.round):

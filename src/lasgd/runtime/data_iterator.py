@@ -9,7 +9,7 @@ from inspect import GEN_CLOSED, getgeneratorstate
 from typing import Any, TypeVar
 
 from lasgd.core.rank_counters import RankCounters
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.membership.intra_node_sync import NodeRunState
 
@@ -23,7 +23,7 @@ class BatchIterator:
 
     def __init__(
         self,
-        run_state: RunState | NodeRunState,
+        run_state: SharedRunState | NodeRunState,
         counters: RankCounters,
         on_batch: Callable[[Any], None],
         wait_end: Callable[[], None],

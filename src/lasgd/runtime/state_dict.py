@@ -15,7 +15,7 @@ from lasgd.runtime.membership.broadcast import wait_broadcast
 VERSION = 1
 
 
-class AveragingState:
+class AveragingStateSaver:
     """Saves and restores one rank's averaging state for checkpoints. Only the training thread may use it."""
 
     def __init__(self, context: RankContext, loop: BatchIterator, averager: Averager):

@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from lasgd.algorithms import registry
-from lasgd.core.momentum import MIN_FRAGMENTS
+from lasgd.core.outer_momentum import MIN_FRAGMENTS
 from lasgd.core.quantization import chunk_bytes, find_codec
 from lasgd.core.status_header import RankStatusField
 from lasgd.errors import ConfigurationError

@@ -18,7 +18,7 @@ from lasgd.core.status_header import HEADER_COLUMNS
 from lasgd.errors import ConfigurationError, DataError
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.compare.cluster_profile import ClusterProfile, read_cluster_profile
-from lasgd.run_folder.records import RankRecord, RunRecord, StalenessSteps, write_run
+from lasgd.run_folder.records import RankSummary, RunRecord, StalenessSummary, write_run
 from lasgd.run_folder.timeline import Timeline, write_chrome_trace
 from lasgd.transport.cost import ring_all_reduce_s, ring_bytes_sent
 
@@ -72,9 +72,9 @@ class RunFolderBuilder:
             state = {"weight": torch.zeros(ELEMENTS // 2, 2), "batches": torch.zeros(7, dtype=torch.int64)}
             (self.path / "model.safetensors").write_bytes(safetensors.torch.save(state, metadata={"format": "pt"}))
         sent = len(rounds) * ring_bytes_sent(4 * ELEMENTS // fragments + HEADER_BYTES, RANKS)
-        none = StalenessSteps(mean=None, max=None)
+        none = StalenessSummary(mean=None, max=None)
         ranks = [
-            RankRecord(
+            RankSummary(
                 rank=rank,
                 local_steps=20,
                 samples=320,

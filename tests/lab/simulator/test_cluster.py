@@ -16,7 +16,7 @@ from lasgd.algorithms.registry import Algorithm
 from lasgd.core.algorithm_requests import AllReduceMean
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import EndReason, RunState
+from lasgd.core.run_state import EndReason, SharedRunState
 from lasgd.errors import InternalError
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
@@ -60,7 +60,7 @@ class Run:
     ):
         text = registry.find(algorithm, settings)
         n = len(replicas)
-        self.run_states = [RunState(n, samples, **pace_options) for _ in range(1 if text.shares_run_state else n)]
+        self.run_states = [SharedRunState(n, samples, **pace_options) for _ in range(1 if text.shares_run_state else n)]
         self.trace: list[tuple] = []
         self.ranks = [
             SimulatedRank(
@@ -194,7 +194,7 @@ def test_ranks_that_wait_for_each_other_for_ever_are_reported_not_waited_for():
         yield from registry.find("lasgd").communicate(replica, run_state)
 
     replicas = timed(3)
-    run_state = RunState(3, 10**9)
+    run_state = SharedRunState(3, 10**9)
     ranks = [SimulatedRank(r, iter([1.0] * 5)) for r in replicas]
     cluster = SimulatedCluster(
         Algorithm("quits", _five_steps, quits),
@@ -209,7 +209,7 @@ def test_ranks_that_wait_for_each_other_for_ever_are_reported_not_waited_for():
 @pytest.mark.parametrize("algorithm", registry.names())
 def test_a_cluster_that_has_run_is_gone_when_it_is_unreferenced(algorithm):
     text, ranks = registry.find(algorithm), [SimulatedRank(replica, repeat(1.0)) for replica in timed(3)]
-    run_states = [RunState(3, 30) for _ in range(1 if text.shares_run_state else 3)]
+    run_states = [SharedRunState(3, 30) for _ in range(1 if text.shares_run_state else 3)]
     cluster = SimulatedCluster(
         text, ranks, run_states, CommunicationModel(lambda n_bytes, fraction: 0.5, 40, NetworkModel(3, 100.0))
     )

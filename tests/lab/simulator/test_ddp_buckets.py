@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from lasgd.algorithms import registry
 from lasgd.core.rank_counters import RankCounters
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.lab.cluster.compute_models import ConstantStepTime, StepTimesWithStalls, StepTimesWithStragglers
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.compare.throughput_estimator import CachedStepTimes
@@ -65,7 +65,7 @@ def seconds_per_step(round_s: float, buckets: DDPOverlapModel, steps=(1.0, 1.0),
     """Of synchronous SGD on a vector of 40 MB, whose all-reduce takes round_s, and of a part its share."""
     vector, text = ModelSize(10_000_000), registry.find(algorithm)
     ranks = [SimulatedRank(SizeOnlyReplica(vector, RankCounters(1)), iter([step_s] * 50)) for step_s in steps]
-    run_state = RunState(len(steps), 20 * len(steps))
+    run_state = SharedRunState(len(steps), 20 * len(steps))
     seconds = lambda n_bytes, fraction: round_s * fraction  # noqa: E731
     cluster = SimulatedCluster(text, ranks, [run_state], CommunicationModel(seconds, vector.nbytes, buckets=buckets))
     cluster.run()

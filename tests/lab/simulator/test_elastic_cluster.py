@@ -11,7 +11,7 @@ import torch
 from lasgd.algorithms import registry
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import EndReason, RunState
+from lasgd.core.run_state import EndReason, SharedRunState
 from lasgd.errors import LasgdError
 from lasgd.lab.cluster.compute_models import ConstantStepTime
 from lasgd.lab.cluster.faults import parse_faults
@@ -59,7 +59,7 @@ class Run:
         self.works = [
             Pull(model, torch.full((4,), float(rank % 4), dtype=model.x.dtype), lr) for rank, model in enumerate(models)
         ]
-        self.run_state = RunState(initial_ranks, None, seconds=seconds, fragments=fragments)
+        self.run_state = SharedRunState(initial_ranks, None, seconds=seconds, fragments=fragments)
         self.cluster = ElasticCluster(
             text,
             [

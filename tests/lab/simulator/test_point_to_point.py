@@ -19,18 +19,18 @@ from lasgd.core.algorithm_requests import (
     Receive,
     Send,
     StepOptimizer,
-    StopSignal,
-    WaitExchangeEnd,
-    WaitNextExchange,
+    StopResponse,
+    WaitGossipEnd,
+    WaitNextGossip,
 )
 from lasgd.core.rank_counters import RankCounters
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.errors import InternalError
 from lasgd.lab.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkModel
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.point_to_point import SimulatedConnections, limit_to_round_time
 from lasgd.lab.simulator.rank_state import SimulatedRank
-from lasgd.lab.simulator.size_only_replica import ModelSize, SizeOnlyReplica, TensorSize
+from lasgd.lab.simulator.size_only_replica import ModelSize, SizeOnlyReplica, SizeOnlyTensor
 from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
 
 
@@ -116,7 +116,7 @@ def run(
     cluster = SimulatedCluster(
         Algorithm("writes", compute, common.header_rounds, exchange, uses_p2p=True),
         ranks,
-        [RunState(n, samples)],
+        [SharedRunState(n, samples)],
         CommunicationModel(lambda n_bytes, fraction: 0.0, vector.nbytes, network or NetworkModel(n, 100.0)),
         lambda *event: trace.append(event),
     )
@@ -178,7 +178,7 @@ def test_the_end_cancels_optional_receives():
                 yield StepOptimizer()
 
     cluster, trace = run(compute, None, samples=30)
-    assert isinstance(stopped[0], StopSignal)
+    assert isinstance(stopped[0], StopResponse)
     assert cluster.ended_s == pytest.approx(29.0)
     assert (1, "wait", 1.0, cluster.ended_s) in trace
     assert cluster.ranks[1].counters.waited_s == pytest.approx(28.0)
@@ -192,13 +192,13 @@ def test_exchanges_are_due_from_one_due_time_to_the_next_and_end_with_the_run():
         while run_state.end is None:
             yield ComputeGradient()
             yield StepOptimizer()
-        ends.append((yield WaitExchangeEnd()))
+        ends.append((yield WaitGossipEnd()))
 
     def exchange(replica, run_state):
-        while not isinstance((yield WaitNextExchange(2.5)), StopSignal):
+        while not isinstance((yield WaitNextGossip(2.5)), StopResponse):
             if replica.counters.rank == 0:
                 due.append(now())
-                yield Send(1, MessageChannel.EXCHANGE, TensorSize(300, 300))
+                yield Send(1, MessageChannel.EXCHANGE, SizeOnlyTensor(300, 300))
             else:
                 yield Receive(0, until_end=True)
 
@@ -238,16 +238,16 @@ def test_an_algorithm_that_was_given_no_network_for_messages_cannot_send_any():
     replica = SizeOnlyReplica(ModelSize(1), RankCounters(1))
     links = CommunicationModel(lambda n_bytes, fraction: 0.0, 4)
     cluster = SimulatedCluster(
-        Algorithm("writes", compute, None), [SimulatedRank(replica, repeat(1.0))], [RunState(1, 5)], links
+        Algorithm("writes", compute, None), [SimulatedRank(replica, repeat(1.0))], [SharedRunState(1, 5)], links
     )
     with pytest.raises(InternalError, match="rank 0: the simulator cannot answer Send"):
         cluster.run()
 
 
 def test_a_size_is_what_is_left_of_a_vector_and_meets_only_its_like():
-    size = TensorSize(10, 40)
+    size = SizeOnlyTensor(10, 40)
     done = size.clone().zero_().mul_(2.0).div_(3.0).add_(size, alpha=0.5).sub_(size).lerp_(size, 0.1).copy_(size)
     assert done == size
     for change in (size.add_, size.sub_, size.copy_, lambda other: size.lerp_(other, 0.5)):
         with pytest.raises(ValueError, match="10 elements and 3 elements"):
-            change(TensorSize(3, 12))
+            change(SizeOnlyTensor(3, 12))

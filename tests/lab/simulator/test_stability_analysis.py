@@ -9,7 +9,7 @@ import pytest
 import torch
 from test_cluster import Run, points
 
-from lasgd.core.momentum import MIN_FRAGMENTS
+from lasgd.core.outer_momentum import MIN_FRAGMENTS
 from lasgd.core.stability_analysis import MAX_STABLE_GROWTH, MeanStabilityModel, ReplicaDriftModel
 
 CURVATURE, N = 1.6, 4

@@ -14,7 +14,7 @@ from lasgd.errors import DataError
 from lasgd.recipe.data import augment, dataset
 from lasgd.recipe.data import batches as data_module
 from lasgd.recipe.data.batches import Batch, ValidationLoader, training_batches
-from lasgd.recipe.data.dataset import ImageData, open_data
+from lasgd.recipe.data.dataset import ImageSplits, open_data
 from lasgd.recipe.data.images import FolderImageFiles, ImageDecoder, list_images
 
 EXAMPLES = Path(os.environ.get("LASGD_TEST_DATA", Path(__file__).parents[4] / "shared" / "data"))
@@ -43,7 +43,7 @@ def folder(tmp_path):
     return make_folder(tmp_path / "pets")
 
 
-def batches(data: ImageData, count: int, *, position=0, seed=0, rank=0, batch_size=4, workers=0) -> list[Batch]:
+def batches(data: ImageSplits, count: int, *, position=0, seed=0, rank=0, batch_size=4, workers=0) -> list[Batch]:
     with training_batches(
         data, seed=seed, rank=rank, batch_size=batch_size, position=position, workers=workers
     ) as endless:

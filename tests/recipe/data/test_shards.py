@@ -13,7 +13,7 @@ from PIL import Image
 from lasgd.errors import DataError
 from lasgd.recipe.data import webdataset as shards_module
 from lasgd.recipe.data.batches import training_batches
-from lasgd.recipe.data.dataset import ImageData, open_data
+from lasgd.recipe.data.dataset import ImageSplits, open_data
 from lasgd.recipe.dataset_consistency import describe_dataset
 
 
@@ -49,7 +49,7 @@ def folder(tmp_path) -> Path:
     return tmp_path / "shards"
 
 
-def open_image(folder: Path) -> ImageData:
+def open_image(folder: Path) -> ImageSplits:
     return open_data(str(folder), cache=folder.parent / "cache")
 
 

@@ -22,7 +22,7 @@ from safetensors import SafetensorError, safe_open
 
 from lasgd.algorithms import registry
 from lasgd.core.communication_tuning import FragmentCountTuner
-from lasgd.core.momentum import MIN_FRAGMENTS
+from lasgd.core.outer_momentum import MIN_FRAGMENTS
 from lasgd.core.quantization import chunk_bytes, find_codec
 from lasgd.core.status_header import HEADER_COLUMNS
 from lasgd.errors import ConfigurationError, DataError

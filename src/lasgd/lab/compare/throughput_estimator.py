@@ -13,7 +13,7 @@ from itertools import count, islice
 
 from lasgd.algorithms.registry import Algorithm
 from lasgd.core.communication_tuning import FragmentCountTuner, WireFormatTuner
-from lasgd.core.momentum import MIN_FRAGMENTS
+from lasgd.core.outer_momentum import MIN_FRAGMENTS
 from lasgd.core.rank_counters import RECENT_STEPS
 from lasgd.core.status_header import RankStatusField
 from lasgd.lab.cluster.compute_models import CHUNK, ComputeModel

@@ -10,14 +10,14 @@ from torch import Tensor
 
 from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult
 from lasgd.core.quantization import Codec, QuantizedAllReduce, chunk_bytes
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.lab.simulator.rank_state import SimulatedRank
 
 
 class InMemoryAllReduce:
     """Computes the result of an all-reduce for all simulated ranks in one process, including quantization errors."""
 
-    def __init__(self, wire: Codec | None, ranks: Sequence[SimulatedRank], run_state: RunState):
+    def __init__(self, wire: Codec | None, ranks: Sequence[SimulatedRank], run_state: SharedRunState):
         """`wire` is the codec that is used while `run_state.wire` is not fp32, except for the final average."""
         self._wire, self._n_members, self._run_state = wire, len(ranks), run_state
         self._quantizer_by_rank: list[QuantizedAllReduce] = []

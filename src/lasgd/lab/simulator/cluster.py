@@ -10,9 +10,9 @@ requests after the modeled delay. Simultaneous events run in scheduling order, s
     AllReduceMean     `all_reduce_s` after the last rank has joined; for gradients, less the overlap with backward
     StartAllReduce    immediately; the all-reduce proceeds in the background
     WaitAllReduce     when the background all-reduce has finished
-    WaitExchangeEnd   when the rank's `exchange` coroutine has returned
+    WaitGossipEnd   when the rank's `exchange` coroutine has returned
 
-Real ranks compute the same progress and schedule, so simulated ranks share one `RunState`, which processes each round
+Real ranks compute the same progress and schedule, so simulated ranks share one run state, which processes each round
 once. With point-to-point algorithms, steps that would start after the end of the run are skipped and take no time.
 """
 
@@ -42,14 +42,14 @@ from lasgd.core.mean_collector import MeanCollector
 from lasgd.core.quantization import Codec
 from lasgd.core.rank_counters import StepTimer
 from lasgd.core.replica_distance import mean_replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.core.status_header import RankStatusField, header_row
 from lasgd.errors import ConfigurationError, InternalError, format_ranks
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.all_reduce import InMemoryAllReduce
 from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, DDPOverlapModel
 from lasgd.lab.simulator.point_to_point import P2PRequestHandler, limit_to_round_time
-from lasgd.lab.simulator.rank_state import PENDING, RankCoroutine, RunStateView, SimulatedRank, TimelineCallback
+from lasgd.lab.simulator.rank_state import PENDING, PerRankRunState, RankCoroutine, SimulatedRank, TimelineCallback
 from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
 from lasgd.run_folder.records import FaultRecord
 from lasgd.transport.cost import ring_bytes_sent
@@ -81,7 +81,7 @@ class SimulatedCluster:
         self,
         algorithm: Algorithm,
         ranks: Sequence[SimulatedRank],
-        run_states: Sequence[RunState],
+        run_states: Sequence[SharedRunState],
         communication: CommunicationModel,
         record: TimelineCallback | None = None,
         recorded_ranks: int | None = None,
@@ -185,7 +185,7 @@ class SimulatedCluster:
         for index, rank in enumerate(self.ranks):
             run_state = self._run_states[index % len(self._run_states)]
             if self._algorithm.communicate is None:
-                run_state = RunStateView(run_state)
+                run_state = PerRankRunState(run_state)
             record = partial(self._record, index) if self._record is not None and index < self._recorded_ranks else None
             coroutine = RankCoroutine(
                 callback=callback,
@@ -254,7 +254,7 @@ class SimulatedCluster:
                 if (result := coroutine.async_result) is not None:
                     coroutine.async_result = None
                     return result
-            case requests.WaitExchangeEnd():
+            case requests.WaitGossipEnd():
                 self._stop_training(coroutine)
                 if not self._exchange or self._exchange[coroutine.index].has_ended:
                     return None
@@ -262,7 +262,7 @@ class SimulatedCluster:
                 return self._p2p.send(coroutine, request)
             case requests.Receive() if self._p2p is not None:
                 return self._p2p.receive(coroutine, request)
-            case requests.WaitNextExchange() if self._p2p is not None:
+            case requests.WaitNextGossip() if self._p2p is not None:
                 return self._p2p.schedule_exchange(coroutine, request)
             case _:
                 raise InternalError(f"rank {coroutine.index}: the simulator cannot answer {type(request).__name__}")
@@ -281,12 +281,12 @@ class SimulatedCluster:
             self._stop_training(coroutine)
         elif self._exchange and coroutine is self._exchange[coroutine.index]:
             compute = self._compute[coroutine.index]
-            if compute.rank.left_s is not None and compute.wait_start_s is not None:  # in WaitExchangeEnd
+            if compute.rank.left_s is not None and compute.wait_start_s is not None:  # in WaitGossipEnd
                 compute.wait_start_s = None
                 self._resume(compute)
         self._check_end(coroutine.run_state)
 
-    def _check_end(self, run_state: RunState) -> None:
+    def _check_end(self, run_state: SharedRunState) -> None:
         if self.ended_s is None and run_state.end is not None:
             self.ended_s = self.clock.now_s
             if self._p2p is not None:

@@ -16,8 +16,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from lasgd.core.algorithm_requests import AllReduceMean, Answer, FailedResponse, WaitNextRound
-from lasgd.core.membership import MembershipTransition, MemberSyncState, plan_transition
-from lasgd.core.run_state import RunState
+from lasgd.core.membership_transition import MembershipTransition, MemberSyncState, plan_transition
+from lasgd.core.run_state import SharedRunState
 from lasgd.errors import ConfigurationError, LasgdError, PeerError
 from lasgd.lab.cluster.faults import Fault, FaultPlan
 from lasgd.lab.simulator.cluster import SimulatedCluster
@@ -224,7 +224,7 @@ class ElasticCluster(SimulatedCluster):
         if self._entering and not self._has_lost_member and self._run_state.end is None:
             self._start_generation()
 
-    def _check_end(self, run_state: RunState) -> None:
+    def _check_end(self, run_state: SharedRunState) -> None:
         super()._check_end(run_state)
         if self.ended_s is not None:
             for rank in self._disconnected:

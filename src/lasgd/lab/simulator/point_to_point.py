@@ -8,7 +8,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from lasgd.core.algorithm_requests import Answer, Receive, ReceivedMessage, Send, StopSignal, WaitNextExchange
+from lasgd.core.algorithm_requests import Answer, Receive, ReceivedMessage, Send, StopResponse, WaitNextGossip
 from lasgd.lab.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkModel
 from lasgd.lab.simulator.bandwidth_sharing import NetworkFlowSimulator
 from lasgd.lab.simulator.rank_state import PENDING, RankCoroutine
@@ -70,7 +70,7 @@ class SimulatedConnections:
 
 
 class P2PRequestHandler:
-    """Answers the `Send`, `Receive` and `WaitNextExchange` requests of simulated ranks' coroutines."""
+    """Answers the `Send`, `Receive` and `WaitNextGossip` requests of simulated ranks' coroutines."""
 
     def __init__(
         self,
@@ -94,24 +94,24 @@ class P2PRequestHandler:
         self._connections.send(sender.index, request.peer, n_bytes, on_arrival)
 
     def receive(self, receiver: RankCoroutine, request: Receive) -> Answer:
-        """Returns the oldest matching message, or PENDING until one arrives, or `StopSignal` if the run has ended."""
+        """Returns the oldest matching message, or PENDING until one arrives, or `StopResponse` if the run has ended."""
         if inbox := receiver.inbox:
             for index, message in enumerate(inbox):
                 if request.peer in (None, message.source):
                     del inbox[index]
                     return message
         if request.until_end and receiver.run_state.end is not None:
-            return StopSignal()
+            return StopResponse()
         receiver.pending_receive, receiver.wait_start_s = request, self._clock.now_s
         return PENDING
 
-    def schedule_exchange(self, coroutine: RankCoroutine, request: WaitNextExchange) -> Answer:
+    def schedule_exchange(self, coroutine: RankCoroutine, request: WaitNextGossip) -> Answer:
         """Schedules a rank's next exchange with a peer, `not_before_s` after the previous one started.
 
-        The first exchange waits for the rank's first gradient. Returns `StopSignal` after the run, else PENDING.
+        The first exchange waits for the rank's first gradient. Returns `StopResponse` after the run, else PENDING.
         """
         if coroutine.run_state.end is not None:
-            return StopSignal()
+            return StopResponse()
         call = coroutine.next_exchange = ScheduledCall(self._start_exchange, coroutine)
         compute = self._channels[0][coroutine.index]
         if coroutine.exchange_start_s is not None:
@@ -123,17 +123,17 @@ class P2PRequestHandler:
         return PENDING
 
     def cancel_waits(self) -> None:
-        """At the end of the run, answers `StopSignal` to coroutines awaiting an exchange or an optional message."""
+        """At the end of the run, answers `StopResponse` to coroutines awaiting an exchange or an optional message."""
         for coroutine in (coroutine for channel in self._channels for coroutine in channel):
             if coroutine.next_exchange is not None:
                 coroutine.next_exchange.cancel()
                 coroutine.next_exchange = None
-                self._resume(coroutine, StopSignal())
+                self._resume(coroutine, StopResponse())
             elif coroutine.pending_receive is not None and coroutine.pending_receive.until_end:
                 coroutine.pending_receive = None
                 if coroutine.is_compute:
                     coroutine.end_wait(self._clock.now_s, drops_step=True)
-                self._resume(coroutine, StopSignal())
+                self._resume(coroutine, StopResponse())
 
     def _start_exchange(self, coroutine: RankCoroutine) -> None:
         coroutine.next_exchange, coroutine.exchange_start_s = None, self._clock.now_s

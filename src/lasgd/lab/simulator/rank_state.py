@@ -17,7 +17,7 @@ from lasgd.core.algorithm_requests import (
     Request,
 )
 from lasgd.core.rank_counters import IntervalCallback, RankCounters, StepTimer
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.lab.simulator.virtual_clock import ScheduledCall, ScheduledEvent
 
 TimelineCallback = Callable[[int, str, float, float], None]
@@ -27,7 +27,7 @@ PENDING: Any = object()
 """Returned by a request handler instead of an answer: the coroutine stays suspended until a later event resumes it."""
 
 
-class RankTrainer(Protocol):
+class SimulatedTrainer(Protocol):
     """Computes a simulated rank's real gradients and optimizer steps, in simulations that train a model."""
 
     def begin(self) -> None:
@@ -51,7 +51,7 @@ class SimulatedRank:
     """A `Replica`, or a `SizeOnlyReplica` in a simulation without gradients."""
     durations: Iterator[float]
     """The durations of the rank's local steps in seconds."""
-    work: RankTrainer | None = None
+    work: SimulatedTrainer | None = None
     stall_s: Callable[[int], float] = lambda local_step: 0.0
     """Returns how much of a local step's duration is a stall that precedes the computation."""
     bytes_sent: int = 0
@@ -77,7 +77,7 @@ class RankCoroutine:
     index: int  # the rank's number
     row: int  # the rank's row in the header
     rank: SimulatedRank
-    run_state: RunState
+    run_state: SharedRunState
     is_compute: bool
     timer: StepTimer
     record: IntervalCallback | None
@@ -106,13 +106,13 @@ class RankCoroutine:
             self.timer.record_wait(start_s, now_s, drops_step=drops_step)
 
 
-class RunStateView(RunState):
+class PerRankRunState(SharedRunState):
     """One simulated rank's copy of the shared progress and schedule, for ranks that see a round at different times.
 
     The copy lags by at most one round, because the next round cannot finish without this rank.
     """
 
-    def __init__(self, shared: RunState):
+    def __init__(self, shared: SharedRunState):
         self._shared = shared
         vars(self).update(vars(shared))
 

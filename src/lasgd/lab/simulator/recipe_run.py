@@ -27,7 +27,7 @@ from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.signals import STOP_SIGNALS, graceful_stop
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import Batch, MultiRankBatchLoader
-from lasgd.recipe.data.dataset import ImageData
+from lasgd.recipe.data.dataset import ImageSplits
 from lasgd.recipe.display.live import ProgressDisplay, print_summary
 from lasgd.recipe.display.progress_view import ProgressState
 from lasgd.recipe.eval_snapshots import EvalSnapshot, EvalSnapshotStore
@@ -45,7 +45,7 @@ MAX_TIMELINE_RANKS = 64
 MAX_TIMELINE_INTERVALS = 1_000_000  # of all ranks together
 
 
-class RecipeTrainer:
+class SimulatedRecipeTrainer:
     """Computes the gradients and optimizer steps of one simulated rank, with its own model, optimizer and batches."""
 
     def __init__(
@@ -98,7 +98,7 @@ class RecipeTrainer:
         return local_step.compute_gradients(self.model, *batch.on(self._device), self._settings)
 
 
-def may_compute_ahead(model: nn.Module, data: ImageData) -> bool:
+def may_compute_ahead(model: nn.Module, data: ImageSplits) -> bool:
     """Returns whether simulated ranks can compute gradients early on other threads without changing the results.
 
     They cannot if the forward pass updates averaged buffers (BatchNorm) or uses the global RNG (dropout). On a GPU,
@@ -136,7 +136,7 @@ class SimulatedRun:
         self.timelines = [Timeline(rank, MAX_TIMELINE_INTERVALS // recorded_ranks) for rank in range(recorded_ranks)]
         self.eval_snapshots = EvalSnapshotStore(out)
         self.stop_requested = False
-        self._trainers: list[RecipeTrainer] = []
+        self._trainers: list[SimulatedRecipeTrainer] = []
         self._pool: ThreadPoolExecutor | None = None
         self._first_step_s = self._end_s = self.begin_s
         replicas = make_timing_replicas(self.simulation) if settings.no_gradients else self._create_replicas()
@@ -167,7 +167,7 @@ class SimulatedRun:
         self._pool = ThreadPoolExecutor(threads, "lasgd-gradient", torch.set_num_threads, (1,)) if threads > 1 else None
         replicas = []
         for rank, model in enumerate(models):
-            trainer = RecipeTrainer(rank, settings, model, self._batches, self.notes, self._pool)
+            trainer = SimulatedRecipeTrainer(rank, settings, model, self._batches, self.notes, self._pool)
             counters = RankCounters(settings.batch_size, rank)
             replica = Replica(model, counters, self.simulation.initial_fragments, keeps_mean=self.simulation.keeps_mean)
             replica.on_recovery = trainer.optimizer.state.clear

@@ -22,7 +22,7 @@ from lasgd.lab.simulator.simulation import SimulationConfig
 from lasgd.lab.simulator.size_only_replica import ModelSize
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import TrainingBatchDataset
-from lasgd.recipe.data.dataset import ImageData
+from lasgd.recipe.data.dataset import ImageSplits
 from lasgd.recipe.settings import SimulationSettings
 from lasgd.recipe.setup import budget, make_algorithm, make_model, make_optimizer, open_dataset, pick_device
 
@@ -36,7 +36,7 @@ class SimulatedWorkload:
     """What the simulated ranks train: a model with its dataset, or only a model size (--model-bytes)."""
 
     vector: ModelSize
-    data: ImageData | None = None
+    data: ImageSplits | None = None
     model: nn.Module | None = None
     default_step_s: float = DEFAULT_STEP_S
     """The step time to use if the settings give none. It is measured with `--compute measured`."""
@@ -114,7 +114,7 @@ def lacks_step_time(settings: SimulationSettings) -> bool:
     return settings.compute in (None, "measured") and settings.condition.step_s is None
 
 
-def _measure_step_s(settings: SimulationSettings, model: nn.Module, data: ImageData) -> float:
+def _measure_step_s(settings: SimulationSettings, model: nn.Module, data: ImageSplits) -> float:
     """Returns the median duration of a training step on this machine, measured on a copy of `model`."""
     model = copy.deepcopy(model)
     optimizer = make_optimizer(settings, model)

@@ -18,14 +18,14 @@ from lasgd.algorithms.registry import Algorithm
 from lasgd.core.mean_collector import MeanCollector
 from lasgd.core.quantization import find_codec
 from lasgd.core.rank_counters import RankCounters
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.lab.cluster.compute_models import ComputeModel, stall_s
 from lasgd.lab.cluster.faults import FaultPlan
 from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, DDPOverlapModel
 from lasgd.lab.simulator.elastic import ElasticCluster
-from lasgd.lab.simulator.rank_state import RankTrainer, SimulatedRank, TimelineCallback
+from lasgd.lab.simulator.rank_state import SimulatedRank, SimulatedTrainer, TimelineCallback
 from lasgd.lab.simulator.size_only_replica import ModelSize, SizeOnlyReplica
 
 
@@ -119,17 +119,17 @@ def make_timing_replicas(simulation: SimulationConfig) -> list[SizeOnlyReplica]:
 def build_cluster(
     simulation: SimulationConfig,
     replicas: Sequence[Any],
-    works: Sequence[RankTrainer | None] | None = None,
+    works: Sequence[SimulatedTrainer | None] | None = None,
     *,
     record: TimelineCallback | None = None,
     recorded_ranks: int | None = None,
     means: MeanCollector | None = None,
-) -> tuple[SimulatedCluster, list[RunState]]:
+) -> tuple[SimulatedCluster, list[SharedRunState]]:
     """Returns a simulated cluster ready to run on `replicas`, and its progress records (shared, or one per rank)."""
     algorithm, network = simulation.algorithm, simulation.network
     wire = algorithm.wire(simulation.wire)
     run_states = [
-        RunState(
+        SharedRunState(
             simulation.ranks,
             samples=simulation.samples,
             seconds=simulation.seconds,
@@ -161,7 +161,7 @@ def build_cluster(
     return cluster_class(algorithm, ranks, run_states, communication, record, recorded_ranks, means), run_states
 
 
-def collect_result(cluster: SimulatedCluster, run_states: Sequence[RunState]) -> SimulationResult:
+def collect_result(cluster: SimulatedCluster, run_states: Sequence[SharedRunState]) -> SimulationResult:
     """Returns the duration, sample count and per-rank totals of a simulated cluster that has finished."""
     local_samples = sum(rank.counters.samples for rank in cluster.ranks)  # independent ranks share no total
     return SimulationResult(

@@ -14,7 +14,7 @@ from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica_health import Health
 
 
-class TensorSize(NamedTuple):
+class SizeOnlyTensor(NamedTuple):
     """A stand-in for a tensor that has only a size. The tensor operations that algorithms use are no-ops on it."""
 
     elements: int
@@ -24,11 +24,11 @@ class TensorSize(NamedTuple):
         """Returns the number of elements of the tensor that this object stands in for."""
         return self.elements
 
-    def clone(self, *factors: float) -> TensorSize:
+    def clone(self, *factors: float) -> SizeOnlyTensor:
         """A no-op that stands in for unary tensor operations in simulations without gradients. Returns `self`."""
         return self
 
-    def copy_(self, other: TensorSize, weight: float = 1.0, *, alpha: float = 1.0) -> TensorSize:
+    def copy_(self, other: SizeOnlyTensor, weight: float = 1.0, *, alpha: float = 1.0) -> SizeOnlyTensor:
         """A no-op that stands in for binary tensor operations. Raises ValueError if the sizes differ."""
         if other != self:
             raise ValueError(f"size mismatch: {self.elements} elements and {other.elements} elements")
@@ -168,7 +168,7 @@ class SizeOnlyReplica:
                 self._pending.append(fragment.index)
 
 
-_EMPTY_TENSOR: Any = TensorSize(0, 0)
+_EMPTY_TENSOR: Any = SizeOnlyTensor(0, 0)
 _EMPTY_CONTRIBUTION = AllReduceInput(_EMPTY_TENSOR, weight=1.0)
 
 
@@ -198,6 +198,6 @@ class ModelSize:
         return self._cuts[fragments]
 
     def _fragment(self, index: int, begin: int, end: int) -> SizeOnlyModelFragment:
-        values: Any = TensorSize(end - begin, (end - begin) * self.element_bytes)
+        values: Any = SizeOnlyTensor(end - begin, (end - begin) * self.element_bytes)
         sent = AllReduceInput(values, weight=1.0, begin=begin)
         return SizeOnlyModelFragment(index, begin, end, sent=sent, gradient=replace(sent, is_gradient=True))

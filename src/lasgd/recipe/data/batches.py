@@ -19,7 +19,7 @@ from torch.utils.data import Dataset
 from lasgd.errors import DataError
 from lasgd.processes.safe_output import escape_controls
 from lasgd.recipe.data import augment, sample_order
-from lasgd.recipe.data.dataset import ImageData, ImageNormalization
+from lasgd.recipe.data.dataset import ImageNormalization, ImageSplits
 from lasgd.recipe.data.images import Images, Label, Pixels, format_names
 from lasgd.recipe.data.loader import RestartingDataLoader
 
@@ -65,7 +65,7 @@ def _rebuild_batch(array: Any, stride: tuple[int, ...] | None, labels: np.ndarra
 
 
 def training_batches(
-    data: ImageData,
+    data: ImageSplits,
     *,
     seed: int,
     rank: int,
@@ -89,7 +89,7 @@ def training_batches(
 class TrainingBatchDataset(Dataset[Batch | DataError]):
     """A map-style dataset of one rank's augmented training batches, indexed by the position of their first sample."""
 
-    data: ImageData
+    data: ImageSplits
     seed: int
     rank: int
     batch_size: int
@@ -117,7 +117,7 @@ class MultiRankBatchLoader:
 
     def __init__(
         self,
-        data: ImageData,
+        data: ImageSplits,
         *,
         seed: int,
         ranks: int,
@@ -168,7 +168,7 @@ class ValidationLoader(AbstractContextManager["ValidationLoader"]):
     Unreadable images are omitted and listed in `skipped`. Raises DataError if no image can be read.
     """
 
-    def __init__(self, data: ImageData, batch_size: int, workers: int, device: torch.device | str = "cpu") -> None:
+    def __init__(self, data: ImageSplits, batch_size: int, workers: int, device: torch.device | str = "cpu") -> None:
         self.skipped: tuple[str, ...] = ()
         self._device, self._num_images = device, len(data.val)
         dataset, indices = _ValidationBatchDataset(data, batch_size), range(0, len(data.val), batch_size)
@@ -188,7 +188,7 @@ class ValidationLoader(AbstractContextManager["ValidationLoader"]):
 
 @dataclass
 class _ValidationBatchDataset(Dataset[Batch]):
-    data: ImageData
+    data: ImageSplits
     batch_size: int
 
     def __getitem__(self, index: int) -> Batch:
@@ -201,13 +201,17 @@ class _ValidationBatchDataset(Dataset[Batch]):
         return _collate(self.data, examples, augment.stack_images, index, skipped)
 
 
-def _prefetch_factor(data: ImageData, batch_size: int) -> int:
+def _prefetch_factor(data: ImageSplits, batch_size: int) -> int:
     batch_bytes = batch_size * data.channels * data.image_size**2
     return max(2, min(8, MAX_PREFETCH_BYTES // batch_bytes))
 
 
 def _collate(
-    data: ImageData, examples: list[tuple[Pixels, Label]], transform: augment.Transform, start: int, skipped: list[str]
+    data: ImageSplits,
+    examples: list[tuple[Pixels, Label]],
+    transform: augment.Transform,
+    start: int,
+    skipped: list[str],
 ) -> Batch:
     pixels = transform([image for image, _ in examples]) if examples else torch.empty(0, dtype=torch.uint8)
     labels = torch.tensor([label for _, label in examples], dtype=torch.int64)

@@ -64,7 +64,7 @@ DIGITS = ImageNormalization((4.884,), (6.017,))
 
 
 @dataclass(frozen=True)
-class ImageData:
+class ImageSplits:
     """An image classification dataset: its training and validation splits, and their preprocessing."""
 
     name: str
@@ -80,7 +80,7 @@ class ImageData:
     ignored_files: int = 0
     """The number of files in class folders that have no image extension."""
 
-    def for_run(self, epochs: float) -> ImageData:
+    def for_run(self, epochs: float) -> ImageSplits:
         """Returns the dataset with augmentation suited to a run of `epochs`: short runs use larger random crops.
 
         Small crops slow down learning and pay off only in long runs. Source:
@@ -95,7 +95,7 @@ def open_data(
     image_size: int | None = None,
     augmentation: Literal["auto", "shift", "crop"] = "auto",
     cache: Path | None = None,
-) -> ImageData:
+) -> ImageSplits:
     """Opens `digits`, a folder or tar archive with train/<class>/* and val/<class>/*, or a folder of WebDataset shards.
 
     By default, square images of one size up to 96 pixels keep their size and are augmented with random shifts. Other
@@ -126,7 +126,7 @@ def _not_found_error(name: str, path: Path) -> DataError:
     return DataError(f"{unknown_name_error('dataset', name, BUILT_IN_DATASETS)} There is {missing} either.{hint}")
 
 
-def _open_digits(image_size: int | None, augmentation: str) -> ImageData:
+def _open_digits(image_size: int | None, augmentation: str) -> ImageSplits:
     if augmentation == "crop":
         raise DataError("--augmentation crop: the digits have 8x8 pixels and are too small to crop.")
     if image_size not in (None, 8):
@@ -139,7 +139,7 @@ def _open_digits(image_size: int | None, augmentation: str) -> ImageData:
         held_out[
             members[sample_order.permutation(len(members), sample_order.SPLIT, label)[: round(len(members) / 5)]]
         ] = True
-    return ImageData(
+    return ImageSplits(
         name="digits",
         classes=tuple(str(label) for label in range(10)),
         channels=1,
@@ -178,7 +178,7 @@ def _list_files(folder: Path, cache: Path) -> tuple[list[str], ImageFiles, Image
     return classes, FolderImageFiles(root / "train", classes), FolderImageFiles(root / "val", classes)
 
 
-def _open_folder(folder: Path, name: str, image_size: int | None, augmentation: str, cache: Path | None) -> ImageData:
+def _open_folder(folder: Path, name: str, image_size: int | None, augmentation: str, cache: Path | None) -> ImageSplits:
     classes, train, val = _list_files(folder, cache or archive.default_cache())
     native_size, is_grey = _probe(train)
     _probe(val)  # fails before training if no validation image can be read
@@ -186,7 +186,7 @@ def _open_folder(folder: Path, name: str, image_size: int | None, augmentation: 
     is_small = native_size is not None and (native_size <= MAX_NATIVE_SIZE or native_size == image_size)
     size = image_size or (native_size if is_small and native_size else DEFAULT_IMAGE_SIZE)
     crops = augmentation == "crop" or (augmentation == "auto" and not is_small)
-    return ImageData(
+    return ImageSplits(
         name=name,
         classes=tuple(classes),
         channels=len(mode),

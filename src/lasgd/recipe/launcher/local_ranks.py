@@ -17,7 +17,7 @@ from lasgd.network.store_server import StoreServer
 from lasgd.processes.cpu_cores import usable_cores
 from lasgd.processes.supervisor import ProcessSupervisor, RankCommand, RankExit
 from lasgd.recipe.settings import DEFAULT_RESTARTS, TrainSettings
-from lasgd.rendezvous.lighthouse import allocate_rank
+from lasgd.rendezvous.lighthouse_client import allocate_rank
 from lasgd.rendezvous.membership_service import MembershipService
 
 TRANSIENT_ERRORS = {

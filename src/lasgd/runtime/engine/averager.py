@@ -12,7 +12,7 @@ from torch import Tensor
 from lasgd.core.algorithm_requests import AllReduceMean, AllReduceResult
 from lasgd.core.quantization import Codec, QuantizedAllReduce
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.core.status_header import RankStatusField
 from lasgd.core.stream_fences import StagingBuffer
 from lasgd.rendezvous.group import RankGroup
@@ -56,7 +56,7 @@ class Averager:
 class QuantizedAverager(Averager):
     """Computes means with a quantized all-reduce, or in full precision if the run or the request calls for fp32."""
 
-    def __init__(self, wire: Codec, group: RankGroup, replica: Replica, run_state: RunState):
+    def __init__(self, wire: Codec, group: RankGroup, replica: Replica, run_state: SharedRunState):
         super().__init__(group, replica)
         self._run_state = run_state
         self._outgoing, self._incoming = (StagingBuffer(replica.fences.host_buffer) for _ in range(2))

@@ -16,7 +16,7 @@ from lasgd.core.algorithm_requests import (
     Answer,
     FailedResponse,
     StartAllReduce,
-    StopSignal,
+    StopResponse,
     WaitAllReduce,
     WaitNextRound,
 )
@@ -117,7 +117,7 @@ class Communicator(BackgroundComponent):
             return self._rounds.wait_mean(request, keeps_mean=True)
         raise InternalError(f"{self._lifecycle.where}: the communicator cannot answer {type(request).__name__}")
 
-    def _wait_due(self, delay_s: float) -> StopSignal | None:
+    def _wait_due(self, delay_s: float) -> StopResponse | None:
         if not self._is_awake:
             self._wait_begun()
             self._is_awake = True
@@ -126,7 +126,7 @@ class Communicator(BackgroundComponent):
         if self._is_active():
             self._rounds.membership.wait_between_rounds()
             self._check_end()
-        return None if self._is_active() else StopSignal()
+        return None if self._is_active() else StopResponse()
 
     def _wait_request(self) -> tuple[AllReduceMean, bool] | None:
         while True:

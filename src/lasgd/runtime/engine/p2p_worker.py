@@ -15,9 +15,9 @@ from lasgd.core.algorithm_requests import (
     Receive,
     ReceivedMessage,
     Send,
-    StopSignal,
-    WaitExchangeEnd,
-    WaitNextExchange,
+    StopResponse,
+    WaitGossipEnd,
+    WaitNextGossip,
 )
 from lasgd.errors import InternalError, PeerError
 from lasgd.runtime.engine.rank_context import RankContext
@@ -42,7 +42,7 @@ class P2PWorker(BackgroundComponent):
 
     def request_handlers(self) -> RequestHandlers:
         """Returns the handlers for the training thread's point-to-point requests."""
-        return {Send: self._send, Receive: self._wait_compute_message, WaitExchangeEnd: self._wait_ended}
+        return {Send: self._send, Receive: self._wait_compute_message, WaitGossipEnd: self._wait_ended}
 
     def start(self) -> None:
         """Starts the background thread if the algorithm has an `exchange` coroutine."""
@@ -59,7 +59,7 @@ class P2PWorker(BackgroundComponent):
 
     def wait_receive(
         self, request: Receive, channel: MessageChannel = MessageChannel.COMPUTE
-    ) -> ReceivedMessage | StopSignal:
+    ) -> ReceivedMessage | StopResponse:
         """Waits for a message. Raises PeerError if it has the wrong size, or if a specific peer times out.
 
         Receiving from any rank has no timeout, because the communicator's rounds detect lost ranks.
@@ -76,7 +76,7 @@ class P2PWorker(BackgroundComponent):
                     )
                 return ReceivedMessage(message.source, message.values, message.weight, message.tag)
             if is_last_poll:
-                return StopSignal()
+                return StopResponse()
             if request.peer is not None and time.monotonic() - begin_s > timeout_s:
                 raise PeerError(
                     f"{self._lifecycle.where}: no message from rank {request.peer} within {timeout_s:g} s, although it "
@@ -86,7 +86,7 @@ class P2PWorker(BackgroundComponent):
     def _send(self, request: Send) -> None:
         self._p2p.send(request.peer, request.to, request.values, request.weight, request.tag)
 
-    def _wait_compute_message(self, request: Receive) -> ReceivedMessage | StopSignal:
+    def _wait_compute_message(self, request: Receive) -> ReceivedMessage | StopResponse:
         begin_s, is_training = time.monotonic(), self._run_state.end is None
         try:
             message = self.wait_receive(request)
@@ -97,7 +97,7 @@ class P2PWorker(BackgroundComponent):
             self._context.step_timer.record_wait(begin_s, time.monotonic())
         return message
 
-    def _wait_ended(self, request: WaitExchangeEnd) -> None:
+    def _wait_ended(self, request: WaitGossipEnd) -> None:
         """Waits for the background thread to exit, which it does within a timeout once the run has finished."""
         while not self.ended.wait(POLL_INTERVAL_S):
             self._lifecycle.raise_failure()
@@ -122,15 +122,15 @@ class P2PWorker(BackgroundComponent):
             if isinstance(message, ReceivedMessage) and message.values is not None:
                 self._context.record_interval("exchange", begin_s, time.monotonic())
             return message
-        if isinstance(request, WaitNextExchange):
+        if isinstance(request, WaitNextGossip):
             return self._wait_due(request.not_before_s)
         raise InternalError(f"{self._lifecycle.where}: the p2p-worker cannot answer {type(request).__name__}")
 
-    def _wait_due(self, interval_s: float) -> StopSignal | None:
+    def _wait_due(self, interval_s: float) -> StopResponse | None:
         now_s = time.monotonic()
         self._due_s = now_s if self._due_s is None else max(now_s, self._due_s + interval_s)
         while self._run_state.end is None and self._is_active():
             if (remaining_s := self._due_s - time.monotonic()) <= 0:
                 return None
             self._closing.wait(min(remaining_s, POLL_INTERVAL_S))
-        return StopSignal()
+        return StopResponse()

@@ -9,10 +9,10 @@ from lasgd.config import AveragingConfig
 from lasgd.core.mean_collector import MeanCollector
 from lasgd.core.rank_counters import IntervalCallback, StepTimer
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.rendezvous.group import RankGroup
 from lasgd.runtime.lifecycle.phase import RunLifecycle
-from lasgd.runtime.monitoring.stats import PeerStats
+from lasgd.runtime.monitoring.stats import RankStatusHistory
 
 
 @dataclass(eq=False)
@@ -24,13 +24,13 @@ class RankContext:
     timeout_s: float
     group: RankGroup
     replica: Replica
-    run_state: RunState
+    run_state: SharedRunState
 
     def __post_init__(self) -> None:
         self.lifecycle = RunLifecycle(self.group.rank, self.run_state)
         self.step_timer = StepTimer(self.replica.counters, self.record_interval)
         self.means = MeanCollector(self.replica.layout.size, self.replica.layout.dtype)
-        self.peer_stats = PeerStats(self.run_state.members)
+        self.peer_stats = RankStatusHistory(self.run_state.members)
         self.interval_callbacks: list[IntervalCallback] = []
 
     def record_interval(self, kind: str, begin_s: float, end_s: float) -> None:

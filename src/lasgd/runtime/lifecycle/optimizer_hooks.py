@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lasgd.core.momentum import BoostStrength, Hyperparameters, local_hyperparameters
+from lasgd.core.outer_momentum import BoostStrength, Hyperparameters, local_hyperparameters
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 

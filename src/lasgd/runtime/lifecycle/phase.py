@@ -15,7 +15,7 @@ import threading
 from collections.abc import Callable
 from enum import Enum
 
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.errors import InternalError, LasgdError, PeerError
 
 
@@ -52,7 +52,7 @@ MOVES: dict[tuple[LifecyclePhase, str], LifecyclePhase] = {
 class RunLifecycle:
     """Tracks the phase of one rank's run and passes background errors to the training thread. Thread-safe."""
 
-    def __init__(self, rank: int, run_state: RunState):
+    def __init__(self, rank: int, run_state: SharedRunState):
         self.failure: LasgdError | None = None
         """The first error of any thread. The training thread raises it at its next step boundary."""
         self.raised_failure: LasgdError | None = None

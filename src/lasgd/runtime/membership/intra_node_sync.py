@@ -27,7 +27,7 @@ from torch import Tensor, nn
 from lasgd.core.flat_layout import FlatLayout, ModelFragment
 from lasgd.core.replica import Replica
 from lasgd.core.replica_health import NodeHealth
-from lasgd.core.run_state import EndReason, RunState
+from lasgd.core.run_state import EndReason, SharedRunState
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.membership.multi_gpu_node import MultiGpuNode
 from lasgd.transport.base import Transport
@@ -59,7 +59,7 @@ class NodeStatusField(IntEnum):
     STEPS = auto()
 
 
-class RecoveryStage(IntEnum):
+class ReplicaResetStage(IntEnum):
     """The progress of a diverged rank in replacing its weights by the mean of the other ranks."""
 
     NONE = 0
@@ -67,7 +67,10 @@ class RecoveryStage(IntEnum):
     READY = 2  # the rank has the complete mean and applies it once the whole node has
 
 
-NODE_HEALTH = {frozenset({RecoveryStage.NONE}): NodeHealth.HEALTHY, frozenset({RecoveryStage.READY}): NodeHealth.READY}
+NODE_HEALTH = {
+    frozenset({ReplicaResetStage.NONE}): NodeHealth.HEALTHY,
+    frozenset({ReplicaResetStage.READY}): NodeHealth.READY,
+}
 """The health of a node whose ranks all report the same stage. In any other case the node is unhealthy."""
 
 
@@ -81,13 +84,13 @@ class NodeRunState:
     durable_checkpoint: int = 0
     evaluation: int = 0
 
-    def resume_from(self, run_state: RunState) -> None:
+    def resume_from(self, run_state: SharedRunState) -> None:
         """Copies the run's progress into this node's view of it, after a checkpoint has been loaded."""
         self.progress, self.evaluation = run_state.progress, run_state.evaluation
         self.checkpoint, self.durable_checkpoint = run_state.checkpoint, run_state.durable_checkpoint
 
 
-class SyncIntervalTuner:
+class NodeSyncIntervalTuner:
     """Chooses the number of steps between status exchanges within a node, from their measured overhead."""
 
     def __init__(self) -> None:
@@ -116,7 +119,9 @@ class SyncIntervalTuner:
 class IntraNodeSync(RuntimeComponent):
     """Synchronizes run progress and corrections among the ranks of a node. Runs on the training thread."""
 
-    def __init__(self, node: MultiGpuNode, group: Transport, replica: Replica, run_state: RunState, timeout_s: float):
+    def __init__(
+        self, node: MultiGpuNode, group: Transport, replica: Replica, run_state: SharedRunState, timeout_s: float
+    ):
         """Takes ownership of `group`, the transport between the ranks of this node."""
         self.agreed = NodeRunState()
         self.node, self._group, self._replica, self._run_state = node, group, replica, run_state
@@ -127,7 +132,7 @@ class IntraNodeSync(RuntimeComponent):
         self._has_recovered, self._reset = False, replica.on_recovery
         replica.on_apply, replica.node_health = self._record_applied, NodeHealth.HEALTHY
         self._steps_left = 1  # until the next status exchange
-        self._interval = SyncIntervalTuner()
+        self._interval = NodeSyncIntervalTuner()
 
     def on_recovery(self, reset: Callable[[], None]) -> None:
         """Registers the function that resets the optimizers on all local ranks when one of them has recovered."""
@@ -146,9 +151,9 @@ class IntraNodeSync(RuntimeComponent):
     def _synchronize(self) -> int:
         """Exchanges the status within the node and applies it. Returns the number of steps until the next exchange."""
         replica = self._replica
-        recovery = RecoveryStage.NONE
+        recovery = ReplicaResetStage.NONE
         if not replica.is_healthy:
-            recovery = RecoveryStage.IN_PROGRESS if replica.is_recovering else RecoveryStage.READY
+            recovery = ReplicaResetStage.IN_PROGRESS if replica.is_recovering else ReplicaResetStage.READY
         status = self._wait_status(
             {
                 NodeStatusField.PROGRESS: self._run_state.progress,

@@ -1,6 +1,6 @@
 """Applies membership changes between two rounds, and completes the final average if a rank is lost during it.
 
-After a change, all members exchange their status and apply the result of `lasgd.core.membership.plan_transition`.
+After a change, all members exchange their status and apply the result of `plan_transition`.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from torch import Tensor
 
 from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult, FailedResponse
 from lasgd.core.flat_layout import ModelFragment
-from lasgd.core.membership import MemberSyncState, plan_transition
+from lasgd.core.membership_transition import MemberSyncState, plan_transition
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import EndReason, RunState
+from lasgd.core.run_state import EndReason, SharedRunState
 from lasgd.errors import PeerError
 from lasgd.rendezvous.group import RankGroup
-from lasgd.rendezvous.lighthouse import MODEL_LOST_MESSAGE
+from lasgd.rendezvous.lighthouse_client import MODEL_LOST_MESSAGE
 from lasgd.runtime.membership.broadcast import wait_broadcast
 
 EXCHANGE_TIMEOUT_S = 10.0
@@ -33,7 +33,12 @@ class MembershipManager:
     """Resynchronizes this rank with the others when ranks join, leave or fail. Runs on the communicator thread."""
 
     def __init__(
-        self, group: RankGroup, replica: Replica, run_state: RunState, not_averaged: Sequence[Tensor], timeout_s: float
+        self,
+        group: RankGroup,
+        replica: Replica,
+        run_state: SharedRunState,
+        not_averaged: Sequence[Tensor],
+        timeout_s: float,
     ):
         """A joining rank receives the tensors `not_averaged`, such as frozen parameters, within `timeout_s` each."""
         self.callbacks: list[Callable[[Sequence[int]], None]] = []

@@ -16,7 +16,7 @@ import numpy as np
 from torch import Tensor
 
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import RunState
+from lasgd.core.run_state import SharedRunState
 from lasgd.core.status_header import HEADER_COLUMNS, RankMetricField, RankStatusField, full_row
 from lasgd.runtime.monitoring.checksum import ChecksumVerifier
 from lasgd.runtime.monitoring.stall_detector import StallDetector
@@ -115,7 +115,7 @@ _RANK_FIELDS = tuple(field.name for field in fields(RankStats) if field.name not
 _EMPTY_HEADER = np.zeros((0, HEADER_COLUMNS))
 
 
-class PeerStats:
+class RankStatusHistory:
     """Stores all ranks' status rows from the latest round and from an earlier one, to compute their throughput.
 
     The communicator updates it after each round. Any thread may read it, because stored tables are never modified.
@@ -159,7 +159,7 @@ class PeerStats:
 
 
 def stats(
-    rank: int, replica: Replica, run_state: RunState, peer_stats: PeerStats, per_node: bool = False
+    rank: int, replica: Replica, run_state: SharedRunState, peer_stats: RankStatusHistory, per_node: bool = False
 ) -> TrainingStats:
     """Builds the run's statistics from all ranks' latest status and this rank's live values, on any thread."""
     (members, earlier, latest), counters = peer_stats.headers, replica.counters
