@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 
 from lasgd.errors import LasgdError
-from lasgd.run_folder.background_writer import BackgroundWriter
+from lasgd.run_folder.file_utils import BackgroundWriter
 
 
 def test_jobs_are_done_in_order_before_the_wait_ends():

@@ -18,8 +18,7 @@ import torch
 from lasgd.checkpoint.storage import ShardStorage
 from lasgd.errors import ConfigurationError, format_count
 from lasgd.rendezvous.group import RankGroup
-from lasgd.run_folder.background_writer import BackgroundWriter
-from lasgd.run_folder.file_utils import complete_checkpoints
+from lasgd.run_folder.file_utils import BackgroundWriter, complete_checkpoints
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.checkpoint_resharding import is_healthy
 

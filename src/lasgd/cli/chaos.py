@@ -14,8 +14,7 @@ from lasgd.cli.multi_gpu_options import reject_nodes
 from lasgd.cli.option_groups import FLATTEN, CommonPath, ConfigFile
 from lasgd.cli.settings_validation import check_data_and_model, check_settings
 from lasgd.errors import ConfigurationError, format_count, unknown_name_error
-from lasgd.lab.cluster.faults import KINDS, FaultKind, FaultPlan
-from lasgd.lab.cluster.random_faults import draw_fault_plan
+from lasgd.lab.cluster.faults import KINDS, FaultKind, FaultPlan, draw_fault_plan
 from lasgd.lab.cluster.spec import parse_condition
 from lasgd.lab.compare.chaos import CHAOS_FILE, ChaosLimits, ChaosResult, run_chaos_test
 from lasgd.lab.compare.runner import prepare_output_folder

@@ -10,8 +10,7 @@ from typing import Any
 
 from lasgd.processes.safe_output import print_line
 from lasgd.processes.signals import raise_on_sigint
-from lasgd.recipe.display.live import ProgressDisplay, print_summary
-from lasgd.recipe.display.run_watcher import POLL_INTERVAL_S, show_status
+from lasgd.recipe.display.live import POLL_INTERVAL_S, ProgressDisplay, print_summary, show_status
 from lasgd.run_folder.records import as_json
 from lasgd.run_folder.status import RunStatus, newest_run, read_status
 

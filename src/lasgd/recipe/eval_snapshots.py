@@ -20,8 +20,7 @@ from torch import Tensor
 
 from lasgd import Averaging, MeanSnapshot, Recorder
 from lasgd.core.replica_distance import consensus_distance, mean_replica
-from lasgd.run_folder.background_writer import BackgroundWriter
-from lasgd.run_folder.file_utils import atomic_write
+from lasgd.run_folder.file_utils import BackgroundWriter, atomic_write
 
 
 @dataclass(frozen=True)

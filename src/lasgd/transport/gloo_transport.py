@@ -25,10 +25,10 @@ from lasgd.processes.cpu_cores import usable_cores
 from lasgd.transport.base import P2PTransport, TransportOptions
 from lasgd.transport.connectivity import wait_unreachable_pairs
 from lasgd.transport.cost import all_to_all_bytes_sent, ring_bytes_sent
-from lasgd.transport.ddp_process_group import GlooDDPProcessGroup
 from lasgd.transport.failure_reports import STORE_ERRORS, FailureReports, call_with_timeout
 from lasgd.transport.gloo_process_group import (
     POLL_INTERVAL_S,
+    GlooDDPProcessGroup,
     GlooProcessGroup,
     connections_per_peer,
     first_line,

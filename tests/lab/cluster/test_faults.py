@@ -3,8 +3,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from lasgd.errors import ConfigurationError
-from lasgd.lab.cluster.faults import KINDS, Fault, FaultPlan, FaultTrigger, parse_faults
-from lasgd.lab.cluster.random_faults import draw_fault_plan
+from lasgd.lab.cluster.faults import KINDS, Fault, FaultPlan, FaultTrigger, draw_fault_plan, parse_faults
 
 on_a_busy_machine = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 SECONDS = st.floats(1e-6, 3600.0)

@@ -88,6 +88,6 @@ def test_a_straggler_that_does_not_exist_is_refused():
 
 
 def test_a_cluster_can_be_described_without_importing_torch_or_numpy():
-    code = "import sys, lasgd.lab.cluster.spec, lasgd.lab.cluster.random_faults; print(*sys.modules)"
+    code = "import sys, lasgd.lab.cluster.spec, lasgd.lab.cluster.faults; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60).split()
     assert not {"torch", "numpy"} & set(modules)

@@ -14,9 +14,8 @@ from lasgd.core.replica import Replica
 from lasgd.core.run_state import EndReason, SharedRunState
 from lasgd.errors import LasgdError
 from lasgd.lab.cluster.compute_models import ConstantStepTime
-from lasgd.lab.cluster.faults import parse_faults
+from lasgd.lab.cluster.faults import draw_fault_plan, parse_faults
 from lasgd.lab.cluster.network_model import NetworkModel
-from lasgd.lab.cluster.random_faults import draw_fault_plan
 from lasgd.lab.simulator.cluster import CommunicationModel
 from lasgd.lab.simulator.elastic import ElasticCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank

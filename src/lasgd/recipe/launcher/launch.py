@@ -18,8 +18,7 @@ from lasgd.lab.emulation.fault_injection import FaultInjector, clear_fault_logs,
 from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.safe_output import escape_controls, print_line
 from lasgd.processes.supervisor import RankExit
-from lasgd.recipe.display.live import ProgressDisplay, print_summary
-from lasgd.recipe.display.run_watcher import RunWatcher
+from lasgd.recipe.display.live import ProgressDisplay, RunWatcher, print_summary
 from lasgd.recipe.launcher.local_ranks import LocalRankManager, log_path
 from lasgd.recipe.settings import TrainSettings, resume_options
 from lasgd.run_folder.records import (
