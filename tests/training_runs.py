@@ -184,16 +184,16 @@ def positions(folder: Path, rank: int) -> list[int]:
 
 def record_positions(rank: int) -> None:
     """Patches the trainer in a rank process to log the data position of every batch."""
-    from lasgd.recipe.loop import Trainer
+    from lasgd.recipe.loop import TrainingLoop
 
-    step = Trainer._local_step
+    step = TrainingLoop._local_step
 
-    def recording_step(self: Trainer, batch: Any) -> Any:
+    def recording_step(self: TrainingLoop, batch: Any) -> Any:
         with open(f"positions-{rank}.txt", "a") as file:
             file.write(f"{batch.position}\n")
         return step(self, batch)
 
-    Trainer._local_step = recording_step  # type: ignore[method-assign]
+    TrainingLoop._local_step = recording_step  # type: ignore[method-assign]
 
 
 @contextlib.contextmanager

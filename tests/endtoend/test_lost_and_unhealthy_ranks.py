@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from lasgd.recipe.data.batches import Batch, TrainingBatchDataset
-from lasgd.recipe.loop import Trainer
+from lasgd.recipe.loop import TrainingLoop
 from lasgd.run_folder.records import has_checkpoint, read_run
 from training_runs import Command, Ranks, finished, positions, record_positions, running, wait_checkpoint, wait_until
 from wide_model import WIDE
@@ -85,15 +85,15 @@ def test_ranks_whose_torchrun_is_killed_end_by_themselves_and_say_why(tmp_path):
 def lose_a_worker(rank: int) -> None:
     """In a rank: rank 1 kills the process that reads its images before its second local step."""
     record_positions(rank)
-    step = Trainer._local_step
+    step = TrainingLoop._local_step
 
-    def losing(self: Trainer, batch: Batch) -> Any:
+    def losing(self: TrainingLoop, batch: Batch) -> Any:
         if rank == 1 and batch.position == 64:
             (worker,) = multiprocessing.active_children()
             worker.kill()
         return step(self, batch)
 
-    Trainer._local_step = losing  # type: ignore[method-assign]
+    TrainingLoop._local_step = losing  # type: ignore[method-assign]
 
 
 def lose_all_workers(rank: int) -> None:

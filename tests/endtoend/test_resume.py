@@ -38,11 +38,11 @@ def load_shard(out, number: int, rank: int) -> dict:
 
 def record_positions_and_initial_state(rank: int) -> None:
     """Patches the trainer in a rank process to save the state that training starts from."""
-    from lasgd.recipe.loop import Trainer
+    from lasgd.recipe.loop import TrainingLoop
 
-    run = Trainer.run
+    run = TrainingLoop.run
 
-    def recording_run(self: Trainer) -> None:
+    def recording_run(self: TrainingLoop) -> None:
         state = {
             "model": self._model.state_dict(),
             "optimizer": self._optimizer.state_dict(),
@@ -53,7 +53,7 @@ def record_positions_and_initial_state(rank: int) -> None:
         run(self)
 
     record_positions(rank)
-    Trainer.run = recording_run  # type: ignore[method-assign]
+    TrainingLoop.run = recording_run  # type: ignore[method-assign]
 
 
 HOOK = f"{__name__}:{record_positions_and_initial_state.__name__}"

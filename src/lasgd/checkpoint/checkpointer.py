@@ -192,7 +192,7 @@ class Checkpointer:
             listing = (f"rank {rank}: {[n for n, _ in entries] or 'none'}" for rank, entries in enumerate(available))
             raise ConfigurationError(
                 f"no checkpoint in {storage.folder} is complete ({'; '.join(listing)}). If the ranks are on several "
-                "hosts, copy all shards into this folder on each host"
+                "hosts, copy all shards into this folder on each host. To start over, delete the folder"
             )
         if common and (self._averaging.node is not None or not self._averaging.algorithm.shares_run_state):
             common = {(number, num_shards) for number, num_shards in common if num_shards == storage.num_shards}
