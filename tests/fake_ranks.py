@@ -151,8 +151,8 @@ class Fakes:
         """The launcher in a process of its own, in its own session, so that signals to it reach nobody else."""
         (self._folder / "parent.py").write_text(
             "import sys\nfrom pathlib import Path\nfrom lasgd.errors import LasgdError\n"
-            "from lasgd.recipe.launcher.launch import launch\nfrom lasgd.recipe.settings import Settings\n"
-            f"settings = Settings(ranks={world_size}, elastic={elastic})\n"
+            "from lasgd.recipe.launcher.launch import launch\nfrom lasgd.recipe.settings import TrainSettings\n"
+            f"settings = TrainSettings(ranks={world_size}, elastic={elastic})\n"
             f"try: code = launch(settings, Path({str(self.out)!r}), None, command={FAKE!r}, grace_s={grace_s})\n"
             "except LasgdError as error: print(error, file=sys.stderr); code = 1\n"
             "sys.exit(code)\n"

@@ -342,9 +342,9 @@ LAUNCH = """
 import sys
 from pathlib import Path
 from lasgd.recipe.launcher.launch import launch
-from lasgd.recipe.settings import Settings
+from lasgd.recipe.settings import TrainSettings
 command = ("-m", "lasgd.processes.rank_process", "rendezvous_rank")
-sys.exit(launch(Settings(ranks=2, condition=sys.argv[1]), Path("out"), None, command=command))
+sys.exit(launch(TrainSettings(ranks=2, condition=sys.argv[1]), Path("out"), None, command=command))
 """
 
 
