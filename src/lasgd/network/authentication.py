@@ -125,8 +125,8 @@ class CurveAuthenticator:
     def _close_sockets(self) -> None:
         self._zap.close(0)
         for monitor, listener in self._limiter.listeners.items():
+            listener.close()  # first, because closing the last ZeroMQ socket lets the server report that it is closed
             monitor.close(0)
-            listener.close()
 
     def _authenticate(self) -> str | None:
         """Handles one authentication request. Returns the client's IP address if its key is valid, otherwise None."""
