@@ -15,7 +15,7 @@ SGD: momentum m amplifies a gradient by 1 / (1 - m). Local and outer momentum to
 momentum alone. If a schedule lowers the user's momentum below beta, the local optimizers get no momentum and a lower
 learning rate. An optimizer without momentum is left unchanged.
 
-SGD with many ranks: the boost (an extra whitened step of the mean, boost.py) replaces local momentum, which would drive
+SGD with many ranks: the boost (an extra whitened step of the mean) replaces local momentum, which would drive
 the ranks twice as far apart and delay their response to a boost.
 
 Adam divides by the RMS of the gradient, so its step size barely depends on gradient noise. That noise mostly cancels in
@@ -54,7 +54,7 @@ DEFAULT_BOOST = 3.0
 """The strength that `boost="auto"` uses for an outer momentum of up to 0.8 (docs/experiments.md)."""
 
 BoostStrength = float | Literal["auto"]
-"""The strength of the boost (kappa in boost.py), or "auto" to choose it from the world size."""
+"""The strength of the boost (kappa in boost_preconditioner.py), or "auto" to choose it from the world size."""
 
 Hyperparameters = Mapping[str, Any]
 """One entry of an optimizer's `param_groups`, or a mapping with the same hyperparameter keys."""

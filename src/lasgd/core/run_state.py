@@ -1,7 +1,7 @@
 """The progress and schedule that all ranks share, derived from the status header that every round all-reduces.
 
 The header is a float64 table (world_size, columns); float32 would lose integers above 2^24. Each rank fills its own row
-(header.py) and leaves the others zero, so the sum gives every rank every row. All decisions are pure functions of the
+and leaves the others zero, so the sum gives every rank every row. All decisions are pure functions of the
 summed tables and therefore equal on all ranks: the time of the next round, the progress, the fragment count, when to
 checkpoint or evaluate, and when to finish.
 
