@@ -70,6 +70,8 @@ class RankCounters:
     """A hash of this rank's first batch, used to detect duplicate data; 0 if unknown."""
     checksum: int = 0
     """The checksum of the latest average that this rank received; 0 if there is none."""
+    scalar: tuple[int, float] = (0, 0.0)
+    """The key and the value of the user's scalar that the next round sends. Written by the communicator."""
 
     started_s: float | None = None
     """The time.monotonic() at which training started, or None before that."""

@@ -40,6 +40,8 @@ class RankMetricField(IntEnum):
     LOSS = len(RankStatusField) + 2  # mean of the losses that it has logged recently; NaN: none
     FIRST_BATCH = len(RankStatusField) + 3  # hash of the rank's first batch; 0: unknown
     CHECKSUM = len(RankStatusField) + 4  # checksum of the average received in the previous round; 0: none
+    SCALAR_KEY = len(RankStatusField) + 5  # hash of the name of one scalar of `averaging.all_reduce`; 0: none
+    SCALAR_VALUE = len(RankStatusField) + 6  # the rank's latest value of that scalar
 
 
 HEADER_COLUMNS = len(RankStatusField) + len(RankMetricField)
@@ -72,4 +74,4 @@ def full_row(
 ) -> tuple[float, ...]:
     """Returns one rank's row of the all-reduced status header, followed by the monitoring columns."""
     stats = (counters.staleness.recent_steps, counters.waited_s, counters.loss, counters.first_batch, counters.checksum)
-    return header_row(counters, weight, health, round_s, num_fragments) + stats
+    return header_row(counters, weight, health, round_s, num_fragments) + stats + counters.scalar

@@ -11,7 +11,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import TracebackType
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
@@ -194,6 +194,17 @@ class Averaging:
         ranks. `top1` and `val_loss` are recorded individually, as evaluation results.
         """
         self.metrics_logger.log(numbers)
+
+    def all_reduce(self, name: str, value: float | Tensor | None = None, op: Literal["mean", "sum"] = "mean") -> float:
+        """Publishes this rank's latest `value` of a scalar, and returns the mean or sum of all ranks' latest values.
+
+        Unlike `torch.distributed.all_reduce`, it neither blocks nor synchronizes the GPU, and ranks may call it any
+        number of times. The other ranks' values are a few rounds old, and a CUDA tensor counts once it has been
+        computed. Without any value yet, the mean is NaN. The sum includes the last values of ranks that have left.
+
+        Without `value`, it only reads the result, which after the end of the run is exact and equal on all ranks.
+        """
+        return self._context.scalars.reduce(name, value, op)
 
     # Callbacks
 

@@ -87,7 +87,8 @@ class RankRuntime:
         self.steps = StepDriver(context, tuple(self.components))  # later components do nothing at step boundaries
 
         self.metrics_logger = MetricsLogger(replica.counters, self.stats, samples=lambda: run_state.samples)
-        self.components.append(self.metrics_logger)
+        self.components += [self.metrics_logger, context.scalars]
+        membership.callbacks.append(context.scalars.set_members)
         for monitor in (peer_stats.stall_detector, peer_stats.checksum_verifier):
             monitor.set_logger(group.rank, self._warn)
         self.min_ranks = MinRanksGuard(config.min_ranks, config.wait_for_ranks, self._warn)

@@ -12,6 +12,7 @@ from lasgd.core.replica import Replica
 from lasgd.core.run_state import SharedRunState
 from lasgd.rendezvous.group import RankGroup
 from lasgd.runtime.lifecycle.phase import RunLifecycle
+from lasgd.runtime.monitoring.scalar_reducer import ScalarReducer
 from lasgd.runtime.monitoring.stats import RankStatusHistory
 
 
@@ -31,6 +32,7 @@ class RankContext:
         self.step_timer = StepTimer(self.replica.counters, self.record_interval)
         self.means = MeanCollector(self.replica.layout.size, self.replica.layout.dtype)
         self.peer_stats = RankStatusHistory(self.run_state.members)
+        self.scalars = ScalarReducer(self.group, self.timeout_s)
         self.interval_callbacks: list[IntervalCallback] = []
 
     def record_interval(self, kind: str, begin_s: float, end_s: float) -> None:

@@ -58,6 +58,7 @@ class RoundExecutor:
         context, sent = self._context, request.sent
         group, replica, run_state = context.group, context.replica, context.run_state
         health = replica.health if sent.weight else replica.health or Health.NOT_FINITE
+        replica.counters.scalar = context.scalars.next_entry()
         header = run_state.header(
             group.rank, replica.counters, sent.weight, health, self._round_s, self._round_fragments
         )
@@ -72,6 +73,7 @@ class RoundExecutor:
             raise
         self._timeout.record(kind, arrived_s - begin_s)
         context.peer_stats.update(header)
+        context.scalars.update(run_state.members, context.peer_stats.latest)
         if sent.values.numel():  # otherwise only the header was sent
             context.record_interval("round", begin_s, arrived_s)
             if keeps_mean and not request.exact and mean.values is not None:

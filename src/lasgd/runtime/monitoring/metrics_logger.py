@@ -106,7 +106,7 @@ class MetricsLogger(RuntimeComponent):
                     metrics[name] = value.detach().clone()
                     stream = torch.cuda.current_stream(value.device) if value.is_cuda else None
             elif type(value) is not float:
-                metrics[name] = _to_float(name, value)
+                metrics[name] = to_float(name, value)
         if not metrics.keys().isdisjoint(EVALUATION_METRICS):
             self._evaluations.append((self._samples(), self._counters.elapsed_s, metrics, stream))
         self._logged.append((metrics, stream))
@@ -192,11 +192,12 @@ def _stream_context(stream: Any) -> contextlib.AbstractContextManager[Any]:
     return contextlib.nullcontext() if stream is None else torch.cuda.stream(stream)
 
 
-def _to_float(name: str, value: Any) -> float:
+def to_float(name: str, value: Any) -> float:
+    """Returns the metric `value` as a float. Raises ConfigurationError if it is not a number."""
     with contextlib.suppress(TypeError, ValueError):
         if not isinstance(value, str):
             return float(value)
-    raise ConfigurationError(f"log takes numbers and tensors that hold one, and {name} is {value!r}")
+    raise ConfigurationError(f"metrics are numbers or tensors that hold one, and {name} is {value!r}")
 
 
 def _mean(values: list[Any]) -> float:

@@ -1,0 +1,117 @@
+"""Reduces named scalars over all ranks without blocking, for `averaging.all_reduce`.
+
+In each round, a rank sends one of its scalars in the status header, as a hash of the name and the value. Names take
+turns, and changed values go first. Every rank stores the latest value that it has received from every other rank.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import math
+import threading
+import warnings
+from collections import defaultdict, deque
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from lasgd.core.status_header import RankMetricField
+from lasgd.errors import ConfigurationError, PeerError, unknown_name_error
+from lasgd.rendezvous.group import RankGroup
+from lasgd.runtime.lifecycle.component import RuntimeComponent
+from lasgd.runtime.monitoring.metrics_logger import to_float
+
+OPS = ("mean", "sum")
+
+
+class ScalarReducer(RuntimeComponent):
+    """Holds the latest scalars of all ranks. Its lock is never held during network or device operations."""
+
+    def __init__(self, group: RankGroup, timeout_s: float):
+        self._group, self._timeout_s = group, timeout_s
+        self._lock = threading.Lock()
+        self._values: defaultdict[int, dict[int, float]] = defaultdict(dict)  # by key, then by rank
+        self._turns: dict[int, bool] = {}  # this rank's keys, least recently sent first, and whether each has changed
+        self._copies: deque[tuple[int, Tensor, Any]] = deque()  # key, pinned copy of a CUDA tensor, event after it
+        self._is_used = self._has_ended = False
+
+    def reduce(self, name: str, value: float | Tensor | None, op: str) -> float:
+        """Publishes `value` unless it is None, and returns the reduction of all ranks' latest values."""
+        if op not in OPS:
+            raise unknown_name_error("op", op, OPS)
+        key = int.from_bytes(hashlib.sha256(name.encode()).digest()[:6]) + 1  # exact in float64, and never 0
+        if isinstance(value, Tensor) and value.numel() != 1:
+            raise ConfigurationError(f"all_reduce takes single numbers, and {name} has the shape {tuple(value.shape)}")
+        if isinstance(value, Tensor) and value.is_cuda and not self._has_ended:
+            copy = value.detach().to("cpu", non_blocking=True)
+            self._copies.append((key, copy, torch.cuda.current_stream(value.device).record_event()))
+        elif value is not None:
+            self._publish(key, to_float(name, value.detach() if isinstance(value, Tensor) else value))
+        self._publish_copies(waits=False)
+        with self._lock:
+            by_rank = dict(self._values[key])
+        members = self._group.members
+        if self._has_ended and len(members) > 1 and by_rank.keys() == {self._group.rank}:
+            warnings.warn(
+                f"all_reduce returns only this rank's value of {name!r}, because no other rank has published one "
+                "before the end of the run. After the run, use torch.distributed.all_reduce",
+                stacklevel=3,
+            )
+        values = [number for rank, number in sorted(by_rank.items()) if op == "sum" or rank in members]
+        return float(sum(values)) if op == "sum" else sum(values) / len(values) if values else math.nan
+
+    def next_entry(self) -> tuple[int, float]:
+        """Returns the key and the value to send in the next round, or zeros. Called on the communicator thread."""
+        with self._lock:
+            if not self._turns:
+                return 0, 0.0
+            key = max(self._turns, key=self._turns.__getitem__)  # the first that has changed, else the first
+            del self._turns[key]
+            self._turns[key] = False
+            return key, self._values[key][self._group.rank]
+
+    def update(self, members: Sequence[int], table: np.ndarray) -> None:
+        """Stores the other ranks' scalars from the status `table` of a round. Called on the communicator thread."""
+        entries = table[:, RankMetricField.SCALAR_KEY : RankMetricField.SCALAR_VALUE + 1].tolist()
+        self._is_used = any(key for key, _ in entries)  # equal on all ranks, including those that have just joined
+        with self._lock:
+            for rank, (key, value) in zip(members, entries, strict=True):
+                if key and rank != self._group.rank:
+                    self._values[int(key)][rank] = value
+
+    def set_members(self, members: Sequence[int]) -> None:
+        """Sends all values again, because the members are new or may have missed a round."""
+        with self._lock:
+            self._turns = dict.fromkeys(self._turns, True)
+
+    def wait_finalized(self) -> None:
+        """Exchanges the last values, so that all ranks get the same exact results. A lost rank keeps its older ones."""
+        self._publish_copies(waits=True)
+        if self._is_used:
+            with contextlib.suppress(PeerError):
+                self._group.wait_retrying(self._wait_exchanged, self._timeout_s)
+        self._has_ended = True
+
+    def _wait_exchanged(self) -> None:
+        group = self._group
+        known = [(key, rank, value) for key, by_rank in self._values.items() for rank, value in by_rank.items()]
+        entries = [entry for entry in known if entry[1] == group.rank or entry[1] not in group.members]
+        for payload in group.wait_exchange("scalars", json.dumps(entries).encode(), self._timeout_s)[::-1]:
+            for key, rank, value in json.loads(payload):
+                self._values[key][rank] = value
+
+    def _publish_copies(self, waits: bool) -> None:
+        while self._copies and (waits or self._copies[0][2].query()):
+            key, copy, event = self._copies.popleft()
+            event.synchronize()
+            self._publish(key, float(copy))
+
+    def _publish(self, key: int, value: float) -> None:
+        with self._lock:
+            self._turns[key] = self._turns.get(key) or self._values[key].get(self._group.rank) != value
+            self._values[key][self._group.rank] = value
