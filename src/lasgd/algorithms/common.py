@@ -15,7 +15,7 @@ from lasgd.core.algorithm_requests import (
     WaitNextRound,
 )
 from lasgd.core.replica import Replica
-from lasgd.core.run_state import EndReason, SharedRunState
+from lasgd.core.run_state import SharedRunState
 
 
 def local_steps(count: int) -> Requests:
@@ -34,7 +34,7 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
     early stop or divergence, and a failure leaves the model as it is. A rank that holds NaN or Inf receives the other
     ranks' mean; if all do, the run ends as diverged.
     """
-    if run_state.end not in (EndReason.SAMPLES, EndReason.LEFT):
+    if not run_state.has_final_average:
         return
     replica.freeze()
     for fragment in replica.fragments:

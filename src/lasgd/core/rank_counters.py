@@ -59,6 +59,8 @@ class RankCounters:
     """True once the rank's training loop has ended. Its replica still participates in rounds."""
     wants_stop: bool = False
     """True if this rank requests that all ranks stop early, for example after Ctrl-C."""
+    wants_abort: bool = False
+    """True if this rank requests an early stop with a final average, because its script cannot continue."""
     wants_change: bool = False
     """True if this rank requests a membership change because some rank is waiting to join or leave."""
     is_leaving: bool = False

@@ -82,6 +82,7 @@ _SHARED_ATTRIBUTES = (
     "evaluation",
     "fragments",
     "samples",
+    "is_aborted",
     "_passed_checkpoints",
     "_checkpoint_due_s",
     "_wire",
@@ -133,6 +134,8 @@ class SharedRunState:
         self.round_interval_s = INITIAL_ROUND_INTERVAL_S
         """The target time in seconds between the starts of two consecutive rounds."""
         self.end: EndReason | None = None
+        self.is_aborted = False
+        """True if a rank has stopped the run because of an error in its script."""
         self.checkpoint = 0
         """The number of the newest checkpoint that is due; 0 before the first."""
         self.durable_checkpoint = 0
@@ -174,6 +177,11 @@ class SharedRunState:
     def wire(self) -> str:
         """The wire format of the next round. It is fp32 while a joining rank lacks the mean needed for decoding."""
         return "fp32" if self.has_joining_ranks else self._wire
+
+    @property
+    def has_final_average(self) -> bool:
+        """Whether the run has ended in a way after which all ranks compute the final average."""
+        return self.is_aborted or self.end in (EndReason.SAMPLES, EndReason.LEFT)
 
     @property
     def local_steps_between_rounds(self) -> int:
@@ -389,6 +397,9 @@ class SharedRunState:
             return EndReason.STOP
         if self._used_budget(1) >= 1:
             return EndReason.SAMPLES
+        if _is_requested(table, RankRequestFlags.ABORT):
+            self.checkpoint, self.is_aborted = self.checkpoint + 1, True
+            return EndReason.STOP
         if table[:, RankStatusField.LEFT].all():
             return EndReason.LEFT
         return None

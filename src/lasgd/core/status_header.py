@@ -30,6 +30,7 @@ class RankRequestFlags(IntFlag):
     END = 1  # stop the run early
     CHANGE = 2  # reconfigure the group after this round, because a rank wants to join or leave
     NO_PAUSE = 4  # run rounds back to back, because this rank is about to leave
+    ABORT = 8  # stop the run early because of an error in the script, but with a final average
 
 
 class RankMetricField(IntEnum):
@@ -63,7 +64,8 @@ def header_row(
         counters.has_left,
         RankRequestFlags.END * counters.wants_stop
         + RankRequestFlags.CHANGE * counters.wants_change
-        + RankRequestFlags.NO_PAUSE * counters.is_leaving,
+        + RankRequestFlags.NO_PAUSE * counters.is_leaving
+        + RankRequestFlags.ABORT * counters.wants_abort,
         counters.saved_checkpoint,
         counters.elapsed_s,
     )

@@ -102,6 +102,8 @@ class Recorder(RuntimeComponent):
         self._averaging, self._model = averaging, model
         self._timeline = Timeline(averaging.rank, MAX_TIMELINE_INTERVALS // self._group.world_size)
         self._must_truncate = self.is_leader()  # a later leader continues the files of this run instead
+        if not self._managed:
+            averaging.collective_guard.model_file = self.folder / "model.safetensors"
         averaging.on_record(self._add_interval)
         averaging.metrics_logger.add_sink(self)
         averaging.metrics_logger.warn = self.warnings.add
@@ -277,7 +279,7 @@ class Recorder(RuntimeComponent):
     def _write_results(self, record: RunRecord, timelines: Sequence[Timeline]) -> None:
         with self._write_lock:
             num_warnings = len(self.warnings.messages)
-            if record.status == "finished":
+            if record.status == "finished" or self._averaging.run_state.is_aborted:
                 with self._warn_on_error():
                     save_model(self.folder, self._model.state_dict())
             with self._warn_on_error():

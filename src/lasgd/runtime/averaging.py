@@ -29,6 +29,7 @@ from lasgd.runtime.lifecycle.optimizer_hooks import OptimizerHooks
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.runtime.mean_model import MeanModelProvider
 from lasgd.runtime.membership.intra_node_sync import NodeRunState
+from lasgd.runtime.monitoring.collective_guard import CollectiveGuard
 from lasgd.runtime.monitoring.stats import TrainingStats
 from lasgd.runtime.monitoring.usage_checks import DuplicateBatchDetector
 from lasgd.runtime.rank_runtime import RankRuntime
@@ -91,6 +92,7 @@ class Averaging:
         self._loop = BatchIterator(runtime.loop_state, self.counters, self._on_batch, self.wait_end)
         self._mean = MeanModelProvider(runtime, model)
         self._state = AveragingStateSaver(context, self._loop, runtime.averager)
+        self.collective_guard = CollectiveGuard(runtime, model, self._start_and_wait_end)
         self._recovery_callbacks: list[Callable[[], None]] = []
         for optimizer in optimizers:
             _attached[optimizer] = weakref.ref(self)
@@ -106,7 +108,8 @@ class Averaging:
     @property
     def finished(self) -> bool:
         """Whether the training loop should exit, because the run has finished or this rank is leaving it."""
-        return self._runtime.loop_state.end is not None or self.counters.is_leaving
+        self.collective_guard.has_seen_end = self._runtime.loop_state.end is not None or self.counters.is_leaving
+        return self.collective_guard.has_seen_end
 
     @property
     def is_running(self) -> bool:
@@ -246,7 +249,7 @@ class Averaging:
 
         Raises ConfigurationError if the loader is empty or cannot be restarted.
         """
-        return self._loop.batches(loader)
+        return self.collective_guard.watch(self._loop.batches(loader))
 
     def epochs(self, n: int) -> Iterator[int]:
         """Yields the epoch numbers 0 to n - 1 on every rank, for a budget of `n * len(dataset)` samples.
@@ -398,6 +401,11 @@ class Averaging:
         """
         self._runtime.wait_finished()
         restore_common_seed(self)
+        self.collective_guard.wait_finalized()
+
+    def _start_and_wait_end(self) -> None:
+        self._ensure_started()
+        self.wait_end()
 
     def wait_identical(self, timeout_s: float) -> bool:
         """Returns whether the averaged tensors have the same SHA-256 on all ranks. Collective, after `wait_end`."""
@@ -419,6 +427,7 @@ class Averaging:
         atexit.unregister(self._at_exit)
         self._hooks.remove()
         self._first_batch.close()
+        self.collective_guard.close()
         restore_common_seed(self)
         self._runtime.close(reason)
 

@@ -138,7 +138,7 @@ class RankRuntime:
         begin_s = time.monotonic()
         self._wait_communicator(begin_s + max(1.0, WARN_AFTER_IDLE_STEPS * counters.step_s))
         lifecycle.raise_failure()
-        if run_state.end in (EndReason.SAMPLES, EndReason.LEFT):
+        if run_state.has_final_average:
             self.context.replica.apply_final_average()
             if self.ddp is not None:
                 self.ddp.wait_equal_buffers()

@@ -8,7 +8,6 @@ from functools import partial
 
 from lasgd.core.algorithm_requests import AllReduceMean, AllReduceResult, FailedResponse
 from lasgd.core.replica_health import Health
-from lasgd.core.run_state import EndReason
 from lasgd.core.timeouts import AdaptiveTimeout
 from lasgd.errors import PeerError
 from lasgd.runtime.engine.averager import Averager
@@ -51,7 +50,7 @@ class RoundExecutor:
 
     def wait_final_confirmed(self) -> None:
         """Waits until all members have the final average, if the run ends with one."""
-        if self._context.run_state.end in (EndReason.SAMPLES, EndReason.LEFT):
+        if self._context.run_state.has_final_average:
             self.membership.wait_final_confirmed(partial(self._run_round, keeps_mean=False))
 
     def _run_round(self, request: AllReduceMean, keeps_mean: bool) -> AllReduceResult:

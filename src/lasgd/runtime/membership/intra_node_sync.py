@@ -57,6 +57,7 @@ class NodeStatusField(IntEnum):
     APPLIED_BEGIN = auto()
     APPLIED_END = auto()
     STEPS = auto()
+    HAS_FINAL_AVERAGE = auto()
 
 
 class ReplicaResetStage(IntEnum):
@@ -196,8 +197,8 @@ class IntraNodeSync(RuntimeComponent):
 
     def wait_finalized(self) -> None:
         """Broadcasts each rank's shard of the final average within the node. Collective."""
-        status = self._wait_status({})
-        if {END_REASONS[int(end)] for end in status[:, NodeStatusField.END]} <= {EndReason.SAMPLES, EndReason.LEFT}:
+        status = self._wait_status({NodeStatusField.HAS_FINAL_AVERAGE: self._run_state.has_final_average})
+        if status[:, NodeStatusField.HAS_FINAL_AVERAGE].all():
             self._broadcast_changes([(0, layout.size) for layout in self._layouts])
             if len(self._layouts) == 1:  # with fully_shard, buffers differ between the ranks
                 self._broadcast(0, [buffer for buffer in self.node.module.buffers() if buffer.is_floating_point()])

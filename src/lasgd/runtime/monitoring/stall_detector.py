@@ -13,6 +13,7 @@ import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from types import FrameType
 
 import numpy as np
 
@@ -82,8 +83,11 @@ class StallDetector:
 
     def _current_line(self) -> str:
         """Returns the file and line that the training thread is executing, preferring user code over libraries."""
-        frame = sys._current_frames().get(self._training_thread)
-        stack = traceback.extract_stack(frame)
-        user_frames = [entry for entry in stack if not entry.filename.startswith(_LIBRARY_PREFIXES)]
-        entry = (user_frames or stack)[-1]
+        entry = user_frames(sys._current_frames().get(self._training_thread))[-1]
         return f"{entry.filename}, line {entry.lineno}: {entry.line}"
+
+
+def user_frames(frame: FrameType | None) -> list[traceback.FrameSummary]:
+    """Returns the stack of `frame`, outermost call first, without library code unless there is no other."""
+    stack = traceback.extract_stack(frame)
+    return [entry for entry in stack if not entry.filename.startswith(_LIBRARY_PREFIXES)] or stack
