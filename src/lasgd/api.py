@@ -77,7 +77,7 @@ def attach(
         optimizer: One optimizer or several. Any torch optimizer except LBFGS is supported.
         samples: The number of samples to train on, summed over all ranks. Pass either this or `seconds`.
         seconds: The duration of the run.
-        batch_size: The number of samples per optimizer step on this rank, including gradient accumulation.
+        batch_size: The number of samples per training iteration on this rank, including gradient accumulation.
         algorithm: "lasgd", or another algorithm in docs/reference/baselines.md.
         adapt_steps: If True, use the hyperparameters that you would use with DDP. The local learning rate and momentum,
             the outer momentum and the boost are derived from them. If False, ranks use your values unchanged.

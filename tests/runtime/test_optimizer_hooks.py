@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import multiprocessing
 
 import pytest
@@ -11,9 +12,10 @@ from torch import nn
 import lasgd
 from helpers import alone, batch, raise_any, run_attached, small_model, train_step, wait_all
 from lasgd.config import attach_arguments
+from lasgd.core.algorithm_requests import AllReduceResult
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.lifecycle.optimizer_hooks import MAX_BYPASSED_STEPS
+from lasgd.runtime.lifecycle.optimizer_hooks import MAX_BYPASSED_STEPS, WARN_AFTER_STEPS
 from lasgd.transport.scripted import ScriptedNetwork
 from scripted_driver import vector
 
@@ -172,15 +174,76 @@ def test_two_optimizers_share_a_boundary_so_that_a_graph_may_live_between_their_
     assert torch.equal(first, second)
 
 
-def test_an_optimizer_that_never_steps_is_reported():
+SCHEDULES = {
+    "the second steps every third batch": ["d", "d", "dg"] * 2,
+    "the second starts late": ["d"] * 4 + ["dg"] * 2,
+    "the first stops": ["dg"] * 2 + ["g"] * 4,
+    "the second never steps": ["d"] * 6,
+    "they take turns": ["d", "g"] * 3,
+    "the critic steps three times first": ["dddg"] * 6,
+    "the critic steps three times last": ["gddd"] * 6,
+}
+"""The optimizers that step on each of six batches."""
+
+
+def samples_counted(schedule: list[str], marks: str) -> int:
     model = small_model()
-    active, idle = (torch.optim.SGD(model[i].parameters(), lr=0.1) for i in (0, 2))
-    with alone(model, [active, idle]) as averaging:
-        with pytest.warns(UserWarning, match=r"optimizer \[1\] .* does not step"):
-            for _ in range(100):
-                active.step()
+    optimizers = {name: torch.optim.SGD(model[i].parameters(), lr=0.1) for name, i in (("d", 0), ("g", 2))}
+    with alone(model, list(optimizers.values()), batch_size=8) as averaging:
+        batches = averaging.batches([0]) if marks == "batches" else itertools.repeat(0)
+        for _, names in zip(batches, schedule, strict=False):
+            for name in names:
+                train_step(model, optimizers[name], 0)
+            if marks == "step_boundary":
+                averaging.step_boundary()
         averaging.stop()
-    assert averaging.counters.local_steps == 0
+    return averaging.counters.samples
+
+
+@pytest.mark.parametrize("name", SCHEDULES)
+def test_every_batch_counts_once_whichever_optimizers_step(name):
+    assert samples_counted(SCHEDULES[name], "batches") == 6 * 8
+    assert samples_counted(["dg", *SCHEDULES[name]], "step_boundary") == 7 * 8
+
+
+@pytest.mark.parametrize("name", list(SCHEDULES)[:4])
+def test_without_marks_an_optimizer_that_steps_again_begins_an_iteration(name):
+    assert samples_counted(SCHEDULES[name], "none") == 6 * 8
+
+
+def test_a_loop_that_stops_marking_its_iterations_is_warned():
+    with pytest.warns(UserWarning, match="counted as one batch"):
+        samples_counted(["d", "dg" * WARN_AFTER_STEPS], "step_boundary")
+
+
+@pytest.mark.parametrize("uses_batches", [False, True])
+def test_a_correction_waits_for_the_graph_that_needs_its_tensor_and_reaches_the_others(uses_batches):
+    model = nn.ModuleList([nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 4)), nn.Linear(4, 1)])
+    generator, critic = model
+    optimizers = [torch.optim.SGD(part.parameters(), lr=0.0) for part in model]
+    averaging = alone(model, optimizers)
+    averaging._runtime.communicator.begin = lambda: None  # the test plays the communicator
+    batches = averaging.batches([0]) if uses_batches else itertools.repeat(0)
+    replica, before = averaging.replica, [vector(part) for part in model]
+    fake = generator(batch(0)[0])
+    for fragment in replica.fragments:
+        sent = replica.snapshot(fragment)
+        replica.correct(fragment, sent, AllReduceResult(sent.values + 1))
+    weights = generator[2].weight.detach().clone()
+    for _ in itertools.islice(batches, 3):
+        critic(fake.detach()).sum().backward()
+        optimizers[1].step()
+    assert torch.equal(generator[2].weight, weights)
+    torch.testing.assert_close(vector(critic), before[1] + 1)
+    critic(fake).sum().backward()  # raises if a saved tensor has changed
+    for fragment in replica.fragments:
+        sent = replica.snapshot(fragment)
+        replica.correct(fragment, sent, AllReduceResult(sent.values.clone()))
+    optimizers[0].step()
+    torch.testing.assert_close(generator[2].weight.detach(), weights + 1)
+    torch.testing.assert_close(vector(critic), before[1] + 1)
+    del averaging._runtime.communicator.begin
+    averaging.close()
 
 
 def test_gradient_accumulation_counts_optimizer_steps_not_micro_batches():

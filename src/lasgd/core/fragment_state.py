@@ -11,7 +11,7 @@ the mean. The communicator thread corrects and replaces, and the training thread
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
@@ -27,7 +27,7 @@ class WeightMergeMode(Enum):
 
     EMPTY = "r counts as 0, whatever its memory contains"
     CORRECTION = "z = x + r, and the latest correction has not been applied to x yet"
-    REMAINDER = "z = x + r, and r is the rounding error that the precision of x cannot hold"
+    REMAINDER = "z = x + r, and r is what x could not take: rounding error, or the corrections of tensors in use"
     REPLACEMENT = "z = r, and x will become r"
 
 
@@ -127,11 +127,11 @@ class FragmentState:
         self.awaits_mean = False
 
     @torch.no_grad()
-    def apply(self) -> None:
-        """Applies the pending averaging correction or replacement weights to the model, in place."""
+    def apply(self, skips: Callable[[Tensor], bool] | None = None) -> None:
+        """Applies the pending correction or replacement in place. A correction omits tensors that `skips` selects."""
         replace = self.state is WeightMergeMode.REPLACEMENT
-        self.views.write_model(replace=replace)
-        self.move("apply partially" if self.views.has_low_precision and not replace else "apply")
+        has_remainder = self.views.write_model(replace=replace, skips=None if replace else skips)
+        self.move("apply partially" if has_remainder else "apply")
 
     def continue_from(self, previous: Sequence[FragmentState]) -> None:
         """Inherits the pending-update state of the model slices that covered these elements before a repartition."""

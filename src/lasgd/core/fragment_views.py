@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from itertools import compress
 from typing import NamedTuple
 
 import torch
@@ -78,29 +79,39 @@ class FragmentViews:
                 _check_shapes(group)
                 raise
 
-    def write_model(self, *, replace: bool) -> None:
+    def write_model(self, *, replace: bool, skips: Callable[[Tensor], bool] | None = None) -> bool:
         """Adds the pending update r to the parameters x in place, or overwrites them. Buffers are always overwritten.
 
         Low-precision parameters leave their rounding error in r:  x <- round(x + r) ; r <- (x + r) - round(x + r).
-        In a fragment without such parameters, r is not zeroed: the caller marks it as empty.
+        Tensors that `skips` selects leave all of r. Returns whether r holds such a remainder. If not, r is not zeroed.
         """
+        skipped = skips and {rows.slot for rows in self.fragment.rows if skips(rows.slot.tensor())}
         is_offloaded = self._device_residual is not self.residual
         if is_offloaded:
             self._device_residual.copy_(self.residual, non_blocking=True)
         for group in self.groups:
             tensors, residuals = group.tensors(), group.device_residual
+            if skipped:
+                is_free = [rows.slot not in skipped for rows in group.rows]
+                tensors, residuals = list(compress(tensors, is_free)), list(compress(residuals, is_free))
+            if not tensors:
+                continue
             if replace or group.section is TensorCategory.BUFFER:
                 torch._foreach_copy_(tensors, residuals)
             elif group.section is TensorCategory.EXACT:
                 torch._foreach_add_(tensors, residuals)
+                if skipped:
+                    torch._foreach_zero_(residuals)
             else:
                 torch._foreach_add_(residuals, tensors)
                 torch._foreach_copy_(tensors, residuals)
                 torch._foreach_sub_(residuals, tensors)
-        if self.has_low_precision and not replace:
+        has_remainder = bool(skipped) or (self.has_low_precision and not replace)
+        if has_remainder and not skipped:
             self._device_residual[: self._exact_end].zero_()
-            if is_offloaded:
-                self.residual.copy_(self._device_residual, non_blocking=True)
+        if has_remainder and is_offloaded:
+            self.residual.copy_(self._device_residual, non_blocking=True)
+        return has_remainder
 
 
 def _check_shapes(group: ForeachGroup) -> None:

@@ -77,6 +77,8 @@ class Replica:
         """The combined health of the ranks that train this model synchronously within a node."""
         self.may_merge = True
         """False defers pending corrections, at steps after which the ranks of a node do not synchronize weights."""
+        self.is_in_use: Callable[[Tensor], bool] | None = None
+        """If set, a merge skips the tensors for which it is true, and their corrections stay in the residual."""
         self.sends_from_device = False
         """If True, snapshots and means stay on the residual's device, because the averager quantizes them there."""
         self.deferred_merges = 0
@@ -309,7 +311,7 @@ class Replica:
                 if entry.is_pending:
                     self.on_apply(entry.views.fragment)
                     self.counters.staleness.add(self.counters.local_steps - entry.pending_since_step)
-                    entry.apply()
+                    entry.apply(self.is_in_use)
             self.fences.after_merge()
             self._health = Health.HEALTHY
         finally:

@@ -81,9 +81,7 @@ class Averaging:
         self._digests = 0
         self._replicas_delivered = 0
         self._replica_callback: Callable[[MeanSnapshot], None] | None = None
-        self._hooks = OptimizerHooks(
-            optimizers, self._before_step, self._after_step, takes_closures=not self.algorithm.averages_gradients
-        )
+        self._hooks = OptimizerHooks(optimizers, self._before_step, self._after_step, self.algorithm.averages_gradients)
         self._first_batch = DuplicateBatchDetector(model, self.counters, self._ensure_started)
         index = self.group.members.index(self.rank)
         self._reshard = functools.partial(
@@ -249,7 +247,7 @@ class Averaging:
 
         Raises ConfigurationError if the loader is empty or cannot be restarted.
         """
-        return self.collective_guard.watch(self._loop.batches(loader))
+        return self.collective_guard.watch(self._hooks.iterate(self._loop.batches(loader)))
 
     def epochs(self, n: int) -> Iterator[int]:
         """Yields the epoch numbers 0 to n - 1 on every rank, for a budget of `n * len(dataset)` samples.
@@ -288,14 +286,14 @@ class Averaging:
         self.counters.start_clock(time.monotonic())
 
     def step_boundary(self) -> None:
-        """Marks the end of an optimizer step that runs no hooks, such as a CUDA graph replay or a manual update.
+        """Marks the end of a training iteration, which counts as one batch. Call it after every iteration or never.
 
-        Such steps need `adapt_steps=False`. This method does nothing after `close`.
+        It is needed if an optimizer steps several times on a batch that does not come from `batches`, and for steps
+        that run no hooks, such as CUDA graph replays, which also need `adapt_steps=False`.
         """
-        if self._lifecycle.phase is not LifecyclePhase.CLOSED:
-            if self._runtime.override is not None:
-                self._runtime.override.count_manual_step()
-            self._hooks.boundary()
+        is_manual = self._lifecycle.phase is not LifecyclePhase.CLOSED and self._hooks.boundary()
+        if is_manual and self._runtime.override is not None:
+            self._runtime.override.count_manual_step()
 
     def stop(self) -> None:
         """Asks all ranks to stop early, in the same round. `finished` becomes true when they have agreed."""
@@ -334,6 +332,7 @@ class Averaging:
         if os.getpid() != self._pid:
             return
         self._lifecycle.raise_failure()
+        self.replica.is_in_use = self._hooks.is_in_use
         self._runtime.steps.step_done(time.monotonic(), skipped)
         self._mean.undo_late_step()
         self._first_batch.compare(self._context.peer_stats.latest)
@@ -399,6 +398,7 @@ class Averaging:
         All replicas are then identical, unless the run was stopped early. Raises PeerError if a round times out, and
         warns if all loops ended before the budget was used.
         """
+        self._hooks.end_step()
         self._runtime.wait_finished()
         restore_common_seed(self)
         self.collective_guard.wait_finalized()

@@ -69,7 +69,7 @@ class BatchIterator:
                 self._epoch_ends_at = math.inf
             self._leave_epoch()
 
-    def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
+    def batches(self, loader: Iterable[Batch]) -> Generator[Batch, None, None]:
         """Yields batches from `loader`, restarting it as needed, until the current epoch or the run ends."""
         stream, without_step, steps = self._stream_of(loader), 0, self._counters.local_steps
         try:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import warnings
 from collections import deque
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor
@@ -17,17 +17,21 @@ from lasgd.runtime.lifecycle.component import RuntimeComponent
 
 MAX_BYPASSED_STEPS = 50
 """How many consecutive steps may run without optimizer hooks. A GradScaler skips a few steps legitimately."""
-WARN_AFTER_STEPS = 100
+WARN_AFTER_STEPS = 1000
+"""How many optimizer steps on one batch suggest that the loop has stopped marking its iterations."""
+
+Batch = TypeVar("Batch")
 
 
 class OptimizerHooks:
-    """Calls `before()` before the optimizer step and `after(skipped)` after it, once per training iteration.
+    """Calls `before()` before the first optimizer step of a local step, and `after(skipped)` at its step boundary.
 
-    With several optimizers, an iteration ends when each has stepped. Changing parameters between two of them could
-    invalidate an autograd graph that is still needed.
+    A local step ends when every optimizer has stepped, or with the iteration. Iterations are marked by `iterate` or
+    `boundary`, and only the first local step of each counts a batch. Without marks, an optimizer that steps again
+    begins the next iteration. A step that raises runs no post hook, and the local step continues with the next attempt.
 
-    A step that raises runs no post hook, and the iteration continues with the next attempt. `skipped` is the number of
-    not yet reported iterations in which a GradScaler made all (fused) optimizers skip their step.
+    `skipped` is the number of not yet reported local steps that count no batch, because they repeated one, or because
+    a GradScaler made all (fused) optimizers skip their step.
     """
 
     def __init__(
@@ -35,15 +39,18 @@ class OptimizerHooks:
         optimizers: Sequence[Optimizer],
         before: Callable[[], None],
         after: Callable[[int], None],
-        takes_closures: bool = True,
+        averages_gradients: bool = False,
     ):
-        """Registers the hooks. If `takes_closures` is False, `optimizer.step(closure)` raises ConfigurationError."""
+        """Registers the hooks. With `averages_gradients`, `optimizer.step(closure)` raises ConfigurationError."""
         check_optimizers(optimizers)
-        self._before, self._after, self._takes_closures = before, after, takes_closures
-        self._has_stepped = dict.fromkeys(map(id, optimizers), False)
-        self._in_iteration = False
-        self._stepping: set[int] = set()
-        self._steps_without_boundary = 0
+        self._optimizers, self._before, self._after = optimizers, before, after
+        self._averages_gradients = averages_gradients
+        self.is_in_use: Callable[[Tensor], bool] | None = None
+        """While a local step ends without all optimizers, tells whether a backward pass may still need a tensor."""
+        self._stepped: set[Optimizer] = set()
+        self._stepping: set[Optimizer] = set()
+        self._in_step = self._is_marked = False
+        self._steps_since_mark = 0
         self._skipped = SkippedStepCounter()
         self._found_inf: list[Tensor | None] = []
         self._handles = []
@@ -54,10 +61,48 @@ class OptimizerHooks:
             self._handles.append(optimizer.register_step_pre_hook(pre))
             self._handles.append(optimizer.register_step_post_hook(post))
 
-    def boundary(self) -> None:
-        """Ends the current iteration explicitly, for optimizer steps that run no hooks, such as CUDA graph replays."""
-        self._begin_iteration()
-        self._end_iteration()
+    def iterate(self, batches: Generator[Batch, None, None]) -> Iterator[Batch]:
+        """Yields from `batches`, and ends each batch's iteration before it requests the next."""
+        self.end_step()  # an earlier loop may have been left with `break`
+        try:
+            for batch in batches:
+                self._is_marked, self._steps_since_mark = True, 0
+                yield batch
+                self.end_step()
+        finally:
+            self._is_marked = False
+            batches.close()
+
+    def boundary(self) -> bool:
+        """Marks the end of an iteration. If no hook has run in it, counts a local step and returns True."""
+        if is_manual := not self._steps_since_mark and not self._stepped:
+            self._begin_step()
+            self._stepped.update(self._optimizers)
+        self.end_step()
+        self._is_marked, self._steps_since_mark = True, 0
+        return is_manual
+
+    def end_step(self, updating: Optimizer | None = None) -> None:
+        """Ends the local step if any optimizer has stepped in it. `updating` is an optimizer that is about to step."""
+        if not self._stepped or not self._handles:
+            return
+        if len(self._stepped) < len(self._optimizers):
+            self.is_in_use = _in_use_test([updating] if updating else self._stepped)
+        is_repeated = self._is_marked and self._steps_since_mark > 0
+        self._in_step, self._stepped = False, set()
+        self._steps_since_mark += 1
+        self._skipped.add([] if is_repeated else self._found_inf)
+        self._found_inf.clear()
+        if is_repeated and self._steps_since_mark == WARN_AFTER_STEPS:
+            warnings.warn(
+                f"{WARN_AFTER_STEPS:,} optimizer steps have counted as one batch. Take every batch from "
+                "averaging.batches, or call averaging.step_boundary() after every iteration or not at all",
+                stacklevel=2,
+            )
+        try:
+            self._after(self._skipped.pop() + is_repeated)
+        finally:
+            self.is_in_use = None
 
     def remove(self) -> None:
         """Removes the optimizer hooks. It is safe to call this more than once."""
@@ -66,44 +111,44 @@ class OptimizerHooks:
         self._handles = []
 
     def _on_pre(self, optimizer: Optimizer, args, kwargs) -> None:
-        if not self._takes_closures and any(callable(arg) for arg in (*args[1:], kwargs.get("closure"))):
+        if self._averages_gradients and any(callable(arg) for arg in (*args[1:], kwargs.get("closure"))):
             raise ConfigurationError(
                 "a closure computes gradients within the step, when it is too late to average them. Call backward() "
                 "first, and then optimizer.step() without a closure"
             )
-        self._stepping.add(id(optimizer))
-        self._begin_iteration()
+        if optimizer in self._stepped and (self._averages_gradients or not self._is_marked):
+            self.end_step(optimizer)
+        self._stepping.add(optimizer)
+        self._begin_step()
 
     def _on_post(self, optimizer: Optimizer, args, kwargs) -> None:
-        if id(optimizer) not in self._stepping:
+        if optimizer not in self._stepping:
             return  # a subclass whose step calls its parent's: torch runs the hooks for both, pre, pre, post, post
-        self._stepping.discard(id(optimizer))
+        self._stepping.discard(optimizer)
         self._found_inf.append(getattr(optimizer, "found_inf", None))
-        self._has_stepped[id(optimizer)] = True
-        if all(self._has_stepped.values()):
-            self._end_iteration()
-            return
-        self._steps_without_boundary += 1
-        if self._steps_without_boundary == WARN_AFTER_STEPS:
-            idle = [i for i, stepped in enumerate(self._has_stepped.values()) if not stepped]
-            warnings.warn(
-                f"no step boundary in {WARN_AFTER_STEPS} optimizer steps: optimizer {idle} of those given to "
-                "lasgd.attach does not step. Attach only active optimizers, or call averaging.step_boundary() yourself",
-                stacklevel=2,
-            )
+        self._stepped.add(optimizer)
+        if len(self._stepped) == len(self._optimizers):
+            self.end_step()
 
-    def _begin_iteration(self) -> None:
-        if not self._in_iteration:
-            self._in_iteration = True
+    def _begin_step(self) -> None:
+        if not self._in_step:
+            self._in_step = True
             self._before()
 
-    def _end_iteration(self) -> None:
-        self._in_iteration = False
-        self._steps_without_boundary = 0
-        self._has_stepped = dict.fromkeys(self._has_stepped, False)
-        self._skipped.add(self._found_inf)
-        self._found_inf.clear()
-        self._after(self._skipped.pop())
+
+def _in_use_test(updating: Iterable[Optimizer]) -> Callable[[Tensor], bool]:
+    """Returns a test for tensors that an autograd graph has saved and that the optimizers `updating` leave alone.
+
+    A tensor is referenced by its Python object and, if it requires a gradient, by the node that accumulates it. Any
+    further reference is a saved tensor or a view, which is assumed to be saved.
+    """
+    updated = {id(parameter) for parameter in optimizer_parameters(updating)}
+    return lambda tensor: id(tensor) not in updated and cast(Any, tensor)._use_count() > 1 + tensor.requires_grad
+
+
+def optimizer_parameters(optimizers: Iterable[Optimizer]) -> list[Tensor]:
+    """Returns the parameters of all groups of all `optimizers`."""
+    return [parameter for optimizer in optimizers for group in optimizer.param_groups for parameter in group["params"]]
 
 
 class SkippedStepCounter:
