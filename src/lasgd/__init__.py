@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from lasgd.rendezvous.group import RankGroup
     from lasgd.rendezvous.membership_policy import MembershipPolicy
     from lasgd.runtime.averaging import Averaging
+    from lasgd.runtime.data.sampler import ElasticSampler
 
 __version__ = "0.1.0"
 
@@ -27,6 +28,7 @@ __all__ = [
     "ConfigurationError",
     "DataError",
     "DivergenceError",
+    "ElasticSampler",
     "InternalError",
     "LasgdError",
     "MeanSnapshot",
@@ -43,6 +45,7 @@ _LAZY_MODULES = {
     "Averaging": "runtime.averaging",
     "AveragingConfig": "config",
     "Checkpointer": "checkpoint.checkpointer",
+    "ElasticSampler": "runtime.data.sampler",
     "RankGroup": "rendezvous.group",
     "MeanSnapshot": "core.mean_collector",
     "MembershipPolicy": "rendezvous.membership_policy",

@@ -28,6 +28,7 @@ from lasgd.rendezvous.lighthouse_client import LighthouseRendezvous
 from lasgd.rendezvous.torchrun import wait_transport
 from lasgd.runtime.argument_validation import check_algorithm, check_arguments, check_model, unwrap_optimizers
 from lasgd.runtime.averaging import Averaging, close_previous_runs
+from lasgd.runtime.data.shared_data import SharedData
 from lasgd.runtime.engine.ddp import GradientSyncedReplica
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.membership.initial_sync import check_writable, wait_initial_sync
@@ -77,7 +78,8 @@ def attach(
         optimizer: One optimizer or several. Any torch optimizer except LBFGS is supported.
         samples: The number of samples to train on, summed over all ranks. Pass either this or `seconds`.
         seconds: The duration of the run.
-        batch_size: The number of samples per training iteration on this rank, including gradient accumulation.
+        batch_size: The number of samples per training iteration on this rank, including gradient accumulation. It
+            may differ between ranks.
         algorithm: "lasgd", or another algorithm in docs/reference/baselines.md.
         adapt_steps: If True, use the hyperparameters that you would use with DDP. The local learning rate and momentum,
             the outer momentum and the boost are derived from them. If False, ranks use your values unchanged.
@@ -131,16 +133,19 @@ def attach(
         if recorder is not None:
             recorder.open(group, config.lighthouse or "", run_settings)
             _on_error(cleanup, lambda _: recorder.release())
-        wait_initial_sync(group, settings | {"run": run is not None}, model, replica.layout, config.start_timeout_s)
+        settings["run"] = run is not None
+        batch_sizes = wait_initial_sync(group, settings, batch_size, model, replica.layout, config.start_timeout_s)
         if samples is not None:
-            check_budget(f"samples: {samples:,}", samples, group.world_size, batch_size)
+            check_budget(f"samples: {samples:,}", samples, group.world_size, min(batch_sizes.values()))
         fragments = spec.fragments(config.fragments)
         run_state = SharedRunState(group.world_size, fragments=fragments, min_fragments=spec.min_fragments, **schedule)
         run_state.members = group.members
         node_sync = None
         if node is not None and node_transport is not None:
             node_sync = IntraNodeSync(node, node_transport, replica, run_state, timeout_s)
-        context = RankContext(spec, config, timeout_s, group, replica, run_state)
+        rebalances = spec.supports_elastic and node is None
+        shared_data = SharedData(run_state, replica.counters, batch_sizes) if rebalances else None
+        context = RankContext(spec, config, timeout_s, group, replica, run_state, shared_data)
         runtime = RankRuntime(context, wrapped, optimizers, node_sync, adapts)
         averaging = Averaging(runtime)
         _on_error(cleanup, averaging.close)

@@ -12,7 +12,7 @@ from lasgd.config import attach_arguments
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.run_state import EndReason, SharedRunState
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.data_iterator import WARN_AFTER_BATCHES, BatchIterator
+from lasgd.runtime.data.batch_iterator import WARN_AFTER_BATCHES, BatchIterator
 from lasgd.transport.scripted import ScriptedNetwork
 from scripted_driver import vector
 
@@ -103,7 +103,7 @@ def test_a_loop_that_is_left_early_finishes_its_epoch():
 
 def test_epochs_go_on_after_those_of_a_checkpoint():
     run = Run()
-    run.loop.load_state({"epochs_done": 2, "is_within_epoch": False, "passes": 7})
+    run.loop.load_state({"epochs_done": 2, "is_within_epoch": False, "loaders": []})
     assert list(run.loop.epochs(4)) == [2, 3]
     assert list(run.loop.epochs(4)) == []
 

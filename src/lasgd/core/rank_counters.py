@@ -75,6 +75,9 @@ class RankCounters:
     scalar: tuple[int, float] = (0, 0.0)
     """The key and the value of the user's scalar that the next round sends. Written by the communicator."""
 
+    sampler_report: tuple[float, ...] = ()
+    """The header columns for the sample schedule, which the communicator sets before a round; empty without one."""
+
     started_s: float | None = None
     """The time.monotonic() at which training started, or None before that."""
     earlier_s: float = 0.0

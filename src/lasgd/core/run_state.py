@@ -24,9 +24,11 @@ from torch import Tensor
 
 from lasgd.core.algorithm_requests import AllReduceResult, FailedResponse
 from lasgd.core.communication_tuning import FragmentCountTuner, WireFormatTuner
+from lasgd.core.ranges import count
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica_health import Health
-from lasgd.core.status_header import HEADER_COLUMNS, RankRequestFlags, RankStatusField, full_row
+from lasgd.core.sample_schedule import SamplerReport, SampleSchedule, check_datasets
+from lasgd.core.status_header import HEADER_COLUMNS, SAMPLER_COLUMN, RankRequestFlags, RankStatusField, full_row
 from lasgd.errors import ConfigurationError
 
 
@@ -125,6 +127,8 @@ class SharedRunState:
         self.round = 0
         """The number of completed averaging rounds."""
         self.samples = 0
+        self.sample_schedule: SampleSchedule | None = None
+        """Which rank trains on which samples, if they share a dataset. It is set before the first round."""
         self.resumed_samples = 0
         """The sample count of the checkpoint that the run resumed from; 0 for a new run."""
         self.elapsed_s = 0.0
@@ -170,7 +174,7 @@ class SharedRunState:
 
     @property
     def samples_by_rank(self) -> dict[int, int]:
-        """The samples processed by each current or former member, as of its last round. They sum to `samples`."""
+        """The samples processed by each current or former member, as of its last round. Repeated ones count again."""
         return self._departed | dict(zip(self.members, map(int, self._member_samples), strict=False))
 
     @property
@@ -235,7 +239,11 @@ class SharedRunState:
         table = outcome.header.numpy()
         self.round += 1
         self._member_samples = table[:, RankStatusField.SAMPLES].copy()
-        self.samples = self.departed_samples + int(self._member_samples.sum())
+        self._update_sample_schedule(table)
+        if self.sample_schedule is None:
+            self.samples = self.departed_samples + int(self._member_samples.sum())
+        else:  # a repeated sample counts once, so that the run ends when every sample has been trained on
+            self.samples = count(self.sample_schedule.trained)
         self.elapsed_s = max(self.elapsed_s, float(table[:, RankStatusField.ELAPSED_S].max()))
         self.durable_checkpoint = int(table[:, RankStatusField.SAVED].min())
         self._update_schedule(table)
@@ -255,6 +263,7 @@ class SharedRunState:
             "changes": [astuple(change) for change in self.changes],
             "wire_choice": None if self._wire_tuner is None else vars(self._wire_tuner),
             "unhealthy": sorted(self._unhealthy),
+            "sample_schedule": self.sample_schedule and self.sample_schedule.state_dict(),
             "end": None if self.end is None else self.end.name,
         }
 
@@ -269,6 +278,7 @@ class SharedRunState:
             MembershipChange(round_, tuple(joined), tuple(lost)) for round_, joined, lost in state["changes"]
         ]
         self._unhealthy = frozenset(state["unhealthy"])
+        self.sample_schedule = state["sample_schedule"] and SampleSchedule.from_state_dict(state["sample_schedule"])
         self.end = EndReason[state["end"]] if state["end"] else None
         if self._wire_tuner is not None:
             vars(self._wire_tuner).update(state["wire_choice"])
@@ -317,6 +327,18 @@ class SharedRunState:
         self._passed_checkpoints = self._completed_intervals(self._checkpoints)
         self._checkpoint_due_s = self._next_checkpoint_s()
 
+    def _update_sample_schedule(self, table: np.ndarray) -> None:
+        if not table[:, SAMPLER_COLUMN : SAMPLER_COLUMN + 2].any():
+            return
+        rows = dict(zip(self.members, table[:, SAMPLER_COLUMN:].tolist(), strict=True))
+        datasets = {f"rank {rank}": (int(row[0]), int(row[1])) for rank, row in rows.items()}
+        if len(set(datasets.values())) > 1 and _is_requested(table, RankRequestFlags.END):
+            return  # a rank has stopped the run before its first batch
+        check_datasets(datasets)
+        assert self.sample_schedule is not None
+        reports = {rank: SamplerReport(int(r[2]), int(r[3]), int(r[4]), r[5], r[6]) for rank, r in rows.items()}
+        self.sample_schedule = self.sample_schedule.updated(reports)
+
     def _update_schedule(self, table: np.ndarray) -> None:
         durations_s, rounds_s = table[:, RankStatusField.STEP_S], _measured_values(table[:, RankStatusField.ROUND_S])
         is_first_step = table[:, RankStatusField.LOCAL_STEPS] == 1
@@ -333,8 +355,8 @@ class SharedRunState:
         self.due_s = max(0.0, self.round_interval_s - round_s)
         if self._fragment_tuner and round_s:
             actual = int(table[:, RankStatusField.FRAGMENTS].max())  # equal on all ranks that know it
-            count = self._fragment_tuner.fragments(self.fragments, actual, round_s / step_s)
-            self.fragments = count if self._tunes_fragments else self.fragments
+            tuned = self._fragment_tuner.fragments(self.fragments, actual, round_s / step_s)
+            self.fragments = tuned if self._tunes_fragments else self.fragments
             if self._wire_tuner and self._fragment_tuner.steps and self._wire_tuner.update(self._fragment_tuner.steps):
                 self._wire = self._wire_tuner.wire
                 self._fragment_tuner = FragmentCountTuner(

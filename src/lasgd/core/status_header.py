@@ -6,6 +6,7 @@ from enum import IntEnum, IntFlag
 
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica_health import Health
+from lasgd.core.sample_schedule import SamplerReport
 
 
 class RankStatusField(IntEnum):
@@ -45,7 +46,12 @@ class RankMetricField(IntEnum):
     SCALAR_VALUE = len(RankStatusField) + 6  # the rank's latest value of that scalar
 
 
-HEADER_COLUMNS = len(RankStatusField) + len(RankMetricField)
+SAMPLER_COLUMN = len(RankStatusField) + len(RankMetricField)
+"""The first of the columns with the rank's `SampleSchedule.dataset` and its `SamplerReport`."""
+
+NO_SAMPLER = (0, 0, *SamplerReport())
+
+HEADER_COLUMNS = SAMPLER_COLUMN + len(NO_SAMPLER)
 """The number of header columns that real ranks send, including the monitoring columns."""
 
 
@@ -75,5 +81,6 @@ def full_row(
     counters: RankCounters, weight: float, health: Health, round_s: float, num_fragments: int
 ) -> tuple[float, ...]:
     """Returns one rank's row of the all-reduced status header, followed by the monitoring columns."""
+    sampler = counters.sampler_report or NO_SAMPLER
     stats = (counters.staleness.recent_steps, counters.waited_s, counters.loss, counters.first_batch, counters.checksum)
-    return header_row(counters, weight, health, round_s, num_fragments) + stats + counters.scalar
+    return header_row(counters, weight, health, round_s, num_fragments) + stats + counters.scalar + sampler

@@ -24,7 +24,7 @@ from lasgd.core.timeouts import NoProgressTimeout
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.runtime.checkpoint_resharding import reshard
-from lasgd.runtime.data_iterator import Batch, BatchIterator
+from lasgd.runtime.data.batch_iterator import Batch, BatchIterator
 from lasgd.runtime.lifecycle.optimizer_hooks import OptimizerHooks
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.runtime.mean_model import MeanModelProvider
@@ -87,7 +87,10 @@ class Averaging:
         self._reshard = functools.partial(
             reshard, rank=index, world_size=self.world_size, model=model, layout=self.replica.layout
         )
-        self._loop = BatchIterator(runtime.loop_state, self.counters, self._on_batch, self.wait_end)
+        self._loop = BatchIterator(
+            runtime.loop_state, self.counters, self._on_batch, self.wait_end, context.shared_data
+        )
+        self._loop.shard, self._loop.on_idle = self._shard, self._on_idle
         self._mean = MeanModelProvider(runtime, model)
         self._state = AveragingStateSaver(context, self._loop, runtime.averager)
         self.collective_guard = CollectiveGuard(runtime, model, self._start_and_wait_end)
@@ -242,12 +245,27 @@ class Averaging:
             for x, y in averaging.batches(loader):
                 ...                                # an ordinary training step
 
-        Before each pass over the data, `set_epoch` is called on the loader, its samplers and its dataset if they define
-        it. Inside `epochs`, iteration stops at the end of the epoch and continues from there in the next one.
+        If the loader has an `ElasticSampler` or a DistributedSampler, the ranks divide each pass over the dataset
+        according to their speeds, so that every sample is seen once. Train on each batch before requesting the next.
 
-        Raises ConfigurationError if the loader is empty or cannot be restarted.
+        Any other loader is this rank's own data. Before each pass, `set_epoch` is called on the loader, its samplers
+        and its dataset if they define it. After a checkpoint has been loaded, it resumes where it stopped.
+
+        Inside `epochs`, iteration stops at the end of the epoch and continues from there in the next one. Raises
+        ConfigurationError if the loader is empty or cannot be restarted, and DataError if the dataset does not match
+        that of the other ranks or of the checkpoint.
         """
         return self.collective_guard.watch(self._hooks.iterate(self._loop.batches(loader)))
+
+    def epoch_batches(self, loader: Iterable[Batch], epoch: int, epoch_samples: int) -> Iterator[Batch]:
+        """Like `batches` within `epochs`, for a caller that counts epochs of `epoch_samples` samples of all ranks."""
+        with self._loop.within_epoch(epoch, epoch_samples, 1, self.run_state.budget):
+            yield from self.batches(loader)
+
+    @property
+    def is_last_batch(self) -> bool:
+        """Whether the latest batch of `batches` is known to be this rank's last one of the epoch."""
+        return self._loop.is_last_batch
 
     def epochs(self, n: int) -> Iterator[int]:
         """Yields the epoch numbers 0 to n - 1 on every rank, for a budget of `n * len(dataset)` samples.
@@ -262,7 +280,7 @@ class Averaging:
         """
         if self.algorithm.communicate is None:  # a mean for evaluation has to be kept when a local step brings it
             self._context.means.keep()
-        return self._loop.epochs(n)
+        return self._loop.epochs(n, self.run_state.budget)
 
     def start(self) -> None:
         """Starts the clock and the background threads. The first batch, step or `with` block does so implicitly."""
@@ -315,6 +333,14 @@ class Averaging:
         if self._lifecycle.phase is LifecyclePhase.READY:
             self.start()
 
+    def _shard(self) -> tuple[int, int]:
+        ranks = self.run_state.members if self.node is None else [rank for node in self.node.nodes for rank in node]
+        return (sorted(ranks).index(self.rank) if self.rank in ranks else 0), len(ranks)
+
+    def _on_idle(self) -> None:
+        self._on_batch(None)
+        self._runtime.communicator.begin()
+
     def _on_batch(self, batch: Any) -> None:
         if self._lifecycle.phase is LifecyclePhase.CLOSED:
             raise ConfigurationError(CLOSED_MESSAGE)
@@ -334,6 +360,8 @@ class Averaging:
         self._lifecycle.raise_failure()
         self.replica.is_in_use = self._hooks.is_in_use
         self._runtime.steps.step_done(time.monotonic(), skipped)
+        if self._loop.shared is not None:
+            self._loop.shared.step_done(skipped)
         self._mean.undo_late_step()
         self._first_batch.compare(self._context.peer_stats.latest)
         if self._replica_callback is not None and self.run_state.evaluation > self._replicas_delivered:
@@ -428,6 +456,7 @@ class Averaging:
         self._hooks.remove()
         self._first_batch.close()
         self.collective_guard.close()
+        self._loop.close()
         restore_common_seed(self)
         self._runtime.close(reason)
 
@@ -482,6 +511,29 @@ class Averaging:
         if self.counters.local_steps or self._lifecycle.phase not in (LifecyclePhase.READY, LifecyclePhase.RUNNING):
             raise ConfigurationError("load_state_dict comes before the first local step")
         self._state.wait_loaded(state)
+        self._on_resumed()
+
+    def position_state(self) -> dict[str, Any]:
+        """Returns the progress of all ranks and their position in a shared dataset, for a framework's checkpoint.
+
+        The result is JSON-serializable and does not depend on the number of ranks.
+        """
+        return self._state.position_state()
+
+    def load_position_state(self, state: Mapping[str, Any]) -> None:
+        """Restores a result of `position_state`, which must be equal on all ranks, before the first batch."""
+        self._state.load_position_state(state)
+        self._on_resumed()
+
+    def loader_state(self) -> list[dict[str, Any]]:
+        """Returns the position in the loaders with this rank's own data. `state_dict` includes it."""
+        return self._loop.loader_states()
+
+    def load_loader_state(self, state: Iterable[dict[str, Any]]) -> None:
+        """Restores a result of `loader_state`, before the first batch."""
+        self._loop.load_loader_states(state)
+
+    def _on_resumed(self) -> None:
         if isinstance(self._runtime.loop_state, NodeRunState):
             self._runtime.loop_state.resume_from(self.run_state)
         self._skip_evaluations()

@@ -12,7 +12,9 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.core.flat_layout import FlatLayout, TensorCategory
+from lasgd.core.ranges import union
 from lasgd.errors import ConfigurationError, format_count
+from lasgd.runtime.data.local_loader import estimate_states
 
 MAX_ROUNDS_APART = 20
 """Shards of one checkpoint are saved at most this many rounds apart, or three steps of the slowest rank if longer."""
@@ -20,7 +22,7 @@ MAX_ROUNDS_APART = 20
 MAX_RELATIVE_DISTANCE = 100.0
 """A saved replica is treated as corrupt if |replica - latest mean| / |latest mean| exceeds this value."""
 
-RUN_COUNTERS = ("agreed_samples", "elapsed_s", "round", "checkpoint", "evaluation", "epochs_done", "passes")
+RUN_COUNTERS = ("agreed_samples", "elapsed_s", "round", "checkpoint", "evaluation", "epochs_done")
 """Entries of the averaging state for which all ranks resume with the maximum over the shards."""
 
 
@@ -47,6 +49,12 @@ def _were_saved_together(states: Sequence[Mapping[str, Any]]) -> bool:
     return max(rounds) - min(rounds) <= max(MAX_ROUNDS_APART, 3 * rounds_per_step)
 
 
+def merge_positions(positions: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Returns the position in a shared dataset at which all samples that any rank has trained on are done."""
+    known = [position for position in positions if "trained" in position]
+    return {**known[0], "trained": union(each for position in known for each in position["trained"])} if known else {}
+
+
 def is_healthy(shard: Mapping[str, Any], averaged: Container[str] | None = None) -> bool:
     """Returns whether a checkpoint shard is free of NaN and Inf, and its rank was not recovering from divergence.
 
@@ -54,6 +62,7 @@ def is_healthy(shard: Mapping[str, Any], averaged: Container[str] | None = None)
     This reads every tensor, so do not call it on the training thread.
     """
     averaging = dict(shard.get("averaging") or {})
+    averaging.pop("loaders", None)
     if not _has_mean(averaging.get("latest_mean")):
         averaging.pop("latest_mean", None)
     model = [value for name, value in shard.get("model", {}).items() if averaged is None or name in averaged]
@@ -142,6 +151,8 @@ def reshard(
         **template["averaging"],
         **{name: max(state[name] for state in counters) for name in RUN_COUNTERS},
         **{name: sum(state[name] for state in counters[rank::world_size]) for name in ("samples", "local_steps")},
+        "position": merge_positions([state["position"] for state in counters]),
+        "loaders": estimate_states([state["loaders"] for state in counters], saved_world_size / world_size),
         "rank": rank,
         "world_size": world_size,
         "is_recovering": False,

@@ -73,6 +73,8 @@ class RankRuntime:
         check_model = AddedParameterCheck(model, optimizers, replica, context.lifecycle).check
         self.rounds = RoundExecutor(context, self.averager, membership, check_model)
         self.communicator = Communicator(context, self.rounds)
+        if context.shared_data is not None:
+            context.shared_data.has_begun = lambda: self.communicator.has_begun
         self.ddp = DDPGradientSync(context, model, self.communicator) if config.ddp else None
         self.p2p = group.transport.wait_p2p(config.start_timeout_s) if algorithm.uses_p2p else None
         per_step = [

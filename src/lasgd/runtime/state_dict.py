@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from typing import Any
 
+from lasgd.core.ranges import count
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.checkpoint_resharding import check_saved_together, is_outlier
-from lasgd.runtime.data_iterator import BatchIterator
+from lasgd.runtime.checkpoint_resharding import check_saved_together, is_outlier, merge_positions
+from lasgd.runtime.data.batch_iterator import BatchIterator
 from lasgd.runtime.engine.averager import Averager
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.membership.broadcast import wait_broadcast
 
-VERSION = 1
+VERSION = 2
 
 
 class AveragingStateSaver:
@@ -51,7 +53,7 @@ class AveragingStateSaver:
 
     def wait_loaded(self, state: dict[str, Any]) -> None:
         """Restores this rank's averaging state and agrees with the other ranks on the run's progress. Collective."""
-        all_scalars = self._wait_gather_scalars(state)
+        all_scalars, position = self._wait_gather_scalars(state)
         # Shards differ because a slow rank saves a few rounds later, so all ranks take the maximum.
         agreed = {key: max(scalars[key] for scalars in all_scalars) for key in all_scalars[0]}
         if "latest_mean" in state:
@@ -61,29 +63,51 @@ class AveragingStateSaver:
                 state = state | {"is_recovering": True}  # the rank adopts the mean of the others
         self._averager.load_state(state)
         self._replica.load_state(state)
-        self._loop.load_state(agreed)
+        self._loop.load_state(state | agreed)
         elapsed_s, checkpoint = agreed["elapsed_s"], agreed["checkpoint"]
         self._replica.counters.resume(state["local_steps"], state["samples"], checkpoint, elapsed_s)
         samples = sum(scalars["samples"] for scalars in all_scalars)
+        samples = self._load_position(position, samples)
         self._run_state.resume(agreed["round"], samples, checkpoint, agreed["evaluation"], elapsed_s)
 
-    def _wait_gather_scalars(self, state: dict[str, Any]) -> list[dict[str, Any]]:
-        """Returns the scalars in every rank's checkpoint. Raises ConfigurationError on all ranks on a mismatch."""
+    def position_state(self) -> dict[str, Any]:
+        """Returns the number of samples that all ranks have trained on, and their positions in a shared dataset."""
+        position = self._loop.shared.state() if self._loop.shared else {}
+        return position | {"samples": count(position["trained"]) if "trained" in position else self._run_state.samples}
+
+    def load_position_state(self, state: Mapping[str, Any]) -> None:
+        """Restores the run's progress from a result of `position_state`. The ranks count equal parts of it."""
+        members, samples = self._run_state.members, self._load_position(state, state["samples"])
+        index = members.index(self._context.group.rank)
+        self._replica.counters.samples = (samples + index) // len(members)
+        self._run_state.resume(0, samples, 0, 0)
+
+    def _load_position(self, position: Mapping[str, Any], samples: int) -> int:
+        """Restores the position in a shared dataset. Returns the samples that it has, or else `samples`."""
+        if self._loop.shared is None or "trained" not in position:
+            return samples
+        self._loop.shared.load_state(position)
+        return count(position["trained"])
+
+    def _wait_gather_scalars(self, state: dict[str, Any]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+        """Returns the scalars in every rank's checkpoint, and the position in the shared dataset of all together.
+
+        Raises ConfigurationError on all ranks on a mismatch.
+        """
         mismatch = self._describe_mismatch(state)
-        state = self._loop.state() | state
+        state = {"position": {}} | state
         scalars = {key: value for key, value in state.items() if isinstance(value, int | float)}
         self._num_loads += 1  # a topic can be used once
         payloads = self._context.group.wait_exchange(
             f"loaded state {self._num_loads}",
-            json.dumps([mismatch, scalars]).encode(),
+            json.dumps([mismatch, scalars, state["position"]]).encode(),
             self._context.config.start_timeout_s,
         )
-        reports = [json.loads(payload) for payload in payloads]
-        if mismatches := [mismatch for mismatch, _ in reports if mismatch]:
-            raise ConfigurationError("; ".join(mismatches))
-        all_scalars = [scalars for _, scalars in reports]
+        mismatches, all_scalars, positions = zip(*map(json.loads, payloads), strict=True)
+        if any(mismatches):
+            raise ConfigurationError("; ".join(filter(None, mismatches)))
         check_saved_together(all_scalars)
-        return all_scalars
+        return list(all_scalars), merge_positions(positions)
 
     def _describe_mismatch(self, state: dict[str, Any]) -> str:
         group = self._context.group

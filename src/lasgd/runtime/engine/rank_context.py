@@ -11,6 +11,7 @@ from lasgd.core.rank_counters import IntervalCallback, StepTimer
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import SharedRunState
 from lasgd.rendezvous.group import RankGroup
+from lasgd.runtime.data.shared_data import SharedData
 from lasgd.runtime.lifecycle.phase import RunLifecycle
 from lasgd.runtime.monitoring.scalar_reducer import ScalarReducer
 from lasgd.runtime.monitoring.stats import RankStatusHistory
@@ -26,6 +27,8 @@ class RankContext:
     group: RankGroup
     replica: Replica
     run_state: SharedRunState
+    shared_data: SharedData | None = None
+    """None if ranks take equally many steps or have their own data, so that no samples are rebalanced."""
 
     def __post_init__(self) -> None:
         self.lifecycle = RunLifecycle(self.group.rank, self.run_state)

@@ -58,6 +58,8 @@ class RoundExecutor:
         group, replica, run_state = context.group, context.replica, context.run_state
         health = replica.health if sent.weight else replica.health or Health.NOT_FINITE
         replica.counters.scalar = context.scalars.next_entry()
+        if context.shared_data is not None:
+            replica.counters.sampler_report = context.shared_data.report(time.monotonic())
         header = run_state.header(
             group.rank, replica.counters, sent.weight, health, self._round_s, self._round_fragments
         )

@@ -20,21 +20,29 @@ ModelSignature = list[tuple[str, list[int], str]]
 
 
 def wait_initial_sync(
-    group: RankGroup, settings: Mapping[str, Any], model: nn.Module, layout: FlatLayout, timeout_s: float
-) -> None:
-    """Compares settings and models, and gives every rank rank 0's parameters and buffers.
+    group: RankGroup,
+    settings: Mapping[str, Any],
+    batch_size: int,
+    model: nn.Module,
+    layout: FlatLayout,
+    timeout_s: float,
+) -> dict[int, int]:
+    """Compares settings and models, gives every rank rank 0's tensors, and returns each rank's `batch_size`.
 
     Raises the same ConfigurationError on all ranks if they disagree, and PeerError if one is missing.
     """
     state = _unique_state(model)
     others = [describe_tensor(name, tensor) for name, tensor in _named_not_averaged(model, layout).items()]
 
-    def synchronize() -> None:
-        _wait_equal_settings(group, settings, timeout_s)
+    def synchronize() -> dict[int, int]:
+        payloads = group.wait_exchange("settings", _encode([settings, batch_size]), timeout_s)
+        all_settings, batch_sizes = zip(*map(json.loads, payloads), strict=True)
+        _check_equal_settings(group, all_settings)
         _wait_equal_models(group, layout.describe(), others, timeout_s)
         wait_broadcast(group, state.values(), timeout_s)
+        return dict(zip(group.members, batch_sizes, strict=True))
 
-    group.wait_retrying(synchronize, timeout_s)
+    return group.wait_retrying(synchronize, timeout_s)
 
 
 def not_averaged(model: nn.Module, layout: FlatLayout) -> list[Tensor]:
@@ -62,8 +70,7 @@ def _unique_state(model: nn.Module) -> dict[str, Tensor]:
     return dict(state.values())
 
 
-def _wait_equal_settings(group: RankGroup, settings: Mapping[str, Any], timeout_s: float) -> None:
-    all_settings = [json.loads(payload) for payload in group.wait_exchange("settings", _encode(settings), timeout_s)]
+def _check_equal_settings(group: RankGroup, all_settings: Sequence[Mapping[str, Any]]) -> None:
     for rank, actual in zip(group.members, all_settings, strict=True):
         # Compare algorithm_settings last, because they may be derived from another setting that differs.
         for key in sorted(all_settings[0].keys() | actual.keys(), key=lambda key: (key == "algorithm_settings", key)):

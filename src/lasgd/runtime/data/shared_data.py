@@ -1,0 +1,157 @@
+"""Connects a shared loader to the sample schedule: draws its batches, counts trained samples, stores the position."""
+
+from __future__ import annotations
+
+import math
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from lasgd.core.ranges import Ranges, count, subtract, union
+from lasgd.core.rank_counters import RankCounters
+from lasgd.core.run_state import SharedRunState
+from lasgd.core.sample_cursor import SampleCursor
+from lasgd.core.sample_schedule import SamplerReport, SampleSchedule, check_datasets
+from lasgd.errors import DataError, format_count
+from lasgd.runtime.data.fingerprint import differs
+from lasgd.runtime.data.local_loader import set_epoch
+from lasgd.runtime.data.shared_loader import SharedLoader
+
+STREAM_WINDOW_STEPS = 16
+"""A stream is divided among the ranks in windows of this many steps, which bounds how far a rank skips ahead."""
+
+REMEDY = "Resume with the original data and seed, or start a new run in another folder"
+
+
+class SharedData:
+    """This rank's access to the dataset that all ranks share. The training thread owns it."""
+
+    def __init__(self, run_state: SharedRunState, counters: RankCounters, batch_sizes: Mapping[int, int]):
+        """`batch_sizes` has the samples per optimizer step of each initial member."""
+        self.has_begun: Callable[[], bool] = lambda: False
+        """Returns whether the first round may have started, after which it is too late to create a schedule."""
+        self.cursor: SampleCursor | None = None
+        """None until the first shared loader is used. The communicator reads it for its reports."""
+        self._run_state, self._counters, self._batch_sizes = run_state, counters, batch_sizes
+        self._loader: SharedLoader | None = None
+        self._summaries: list[list[float]] | None = None
+        self._saved: Mapping[str, Any] = {}
+        self._yielded = 0  # samples that were yielded since the latest optimizer step
+
+    @property
+    def schedule(self) -> SampleSchedule | None:
+        """The schedule of the latest round, or None if the run has no shared dataset."""
+        return self._run_state.sample_schedule
+
+    @property
+    def is_too_late(self) -> bool:
+        """Whether training has begun without a shared dataset."""
+        return self.schedule is None and self.has_begun()
+
+    def bind(self, loader: SharedLoader, epoch: tuple[int, int] | None) -> None:
+        """Makes `loader` the source of the samples. `epoch` is the length of the loop's epochs, as a fraction.
+
+        The first call precedes the first round. It raises DataError if the dataset does not fit the run.
+        """
+        if self.cursor is None:
+            self._check_saved(loader)
+            dataset, run_state = (loader.size, loader.order_hash), self._run_state
+            if 0 < loader.size < run_state.world_size:
+                raise DataError(
+                    f"the dataset has {format_count(loader.size, 'sample')}, fewer than the run's "
+                    f"{run_state.world_size} ranks. Use more data or fewer ranks"
+                )
+            if (schedule := self.schedule) is not None:
+                check_datasets({"the running job": schedule.dataset, f"rank {self._counters.rank}": dataset})
+            else:
+                window = STREAM_WINDOW_STEPS * sum(self._batch_sizes.values())
+                epoch = (epoch or (loader.size, 1)) if loader.size else (window, 1)
+                run_state.sample_schedule = SampleSchedule.create(
+                    dataset, epoch, run_state.budget, self._batch_sizes, self._saved_positions()
+                )
+            self.cursor = SampleCursor(self._counters, lambda: run_state.sample_schedule)  # type: ignore[arg-type]
+        if self._loader is not None and self._loader.dataset is not loader.dataset:
+            self._summaries = None
+        self._loader = loader
+
+    def batches(self, end: float, on_batch: Callable[[Any], None]) -> Iterator[Any]:
+        """Yields this rank's batches below position `end`, but no further than the end of the current epoch."""
+        loader, cursor, schedule = self._loader, self.cursor, self.schedule
+        assert loader is not None and cursor is not None and schedule is not None
+        cursor.rewind(keep=self._yielded)
+        if loader.size and (position := cursor.next_position()) is not None:
+            end = min(end, schedule.epoch_end(position))
+            set_epoch(loader.dataset, position // loader.size)
+        try:
+            for batch, samples in loader.batches(lambda n: cursor.draw(n, end), self._oldest_position):
+                on_batch(batch)
+                self._yielded += samples
+                yield batch
+        except BaseException:
+            cursor.rewind(keep=self._yielded)
+            raise
+        # No step may follow for the rest: it was dropped by drop_last, or began an incomplete gradient accumulation.
+        self._counters.samples += self._yielded
+        self._yielded = 0
+        cursor.mark_trained(cursor.untrained)
+
+    def has_batch(self, end: float) -> bool:
+        """Returns whether this rank has another batch below position `end`, as of the latest round."""
+        assert self._loader is not None and self.cursor is not None
+        needed = self._loader.batch_size if self._loader.drop_last else 1
+        return self.cursor.untrained - self._yielded + count(self.cursor.peek(needed, end)) >= needed
+
+    def step_done(self, skipped: int) -> None:
+        """Marks the batches that were yielded since the previous optimizer step as trained.
+
+        It replaces the full batch that the step has counted, minus `skipped` ones, by their actual size.
+        """
+        if self.cursor is not None:
+            self.cursor.mark_trained(self._yielded)
+            self._counters.samples += self._yielded - (1 - skipped) * self._counters.batch_size
+            self._yielded = 0
+
+    def report(self, now_s: float) -> tuple[float, ...]:
+        """Returns this rank's header columns for a round. Called by the communicator."""
+        if (schedule := self.schedule) is None:
+            return ()
+        identity = schedule.dataset[0], zlib.crc32(repr((schedule.dataset, schedule.epoch)).encode()) + 1
+        return *identity, *(SamplerReport() if self.cursor is None else self.cursor.report(now_s))
+
+    def _oldest_position(self) -> int:
+        trained = self.schedule.trained if self.schedule else ()
+        return trained[0][1] if trained and not trained[0][0] else 0
+
+    # Checkpoints
+
+    def state(self) -> dict[str, Any]:
+        """Returns the trained positions that this rank knows of, and a description of the dataset. Fits into JSON."""
+        if self.cursor is None or self.schedule is None or self._loader is None:
+            return dict(self._saved)
+        self._summaries = self._summaries or self._loader.summaries(0)
+        trained = union(self.schedule.trained + self.cursor.trained)
+        dataset = {"size": self._loader.size, "order": self._loader.order_hash, "summaries": self._summaries}
+        return dataset | {"trained": [list(each) for each in trained]}
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        """Restores a result of `state`, with the same positions on all ranks, before the first batch."""
+        self._saved = state
+
+    def _saved_positions(self) -> Ranges:
+        """Returns the trained positions of the checkpoint. Without a record of them, they are the first ones."""
+        trained = union(self._saved.get("trained", [(0, self._run_state.samples)]))
+        return subtract(trained, ((self._run_state.budget or math.inf, math.inf),))  # type: ignore[arg-type]
+
+    def _check_saved(self, loader: SharedLoader) -> None:
+        if "size" not in (saved := self._saved):
+            return
+        if saved["size"] != loader.size:
+            sizes = (f"{size:,} samples" if size else "unknown length" for size in (saved["size"], loader.size))
+            raise DataError("the checkpoint was saved with a dataset of {}, not of {}. ".format(*sizes) + REMEDY)
+        if saved["order"] != loader.order_hash:
+            raise DataError(f"the checkpoint was saved with another order of the samples. {REMEDY}")
+        self._summaries = loader.summaries(0)
+        if all(differs(a, b, b) for a, b in zip(saved["summaries"], self._summaries, strict=True)) and all(
+            map(differs, saved["summaries"], self._summaries, loader.summaries(1))
+        ):
+            raise DataError(f"the checkpoint was saved with another dataset of the same size. {REMEDY}")
