@@ -61,6 +61,8 @@ class RankCounters:
     """True if this rank requests that all ranks stop early, for example after Ctrl-C."""
     wants_abort: bool = False
     """True if this rank requests an early stop with a final average, because its script cannot continue."""
+    wants_finish: bool = False
+    """True if this rank requests that the run ends as if its budget were used, as in early stopping."""
     wants_change: bool = False
     """True if this rank requests a membership change because some rank is waiting to join or leave."""
     is_leaving: bool = False

@@ -40,6 +40,7 @@ class EndReason(Enum):
     STOP = "a rank requested an early stop"
     DIVERGED = "every rank holds NaN or Inf"
     DEPARTED = "this rank has left, and the others continue"
+    EARLY = "a rank requested an early stop with a final average"
 
 
 @dataclass(frozen=True)
@@ -185,7 +186,7 @@ class SharedRunState:
     @property
     def has_final_average(self) -> bool:
         """Whether the run has ended in a way after which all ranks compute the final average."""
-        return self.is_aborted or self.end in (EndReason.SAMPLES, EndReason.LEFT)
+        return self.is_aborted or self.end in (EndReason.SAMPLES, EndReason.LEFT, EndReason.EARLY)
 
     @property
     def local_steps_between_rounds(self) -> int:
@@ -318,6 +319,8 @@ class SharedRunState:
             self.end = EndReason.STOP if counters.wants_stop else EndReason.LEFT
         elif self._used_budget(1) >= 1:
             self.end = EndReason.SAMPLES
+        elif counters.wants_finish:
+            self.end = EndReason.EARLY
 
     def resume(self, round_: int, samples: int, checkpoint: int, evaluation: int, elapsed_s: float = 0.0) -> None:
         """Restores the run's progress from a checkpoint. All ranks must pass the same values."""
@@ -422,6 +425,8 @@ class SharedRunState:
         if _is_requested(table, RankRequestFlags.ABORT):
             self.checkpoint, self.is_aborted = self.checkpoint + 1, True
             return EndReason.STOP
+        if _is_requested(table, RankRequestFlags.FINISH):
+            return EndReason.EARLY
         if table[:, RankStatusField.LEFT].all():
             return EndReason.LEFT
         return None

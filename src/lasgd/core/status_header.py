@@ -32,6 +32,7 @@ class RankRequestFlags(IntFlag):
     CHANGE = 2  # reconfigure the group after this round, because a rank wants to join or leave
     NO_PAUSE = 4  # run rounds back to back, because this rank is about to leave
     ABORT = 8  # stop the run early because of an error in the script, but with a final average
+    FINISH = 16  # end the run as if its budget were used
 
 
 class RankMetricField(IntEnum):
@@ -69,6 +70,7 @@ def header_row(
         health,
         counters.has_left,
         RankRequestFlags.END * counters.wants_stop
+        + RankRequestFlags.FINISH * counters.wants_finish
         + RankRequestFlags.CHANGE * counters.wants_change
         + RankRequestFlags.NO_PAUSE * counters.is_leaving
         + RankRequestFlags.ABORT * counters.wants_abort,

@@ -313,9 +313,16 @@ class Averaging:
         if is_manual and self._runtime.override is not None:
             self._runtime.override.count_manual_step()
 
-    def stop(self) -> None:
-        """Asks all ranks to stop early, in the same round. `finished` becomes true when they have agreed."""
-        self.counters.wants_stop = True
+    def stop(self, *, final_average: bool = False) -> None:
+        """Asks all ranks to stop early, in the same round. `finished` becomes true when they have agreed.
+
+        By default the replicas stay as they are and a checkpoint becomes due, as suits an interruption. With
+        `final_average`, the run ends as if its budget were used, as suits early stopping.
+        """
+        if final_average:
+            self.counters.wants_finish = True
+        else:
+            self.counters.wants_stop = True
         self._runtime.communicator.begin()
 
     def leave(self) -> None:
