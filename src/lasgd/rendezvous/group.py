@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TypeVar
 
 from torch import Tensor
@@ -30,7 +31,7 @@ class RankGroup:
         self._transport: Transport | None = None
         self._failure: str | None = None  # why the current generation has ended
         self._earlier_bytes_sent = 0
-        self._has_left = False
+        self._has_left = self._stays_open = False
         rendezvous.on_peer_lost = self._abort
         try:
             self._transport = rendezvous.wait_initial(time.monotonic() + timeout_s)
@@ -62,6 +63,11 @@ class RankGroup:
     def is_joining(self) -> bool:
         """Whether this rank was started after training had begun, and so gets its model from the other ranks."""
         return self.rendezvous.is_joining
+
+    @property
+    def is_open(self) -> bool:
+        """Whether this rank has not left the group."""
+        return not self._has_left
 
     @property
     def is_connected(self) -> bool:
@@ -141,10 +147,19 @@ class RankGroup:
 
     def leave(self, reason: str | None = None) -> None:
         """Leaves the group immediately. The errors on other ranks quote `reason`. Idempotent."""
-        if not self._has_left:
+        if not self._has_left and not (self._stays_open and reason is None):
             self._has_left = True
             self._disconnect(reason)
             self.rendezvous.close()
+
+    @contextlib.contextmanager
+    def staying_open(self) -> Iterator[None]:
+        """Context manager in which closing a finished averaging does not leave the group, which the caller keeps."""
+        self._stays_open = True
+        try:
+            yield
+        finally:
+            self._stays_open = False
 
     def _run(self, collective: Callable[..., T], *arguments: object) -> T:
         try:

@@ -36,7 +36,7 @@ RETRY_INTERVAL_S = 0.2
 WARN_AFTER_FAILURES = 10
 RETAINED_GENERATIONS = 4
 """The number of generations whose keys stay in the store, because a stalled member may still read them."""
-STARTUP_TOPICS = ("nodes", "data", "settings", "model")
+STARTUP_TOPICS = ("nodes", "data", "settings", "model", "ranks", "plan")
 """The exchanges whose values a joining rank compares with those of the initial members."""
 MODEL_LOST_MESSAGE = "all ranks that had the run's model are lost. Resume from the newest checkpoint, with --resume"
 
@@ -58,24 +58,31 @@ class LighthouseRendezvous(Rendezvous):
     """Sends heartbeats to the lighthouse (the membership server) and reconnects whenever ranks join or leave."""
 
     def __init__(
-        self, address: str, secret: Secret | None, factory: TransportFactory, rank: int = -1, resumes: bool = False
+        self,
+        address: str,
+        secret: Secret | None,
+        factory: TransportFactory,
+        rank: int = -1,
+        resumes: bool = False,
+        run_number: int = 0,
     ):
         """Starts the heartbeat thread. Raises ConfigurationError without a secret.
 
         The process gets `rank` if that is free; -1 accepts any. With `resumes` it has a checkpoint, and may restart a
-        run that has lost all members.
+        run that has lost all members. `run_number` counts the runs that the same script has completed before.
         """
         if secret is None:
             raise ConfigurationError(
                 f"the run at {address} requires its secret. Set LASGD_SECRET to the secret of `lasgd lighthouse`"
             )
         super().__init__(rank, (rank,))
-        self.address = address
+        self.address, self._secret, self._run_number = address, secret, run_number
         self._factory, self._resumes, self._process_id = factory, resumes, os.urandom(8).hex()
         # Heartbeats keep their own connection, so they need no handshake while the server is flooded with them.
         self._client, self._heartbeat_client = StoreClient(address, secret), StoreClient(address, secret)
         self._store = SharedStore(self._client, timeout_s=VALUE_TIMEOUT_S)
         self._startup_values: dict[str, bytes] = {}
+        self._stored_values: dict[str, bytes] = {}
         self._unreachable_ranks: list[int] = []
         self._max_rank = rank
         self._assigned = ""  # the latest generation that this rank was assigned to, even if connecting failed
@@ -83,6 +90,10 @@ class LighthouseRendezvous(Rendezvous):
         self._is_ending = False
         self._closed = threading.Event()
         threading.Thread(target=self._send_heartbeats, name="lasgd-heartbeat", daemon=True).start()
+
+    def successor(self) -> LighthouseRendezvous:
+        """Returns the rendezvous of the script's next run. Keep this one open until that has connected."""
+        return LighthouseRendezvous(self.address, self._secret, self._factory, self.rank, False, self._run_number + 1)
 
     def wait_initial(self, deadline_s: float) -> Transport | None:
         """Connects to the initial members that are still alive. Returns None if training has begun already."""
@@ -194,7 +205,7 @@ class LighthouseRendezvous(Rendezvous):
     def _request(self, client: StoreClient, command: str, **fields: Any) -> dict[str, Any]:
         """Sends a request with this rank's full status, from which a restarted membership server rebuilds its state."""
         status = {"name": self._process_id, "rank": self.rank, "max_rank": self._max_rank, "resumes": self._resumes}
-        status |= {"generation": self.generation, "assigned": self._assigned}
+        status |= {"generation": self.generation, "assigned": self._assigned, "run_number": self._run_number}
         status |= {"has_model": self.has_model, "is_ending": self._is_ending, "is_complete": self.is_complete}
         return json.loads(client.request(command, json.dumps(status | fields).encode(), timeout_s=REQUEST_TIMEOUT_S)[0])
 
@@ -224,8 +235,9 @@ class LighthouseRendezvous(Rendezvous):
     def _maintain_store(self, store: SharedStore) -> None:
         """Writes the startup values for joining ranks if the store lacks them, and deletes old member sets' keys."""
         values = {f"startup/{topic}": value for topic, value in self._startup_values.copy().items()}
-        if not store.check(list(values)):
+        if values != self._stored_values or not store.check(list(values)):  # a lost run may have left other values
             store.multi_set(list(values), list(values.values()))
+            self._stored_values = values
         if len(self._stored_generations) > RETAINED_GENERATIONS:  # one at a time, to keep heartbeats on schedule
             prefix = f"generation/{self._stored_generations[0]}/".encode()
             self._heartbeat_client.request("delete_all", prefix, timeout_s=REQUEST_TIMEOUT_S)

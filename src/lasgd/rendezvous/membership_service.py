@@ -71,7 +71,14 @@ class MembershipService:
 
     def __init__(self, initial_size: int = 1, now_s: Callable[[], float] = time.monotonic, is_new: bool = False):
         """The start of the run waits for `initial_size` ranks. Pass `is_new` unless this may be a restart."""
-        self._initial_size, self._now_s = initial_size, now_s
+        self._now_s = now_s
+        self._ready_s = now_s() + (0.0 if is_new else HEARTBEAT_TIMEOUT_S)
+        self._rank_requests: list[ReplyCallback] = []
+        self._begin_run(0, initial_size)
+
+    def _begin_run(self, number: int, initial_size: int) -> None:
+        """Forgets the previous run. A script that trains several times numbers its runs."""
+        self._run_number, self._initial_size = number, initial_size
         self._processes: dict[str, _RegisteredProcess] = {}  # by name
         self._generation = ""
         self._next_rank = 0
@@ -86,8 +93,6 @@ class MembershipService:
         """Whether training has finished."""
         self.present: tuple[int, ...] = ()
         """The current members. Any thread may read this attribute."""
-        self._ready_s = now_s() + (0.0 if is_new else HEARTBEAT_TIMEOUT_S)
-        self._rank_requests: list[ReplyCallback] = []
         self._first_request_s: float | None = None  # the first request of an initial member
 
     def handle_request(self, operation: str, arguments: list[bytes], answer: ReplyCallback) -> None:
@@ -98,6 +103,11 @@ class MembershipService:
             return
         status = json.loads(arguments[0])
         name, rank, generation = str(status["name"]), int(status["rank"]), str(status["generation"])
+        if (number := int(status.get("run_number", 0))) > self._run_number:
+            self._begin_run(number, max(1, len(self.present)))
+        elif number < self._run_number:
+            answer([json.dumps({"has_ended": True, "is_change_requested": False, "has_failed": False}).encode()])
+            return
         self._is_complete |= bool(status.get("is_complete"))
         if operation == "end":
             self.has_ended = True
