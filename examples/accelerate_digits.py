@@ -36,9 +36,11 @@ for epoch in range(EPOCHS):
         scheduler.step()
         optimizer.zero_grad()
 
-    mean = accelerator.averaging.mean_model()  # `model` is only the local replica
-    with torch.no_grad():
-        correct = sum((mean(images).argmax(1) == labels).sum().item() for images, labels in test_loader)
+    model.eval()
+    correct = 0
+    for images, labels in test_loader:  # meanwhile `model` holds the mean of all replicas
+        with torch.no_grad():
+            correct += accelerator.gather_for_metrics(model(images).argmax(1) == labels).sum().item()
     accelerator.print(f"epoch {epoch + 1}: {correct / len(test_data):.1%} test accuracy")
 
 accelerator.save(accelerator.get_state_dict(model), "digits.pt")

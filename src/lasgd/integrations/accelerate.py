@@ -1,192 +1,292 @@
 """A drop-in `Accelerator` for Hugging Face Accelerate that trains with lasgd instead of DistributedDataParallel.
 
-Every process keeps its rank and its shard of the data, but Accelerate runs in non-distributed mode: it does not wrap
-the model, and its barriers, reductions and gathers are no-ops. The differences from DDP:
+Accelerate runs in non-distributed mode, so it does not wrap the model. The differences from DDP:
 
-    data          the first prepared loader is for training; each loop over it is one epoch, an equal fraction of the
-                  work of all ranks together. Other loaders are not sharded
-    end of run    all ranks finish together and then hold the final average
-    checkpoints   hold the mean of all replicas; rank 0 writes them, and any number of ranks can resume from them
+    data          the first prepared loader is for training; each loop over it yields this rank's share of an epoch
+    evaluation    during training, other loaders yield all data while the model holds the mean of all replicas
+    collectives   are exact before and after training, and never block during it
+    checkpoints   hold the mean; one rank per disk writes them, and any number of ranks can resume from the newest
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
+import json
 import os
-import time
+import tempfile
 from collections.abc import Iterator, Mapping
-from itertools import islice
+from pathlib import Path
 from typing import Any
 
 import torch
-from torch.optim.lr_scheduler import ReduceLROnPlateau
+from torch.utils.data import BatchSampler
 
 from lasgd.errors import ConfigurationError
 from lasgd.extras import incompatible_framework_error
-from lasgd.integrations.framework_adapter import FrameworkAdapter, UserSteppedScheduler
-from lasgd.rendezvous.group import RankGroup
+from lasgd.integrations.ranks import Ranks
 from lasgd.rendezvous.torchrun import keep_store_alive
 from lasgd.runtime.averaging import Averaging
-from lasgd.runtime.membership.broadcast import wait_broadcast
+from lasgd.runtime.data.local_loader import replace_in_loader
 
 try:
     import accelerate
-    from accelerate.data_loader import IterableDatasetShard
-    from accelerate.state import PartialState
+    from accelerate.state import AcceleratorState, PartialState
     from accelerate.utils import DistributedType
+
+    from lasgd.integrations.accelerate_collectives import Collectives
+    from lasgd.integrations.accelerate_loop import EvaluationLoader, TrainingLoader, TrainingLoop
 except ImportError as error:
     raise incompatible_framework_error("accelerate", error) from error
 
+POSITION_FILE = "lasgd.json"
+"""The file of a checkpoint that holds the position in the training. It is empty until the checkpoint is complete."""
+
 
 class Accelerator(accelerate.Accelerator):
-    """An `accelerate.Accelerator` that averages models in the background. It takes two additional arguments.
+    """An `accelerate.Accelerator` that averages models in the background. It takes three additional arguments.
 
     Args:
-        epochs: The number of times that the script iterates over its training data.
+        epochs: The number of times that the script iterates over its training data, including those before a resume.
+        steps: The script's limit of optimizer steps. Pass this, `epochs` or both, or set the attributes of the same
+            names before the first batch.
         averaging: Arguments of `lasgd.attach` or fields of `lasgd.AveragingConfig`, such as {"wire": "int8"}.
     """
 
-    def __init__(self, *args: Any, epochs: int, averaging: Mapping[str, Any] | None = None, **kwargs: Any):
-        disable_distributed(PartialState(cpu=kwargs.get("cpu", False)))
+    def __init__(
+        self,
+        *args: Any,
+        epochs: int | None = None,
+        steps: int | None = None,
+        averaging: Mapping[str, Any] | None = None,
+        **kwargs: Any,
+    ):
+        if Collectives.active is not None:  # of an earlier Accelerator
+            Collectives.active.loop.finish()
+        self.epochs, self.steps, self.options = epochs, steps, dict(averaging or {})
+        PartialState(cpu=kwargs.get("cpu", False))
+        self.ranks = Ranks.connect(self.options)
+        disable_distributed(self.ranks)
         super().__init__(*args, **kwargs)
         self.dataloader_config.dispatch_batches = False  # otherwise rank 0 loads and broadcasts all batches
-        self._epochs, self._options = epochs, dict(averaging or {})
-        self._run: FrameworkAdapter | None = None
-        self._batches_left = 0  # until this rank has processed 1/n of the budget
-        self._hit_step_limit = False  # the script broke out of its training loop after that point
-        self._resumed = _CheckpointedSampleCount(self)
-        self.register_for_checkpointing(self._resumed)
+        self.dataloader_config.use_stateful_dataloader = False  # the position of all ranks is in POSITION_FILE
+        self.collectives = Collectives.active = Collectives(self.ranks, TrainingLoop(self))
+        self._seen_triggers = self._own_triggers = 0
+
+    @property
+    def loop(self) -> TrainingLoop:
+        """The state of the current training."""
+        return self.collectives.loop
 
     @property
     def averaging(self) -> Averaging:
         """The handle returned by `lasgd.attach`. It is available from the first training batch on."""
-        if self._run is None:
+        if self.loop.run is None:
             raise ConfigurationError("there is no averaging before the first batch of the training data")
-        return self._run.averaging
+        return self.loop.run.averaging
+
+    @property
+    def global_step(self) -> int:
+        """The optimizer steps that DDP would have taken. A slow rank skips values, a fast one repeats them."""
+        if self.loop.run is None:
+            return self.loop.saved["global_step"] if self.loop.saved else self.loop.steps_before
+        return self.loop.run.global_step
+
+    def update_state(self, is_aligned: bool) -> None:
+        """Records whether all ranks make the same calls from here on, and which of the live ranks this one is."""
+        disable_distributed(self.ranks)
+        Collectives.active = self.collectives
+        self.collectives.is_aligned, self.collectives.has_all_data = is_aligned, False
+
+    # Preparing
+
+    def prepare(self, *args: Any, **kwargs: Any) -> Any:
+        """Prepares the objects. A new optimizer after a training begins another, with the loader of the same call."""
+        if self.loop.run is not None and any(isinstance(each, torch.optim.Optimizer) for each in args):
+            if not self.loop.has_finished and not self.loop.has_broken_out:
+                raise ConfigurationError("prepare all optimizers before the first batch, also those that start later")
+            loader = None if any(isinstance(each, torch.utils.data.DataLoader) for each in args) else self.loop.loader
+            self._begin_training()
+            self.loop.loader = loader
+        return super().prepare(*args, **kwargs)
+
+    def free_memory(self, *objects: Any) -> Any:
+        """Finishes the training and releases the prepared objects."""
+        self._begin_training()
+        return super().free_memory(*objects)
+
+    def _begin_training(self) -> None:
+        self.loop.finish()
+        self.collectives.loop = TrainingLoop(self)
+        self._seen_triggers = self._own_triggers = 0
+        self.update_state(not self.ranks.is_joining)
+
+    def prepare_optimizer(self, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        """Prepares an optimizer for the current training."""
+        prepared: Any = super().prepare_optimizer(optimizer, *args, **kwargs)
+        if prepared not in self.loop.optimizers:
+            self.loop.optimizers.append(prepared)
+            prepared.step = functools.partial(self.loop.step, prepared)
+        return prepared
 
     def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
         """Prepares the first data loader for training, and others for evaluation."""
-        if self._dataloaders:
-            with unsharded_loaders(self):
-                return super().prepare_data_loader(data_loader, *args, **kwargs)
-        return _EpochLoader(super().prepare_data_loader(data_loader, *args, **kwargs), self)
+        is_training, ranks = self.loop.loader is None, self.ranks.world_size
+        if is_training and self.split_batches:
+            if not data_loader.batch_size or data_loader.batch_size % ranks:
+                raise ConfigurationError(f"with split_batches, give the loader a batch_size divisible by {ranks}")
+            batches = BatchSampler(data_loader.sampler, data_loader.batch_size // ranks, data_loader.drop_last)
+            data_loader = replace_in_loader(data_loader, batch_sampler=batches, batch_size=batches.batch_size)
+        with unsharded_loaders(self):
+            whole = super().prepare_data_loader(data_loader, *args, **kwargs)
+        if is_training:
+            self.loop.loader, prepared = data_loader, TrainingLoader(self, whole)
+        else:
+            sizes = self.ranks.wait_gather(data_loader.batch_size) if self.collectives.is_aligned else [0, 1]
+            sharded = super().prepare_data_loader(data_loader, *args, **kwargs) if len(set(sizes)) == 1 else None
+            prepared = EvaluationLoader(self, whole, sharded)
+        return prepared
 
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
-        """Skips no training batches, because after `load_state` the remaining epochs divide the remaining budget."""
-        if isinstance(dataloader, _EpochLoader):
-            return dataloader
-        return super().skip_first_batches(dataloader, num_batches)
+        """Skips no training batches, because `load_state` has restored which samples were trained on."""
+        if not isinstance(dataloader, TrainingLoader):
+            return super().skip_first_batches(getattr(dataloader, "_whole", dataloader), num_batches)
+        if num_batches and not (self.loop.saved or self.loop.steps_before or self.ranks.is_joining):
+            raise ConfigurationError(
+                "skip_first_batches cannot tell which samples ranks of unequal speed have trained on. Resume with "
+                "accelerator.save_state and load_state, which store that"
+            )
+        self.loop.has_skipped = True
+        return dataloader
 
-    def wait_for_everyone(self) -> None:
-        """Waits for the final average if the script's step limit ended this rank's training. Otherwise a no-op."""
-        if self._run is not None and self._hit_step_limit:
-            self._run.averaging.wait_end()
+    # Training
 
-    def get_state_dict(self, model: Any, unwrap: bool = True) -> Any:
-        """Returns the state dict of the mean of all replicas on the main process, and the local one elsewhere."""
-        if unwrap:  # False in save_state, after which training may continue
-            self.wait_for_everyone()
-        if self._run is None or model is not self._models[0] or not self.is_main_process:
-            return super().get_state_dict(model, unwrap)
-        return self._run.mean()
+    def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
+        """Gathers the ranks' data. During training it returns this rank's, which in an evaluation is all."""
+        if self.collectives.is_exact():
+            return super().gather_for_metrics(input_data, use_gather_object)
+        return accelerate.utils.recursively_apply(torch.atleast_1d, input_data)
 
-    def save_state(self, *args: Any, **kwargs: Any) -> Any:
-        """Saves a checkpoint on the main process only, as ranks are at different steps. Other ranks just count it."""
-        settings = self.project_configuration
-        if self.is_local_main_process if settings.save_on_each_node else self.is_main_process:
-            return super().save_state(*args, **kwargs)
-        settings.iteration += 1
-        return None
+    def set_trigger(self) -> None:
+        """Sets the trigger, which other ranks see a few rounds later during training."""
+        super().set_trigger()
+        if self.ranks.is_training:
+            self._own_triggers += 1
+            self.averaging.all_reduce("trigger", self._own_triggers, "sum")
+
+    def check_trigger(self) -> bool:
+        """Returns whether any rank has set the trigger since the previous call. It never blocks during training."""
+        if self.collectives.is_exact():
+            return super().check_trigger()
+        seen, is_set, self.flag_tensor = self._seen_triggers, bool(self.flag_tensor), None
+        if self.loop.run is not None:
+            self._seen_triggers = self.averaging.all_reduce("trigger", self._own_triggers, "sum")
+        return is_set or self._seen_triggers > seen
+
+    def unwrap_model(self, *args: Any, **kwargs: Any) -> Any:
+        """Returns the model. If the script has broken out of its loop, it first waits for the final average."""
+        self.loop.settle()
+        return super().unwrap_model(*args, **kwargs)
 
     def end_training(self) -> None:
-        """Waits for the other ranks if this one has processed its 1/n of the budget, or else stops all ranks early."""
-        if self._run is not None:
-            if self._batches_left <= 0:
-                self._run.averaging.wait_end()
-            self._run.finish()
+        """Finishes the run on all ranks, after which they hold the same model."""
+        self.loop.finish()
+        self.update_state(not self.ranks.is_joining)
         super().end_training()
 
-    def ensure_attached(self, loader: Any) -> FrameworkAdapter:
-        """Returns the run, attaching the prepared model and optimizers on the first call."""
-        if self._run is None:
-            if len(self._models) != 1 or not self._optimizers:
-                raise ConfigurationError(
-                    f"prepare one model and its optimizers before the first batch; {len(self._models)} models and "
-                    f"{len(self._optimizers)} optimizers are prepared. An nn.ModuleList can hold several models"
-                )
-            options = self._options
-            batch_size = options.pop("batch_size", None) or self._samples_per_step(loader)
-            samples = options.pop("samples", None) or self._epochs * _samples_per_epoch(loader)
-            self._run = FrameworkAdapter(
-                self._models[0],
-                self._optimizers,
-                samples=samples,
-                epochs=self._epochs,
-                samples_before=self._resumed.samples,
-                epochs_before=round(self._resumed.samples / samples * self._epochs),
-                batch_size=batch_size,
-                **options,
-            )
-            remaining = (samples - self._resumed.samples) * self.gradient_accumulation_steps
-            self._batches_left = remaining // (batch_size * self.num_processes)
-            if (order := getattr(loader, "synchronized_generator", None)) and not self._run.averaging.has_joined:
-                _wait_same_order(order, self._run.averaging.group, self._run.averaging.config.start_timeout_s)
-            steps = samples / batch_size / (self.num_processes if self.split_batches else 1)
-            for prepared in self._schedulers if self.step_scheduler_with_optimizer else ():
-                if not isinstance(prepared.scheduler, ReduceLROnPlateau):
-                    prepared.scheduler = UserSteppedScheduler(prepared.scheduler, steps, self._run)
-        return self._run
+    # Checkpoints
 
-    def _samples_per_step(self, loader: Any) -> int:
-        sampler = loader.batch_sampler
-        if not isinstance(getattr(sampler, "batch_size", None), int):
+    def get_state_dict(self, model: Any, unwrap: bool = True) -> Any:
+        """Returns the state dict of the mean of all replicas."""
+        state, run = super().get_state_dict(model, unwrap), self.loop.run
+        if run is not None and self.ranks.is_training:
+            with run.use_mean_weights():
+                trained = {tensor.data_ptr() for tensor in run.averaging.model.state_dict().values()}
+                state.update({name: t.clone() for name, t in state.items() if t.data_ptr() in trained})
+        return state
+
+    def save_state(self, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """Saves a checkpoint on one rank per disk, without waiting for the others. Other ranks just count it."""
+        settings = self.project_configuration
+        if settings.automatic_checkpoint_naming:
+            output_dir = Path(self.project_dir, "checkpoints", f"checkpoint_{self.save_iteration}")
+        folder = Path(output_dir)
+        if not self.ranks.is_writer(self.project_dir if settings.automatic_checkpoint_naming else folder.parent):
+            settings.iteration += 1
+            return folder
+        hook = self.register_save_state_pre_hook(lambda *_: (folder / POSITION_FILE).write_text(""))
+        with hook, self.collectives.alone():
+            super().save_state(output_dir, *args, **kwargs)
+        (folder / POSITION_FILE).write_text(json.dumps(self.loop.position()))
+        return folder
+
+    def load_state(self, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
+        """Loads the newest of the checkpoints that the ranks name, which need not exist on every disk."""
+        self.loop.settle()
+        if self.ranks.is_training:
             raise ConfigurationError(
-                "cannot infer the batch size from the data loader. Pass the samples per optimizer step of one rank: "
-                'Accelerator(averaging={"batch_size": ...})'
+                "load_state would replace only this rank's model during training. Call it before the first batch, or "
+                "after accelerator.end_training()"
             )
-        shards = self.num_processes if getattr(sampler, "split_batches", False) else 1
-        return sampler.batch_size // shards * self.gradient_accumulation_steps
+        folders = [] if input_dir is None else [Path(input_dir).expanduser()]
+        if input_dir is None and self.project_configuration.automatic_checkpoint_naming:
+            folders = list(Path(self.project_dir, "checkpoints").glob("checkpoint_*"))
+        offer = max(
+            filter(None, map(_offer, folders)), key=lambda each: (each[0], each[1].stat().st_mtime), default=None
+        )
+        if self.collectives.is_aligned:
+            self.ranks.wait_gather(True)  # see wait_checkpoints
+        if not self._load_newest(offer, *args, **kwargs) and not self.ranks.is_joining:
+            raise ConfigurationError(
+                f"no rank has a complete checkpoint in {input_dir or self.project_dir}. Check the path, or leave out "
+                "load_state to start a new training"
+            )
+
+    def wait_checkpoints(self) -> None:
+        """Receives a checkpoint that only other ranks load, because the script has not found one on this disk."""
+        epoch = self.loop.epoch
+        while any(self.ranks.wait_gather(False)):
+            self._load_newest(None)
+        self.loop.epoch = epoch  # the script does not know of it
+
+    def _load_newest(self, offer: tuple[int, Path] | None, *args: Any, **kwargs: Any) -> bool:
+        with tempfile.TemporaryDirectory(prefix=".lasgd-", dir=".") as scratch:
+            folder = self.ranks.wait_newest(offer, scratch) if self.collectives.is_aligned else offer and offer[1]
+            if folder is None:
+                return False
+            with self.collectives.alone():
+                super().load_state(str(folder), *args, **kwargs)
+            self.step = 0  # gradient accumulation starts anew
+            if self.loop.run is None:
+                self.loop.resume(_position(folder), is_stale=offer is not None and offer[1] != folder)
+        return True
 
 
-def _samples_per_epoch(loader: Any) -> int:
-    """Returns the samples per epoch of all ranks together, excluding those removed by `drop_last`."""
-    samples, sampler, shards = loader.total_dataset_length, loader.batch_sampler, 1
-    if isinstance(loader.dataset, IterableDatasetShard):  # then both totals of the loader are those of one rank
-        dataset: Any = loader.dataset.dataset
-        samples, shards = len(dataset), loader.dataset.num_processes
-    if getattr(sampler, "drop_last", False) and getattr(sampler, "batch_size", None):
-        samples = samples - samples % (loader.total_batch_size * shards) or samples  # 0 is reported later
-    return samples
+def _position(folder: Path) -> dict[str, Any] | None:
+    """Returns the position in a checkpoint, or None if it was written before a training or without lasgd."""
+    return json.loads((folder / POSITION_FILE).read_text()) if (folder / POSITION_FILE).exists() else None
 
 
-def disable_distributed(state: PartialState) -> None:
-    """Puts Accelerate into non-distributed mode, while keeping the rank and world size for data sharding."""
-    if state.distributed_type not in (DistributedType.NO, DistributedType.MULTI_CPU, DistributedType.MULTI_GPU):
-        raise ConfigurationError(f"lasgd cannot train with Accelerate's {state.distributed_type.value}")
-    state.distributed_type = DistributedType.NO
-    state.num_processes = int(os.environ.get("WORLD_SIZE", 1))
-    state.process_index = int(os.environ.get("RANK", 0))
-    state.local_process_index = int(os.environ.get("LOCAL_RANK", 0))
-    if torch.distributed.is_initialized():
-        store = torch.distributed.distributed_c10d._get_default_store()
-        keep_store_alive(store)
-        wait_all_connected(store, torch.distributed.get_world_size())
-        torch.distributed.destroy_process_group()
+def _offer(folder: Path) -> tuple[int, Path] | None:
+    """Returns the samples and the path of a checkpoint, or None if it is missing or incomplete."""
+    with contextlib.suppress(ValueError):
+        return ((_position(folder) or {}).get("samples", 0), folder) if folder.is_dir() else None
 
 
-def wait_all_connected(store: torch.distributed.Store, ranks: int, timeout_s: float = 60.0) -> None:
-    """Blocks until all `ranks` have connected, so that none destroys the process group during its setup."""
-    deadline_s = time.monotonic() + timeout_s
-    store.add("lasgd/connected", 1)
-    while store.add("lasgd/connected", 0) < ranks and time.monotonic() < deadline_s:
-        time.sleep(0.01)
+def disable_distributed(ranks: Ranks) -> None:
+    """Puts Accelerate into non-distributed mode, with the rank and world size of `ranks`. Idempotent.
 
-
-def _wait_same_order(order: torch.Generator, group: RankGroup, timeout_s: float) -> None:
-    """Broadcasts the state of rank 0's shuffling generator, so that all ranks shard the same permutation."""
-    state = order.get_state()
-    wait_broadcast(group, [state], timeout_s)
-    order.set_state(state)
+    The default process group is kept, because Accelerate cannot create a second one for a later training.
+    """
+    kind = PartialState().distributed_type
+    if kind not in (DistributedType.NO, DistributedType.MULTI_CPU, DistributedType.MULTI_GPU):
+        raise ConfigurationError(f"lasgd cannot train with Accelerate's {kind.value}. Launch the script without it")
+    if torch.distributed.is_initialized():  # `end_training` destroys it
+        keep_store_alive(torch.distributed.distributed_c10d._get_default_store())
+    Collectives.active = None
+    for state in filter(None, (PartialState._shared_state, AcceleratorState._shared_state)):
+        state.update(distributed_type=DistributedType.NO, num_processes=ranks.world_size, process_index=ranks.index)
+        state["local_process_index"] = int(os.environ.get("LOCAL_RANK", 0))
 
 
 @contextlib.contextmanager
@@ -198,50 +298,3 @@ def unsharded_loaders(accelerator: accelerate.Accelerator) -> Iterator[None]:
         yield
     finally:
         state.num_processes = ranks
-
-
-class _EpochLoader:
-    """Wraps the training loader so that each iteration lasts until all ranks together have completed an epoch."""
-
-    def __init__(self, loader: Any, accelerator: Accelerator):
-        self._loader, self._accelerator = loader, accelerator
-        self._epochs_started = 0
-
-    def __iter__(self) -> Iterator[Any]:
-        run, accelerator = self._accelerator.ensure_attached(self._loader), self._accelerator
-        self._epochs_started += 1
-        accelerator._hit_step_limit = False
-        batch = None
-        try:
-            for batch in run.epoch(run.epochs_before + self._epochs_started - 1, self._loader):
-                accelerator._batches_left -= 1
-                yield batch
-        except GeneratorExit:
-            accelerator._hit_step_limit = accelerator._batches_left <= 0
-            raise
-        if batch is None:  # the run has ended, but the script may use the loss after its loop
-            run.finish()
-            try:
-                yield from islice(self._loader, 1)
-            finally:
-                run.finish()  # restores the final average, which the script's step has changed
-
-    def __len__(self) -> int:
-        return len(self._loader)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)
-
-
-class _CheckpointedSampleCount:
-    """Stores the number of samples processed by all ranks in Accelerate's checkpoints."""
-
-    def __init__(self, accelerator: Accelerator):
-        self._accelerator, self.samples = accelerator, 0
-
-    def state_dict(self) -> dict[str, int]:
-        run = self._accelerator._run
-        return {"samples": self.samples if run is None else run.samples_done}
-
-    def load_state_dict(self, state: dict[str, int]) -> None:
-        self.samples = state["samples"]
