@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, replace
-from typing import Any
+from typing import Any, cast
 
 from torch import nn
 from torch.optim import Optimizer
@@ -26,11 +26,18 @@ from lasgd.rendezvous.base import StaticRendezvous
 from lasgd.rendezvous.group import RankGroup
 from lasgd.rendezvous.lighthouse_client import LighthouseRendezvous
 from lasgd.rendezvous.torchrun import wait_transport
-from lasgd.runtime.argument_validation import check_algorithm, check_arguments, check_model, unwrap_optimizers
+from lasgd.runtime.argument_validation import (
+    check_algorithm,
+    check_arguments,
+    check_model,
+    combine_models,
+    unwrap_optimizers,
+)
 from lasgd.runtime.averaging import Averaging, close_previous_runs
 from lasgd.runtime.data.shared_data import SharedData
 from lasgd.runtime.engine.ddp import GradientSyncedReplica
 from lasgd.runtime.engine.rank_context import RankContext
+from lasgd.runtime.lifecycle.optimizer_hooks import optimizer_parameters
 from lasgd.runtime.membership.initial_sync import check_writable, wait_initial_sync
 from lasgd.runtime.membership.intra_node_sync import IntraNodeSync
 from lasgd.runtime.membership.multi_gpu_node import MultiGpuNode
@@ -43,7 +50,7 @@ _SCHEDULE = ("wire", "steps_per_round", "evaluations", "checkpoints", "checkpoin
 
 
 def attach(
-    model: nn.Module,
+    model: nn.Module | Sequence[nn.Module] | Mapping[str, nn.Module],
     optimizer: Optimizer | Sequence[Optimizer],
     *,
     samples: int | None = None,
@@ -68,13 +75,14 @@ def attach(
             optimizer.zero_grad()
         # here every replica is identical
 
-    Trainable parameters and persistent floating-point buffers are averaged. Optimizer state, frozen parameters, integer
-    buffers and buffers that initially contain infinity are not. Until the run ends, the global generators of torch,
-    `random` and NumPy are seeded differently on each rank.
+    Persistent floating-point buffers are averaged, and so is every parameter from the time when it is trained: it may
+    be unfrozen or added to an optimizer at any step. Optimizer state, frozen parameters, integer buffers, buffers that
+    initially contain infinity, and tensors named in `_ddp_params_and_buffers_to_ignore` are not. Until the run ends,
+    the global generators of torch, `random` and NumPy are seeded differently on each rank.
 
     Args:
-        model: The model, which is updated in place between optimizer steps. On multi-GPU nodes, wrap it with DDP or
-            `fully_shard` over the ranks of one node (docs/how-to/multi-gpu.md).
+        model: The model, or a list or dict of models, updated in place between optimizer steps. On multi-GPU nodes,
+            wrap it with DDP or `fully_shard` over the ranks of one node (docs/how-to/multi-gpu.md).
         optimizer: One optimizer or several. Any torch optimizer except LBFGS is supported.
         samples: The number of samples to train on, summed over all ranks. Pass either this or `seconds`.
         seconds: The duration of the run.
@@ -98,7 +106,8 @@ def attach(
     check_arguments(samples, seconds, batch_size, timeout_s, config)
     spec = registry.find(algorithm, config.algorithm_settings)
     config = replace(config, wire=spec.wire(config.wire))
-    wrapped, node = model, MultiGpuNode.wait_detected(model, config.start_timeout_s)
+    wrapped = model = cast(nn.Module, combine_models(model))
+    node = MultiGpuNode.wait_detected(wrapped, config.start_timeout_s, config.broadcast_buffers)
     check_algorithm(spec, config, group, has_nodes=node is not None)
     if node is not None:
         model, batch_size = node.module, batch_size * len(node.ranks)
@@ -117,11 +126,13 @@ def attach(
         _on_error(cleanup, group.leave)
         world_size = group.policy.planned_world_size(group.world_size)
         adapts = adapt_steps and spec.supports_outer_momentum and world_size > 1
-        spec = _resolve_momentum(
-            spec, config, optimizers, node.trainable_shards if node else [model], world_size, adapts
-        )
+        # Only lasgd can add parameters later. The other algorithms average all that might be trained.
+        optimized = optimizer_parameters(optimizers) if spec.supports_fragments and node is None else None
+        layout = FlatLayout(model if node is None else node.local_shard, optimized, config.broadcast_buffers)
+        layouts = [layout] if node is None else list(map(FlatLayout, node.trainable_shards))
+        spec = _resolve_momentum(spec, config, optimizers, layouts, world_size, adapts)
         replica = (GradientSyncedReplica if config.ddp else Replica)(
-            model if node is None else node.local_shard,
+            layout,
             RankCounters(batch_size, group.rank),
             spec.initial_fragments(config.fragments),
             keeps_mean=spec.keeps_mean or group.policy.survives_lost_rank,
@@ -190,7 +201,7 @@ def _resolve_momentum(
     spec: Algorithm,
     config: AveragingConfig,
     optimizers: Sequence[Optimizer],
-    shards: Sequence[nn.Module],
+    layouts: Sequence[FlatLayout],
     world_size: int,
     adapts: bool,
 ) -> Algorithm:
@@ -203,7 +214,7 @@ def _resolve_momentum(
         spec.check_momentum(max((param_group.get("momentum", 0.0) for param_group in param_groups), default=0))
         return spec
     # A very small model cannot be split into the number of fragments that outer momentum needs.
-    possible = min((len(FlatLayout(shard).cut(MIN_FRAGMENTS)) for shard in shards), default=MIN_FRAGMENTS)
+    possible = min((len(layout.cut(MIN_FRAGMENTS)) for layout in layouts), default=MIN_FRAGMENTS)
     fragments = config.fragments if possible == MIN_FRAGMENTS else possible
     settings = default_outer_settings(param_groups, world_size, fragments, config.algorithm_settings)
     spec = registry.find(spec.name, settings)

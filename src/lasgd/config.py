@@ -34,6 +34,8 @@ class AveragingConfig:
     """Where to store the averaging buffers, one to two copies of the parameters. "host" saves GPU memory."""
     ddp: bool = False
     """Whether "sync_sgd" uses DistributedDataParallel. The training loop must then call `averaging.model(x)`."""
+    broadcast_buffers: bool = True
+    """If False, every rank keeps its own buffers, as with this argument of DistributedDataParallel."""
     keep_mean: bool = False
     """Whether to keep a copy of the latest mean from the start, so that `mean_weights()` does not wait for one."""
 
@@ -68,7 +70,7 @@ class AveragingConfig:
         self._check("fragments", is_count or self.fragments == "auto", "'auto' or an integer of at least 1")
         self._check("averages_on", self.averages_on in ("device", "host"), "'device' or 'host'")
         self._check("transport", callable(self.transport), "a function that creates a transport")
-        for name in ("ddp", "keep_mean", "wait_for_ranks"):
+        for name in ("ddp", "broadcast_buffers", "keep_mean", "wait_for_ranks"):
             self._check(name, isinstance(getattr(self, name), bool), "True or False")
         for name in ("algorithm_settings", "must_match"):
             value = getattr(self, name) or {}

@@ -202,7 +202,9 @@ def test_a_wire_format_is_refused_where_what_it_rounds_off_would_be_lost():
 
 def test_what_is_no_module_is_refused():
     optimizer = torch.optim.SGD(small_model().parameters(), lr=0.1)
-    with pytest.raises(ConfigurationError, match=r"model should be a torch\.nn\.Module, got str"):
+    with pytest.raises(
+        ConfigurationError, match=r"model should be a torch\.nn\.Module or a list or dict of them, got str"
+    ):
         lasgd.attach("model", optimizer, samples=100, batch_size=4)  # type: ignore[arg-type]
 
 

@@ -206,22 +206,6 @@ def test_an_exception_inside_the_communicator_is_met_at_the_next_boundary_and_th
     assert isinstance(caught.value.__cause__, ZeroDivisionError)
 
 
-def test_a_parameter_unfrozen_later_is_a_clear_error():
-    model = small_model()
-    model[0].weight.requires_grad_(False)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-
-    def train():
-        with alone(model, optimizer):
-            train_step(model, optimizer, 0)
-            model[0].weight.requires_grad_(True)
-            while True:
-                train_step(model, optimizer, 0)
-
-    with pytest.raises(ConfigurationError, match=r"frozen when lasgd\.attach was called is trainable now"):
-        train()
-
-
 def test_nan_on_the_only_rank_is_divergence_named_by_round():
     model = small_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

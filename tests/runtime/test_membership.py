@@ -110,6 +110,7 @@ class Member:
         self.hub, self.rank = hub, rank
         model = nn.Linear(1, fragments, bias=False)
         nn.init.constant_(model.weight, float(rank))
+        model.late = nn.Parameter(torch.zeros(3), requires_grad=False)
         if values is not None:
             model.weight = nn.Parameter(values)
         self.replica, self.run_state = (
@@ -246,6 +247,21 @@ def test_a_newcomer_is_sent_only_frozen_weights_that_it_does_not_have_and_as_slo
         list(threads.map(lambda member: member.membership.wait_reconfigured(), [*trained, newcomer]))
     assert own.tolist() == [1, 2, 3]
     assert hub.broadcasts == [(own.nbytes, 120.0)]
+
+
+@pytest.mark.parametrize("extended", [{0, 1}, {0}, {1}])
+def test_after_a_membership_change_all_average_the_parameters_that_the_source_has_added(extended):
+    hub = Hub((0, 1, 2))
+    members = [Member(hub, rank, fragments=2, is_joining=rank == 2) for rank in hub.members]
+    for member in members:
+        member.run_state.end = None
+        if member.rank in extended:
+            member.replica.extend({"late": True})
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(lambda member: member.membership.wait_reconfigured(), members))
+    assert {member.replica.layout.size for member in members} == {5 if 0 in extended else 2}
+    assert len({member.replica.cycle_position for member in members}) == 1
+    assert members[2].replica.health is Health.JOINING
 
 
 @pytest.mark.parametrize("shape", [(2, 3), (600, 600)])

@@ -71,7 +71,7 @@ def tile_stacks(fragment: ModelFragment, max_elements: int, max_tiles: int) -> I
     """Yields stacks of row blocks that cover a model slice's weight matrices. Convolution rows are output channels."""
     for rows in fragment.rows:
         row_size = (rows.end - rows.begin) // rows.n_rows
-        if rows.slot.section is TensorCategory.BUFFER or row_size < MIN_COLUMNS:
+        if rows.slot.section is TensorCategory.BUFFER or not rows.slot.is_optimized or row_size < MIN_COLUMNS:
             continue
         columns = math.ceil(row_size / math.ceil(row_size / MAX_COLUMNS))
         row = 0

@@ -8,10 +8,11 @@ boundaries fall between rows (indices of the first dimension), because a range o
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import itertools
 import json
-from collections.abc import Hashable, Iterator
+from collections.abc import Container, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
 
@@ -43,6 +44,7 @@ class FlatTensorEntry:
     section: TensorCategory
     begin: int
     end: int
+    is_optimized: bool = True  # False for a parameter that the script updates itself, such as an EMA
 
     def tensor(self) -> Tensor:
         """Returns the parameter or buffer, looked up on each call because the module may have reassigned it.
@@ -100,33 +102,72 @@ class ModelFragment:
 class FlatLayout:
     """The position of each averaged parameter and buffer of `model` in one flat vector."""
 
-    def __init__(self, model: nn.Module):
-        parameters, buffers, frozen = _averaged_tensors(model)
+    def __init__(self, model: nn.Module, optimized: Iterable[Tensor] | None = None, broadcast_buffers: bool = True):
+        """Places the buffers and the trainable parameters, of which only the `optimized` ones count if given."""
+        self.local = local_names(model, broadcast_buffers)
+        """The names of the tensors of which every rank keeps its own values."""
+        self._parameters, self._buffers = _model_tensors(model, self.local)
+        keys = None if optimized is None else set(map(memory_key, optimized))
+        parameters = [p for p in self._parameters if keys is None or memory_key(p[3]) in keys]
+        # Some loops freeze everything, and set requires_grad only for the duration of each backward pass.
+        parameters = [p for p in parameters if p[3].requires_grad] or (parameters if keys else [])
         if not parameters:
             raise ConfigurationError("the model has no trainable floating-point parameter; there is nothing to average")
-        _check_no_overlap(parameters + buffers)
-        self.device = _common_device(parameters + buffers)
+        self.dtype = torch.float64 if any(p[3].dtype == torch.float64 for p in parameters) else torch.float32
+        self._initial_names = {p[0] for p in parameters}
+        self._previous: FlatLayout | None = None
+        self._place({})
+
+    def _place(self, added: Mapping[str, bool]) -> None:
+        self.added = dict(added)
+        """The parameters that were not averaged from the start, by name, and whether an optimizer trains each."""
+        names = self._initial_names | added.keys()
+        parameters = [(*p[:3], p[1]._parameters.get(p[2], p[3])) for p in self._parameters if p[0] in names]
+        _check_parameters(parameters)
+        _check_no_overlap(parameters + self._buffers)
+        self.device = _common_device(parameters + self._buffers)
         if self.device.type not in ("cpu", "cuda"):
             raise ConfigurationError(f"the model is on device {self.device}; lasgd averages models on cpu or cuda")
-        self.dtype = torch.float64 if any(p[3].dtype == torch.float64 for p in parameters) else torch.float32
-        self.frozen: tuple[nn.Parameter, ...] = tuple(frozen)
-
-        exact = [p for p in parameters if p[3].dtype == self.dtype]
-        low_precision = [p for p in parameters if p[3].dtype != self.dtype]
+        self.frozen: dict[str, Tensor] = {p[0]: p[3] for p in self._parameters if p[0] not in names}
+        """The parameters that are not averaged, by name."""
         slots, offset = [], 0
         for section, members in (
-            (TensorCategory.EXACT, exact),
-            (TensorCategory.LOW_PRECISION, low_precision),
-            (TensorCategory.BUFFER, buffers),
+            (TensorCategory.EXACT, [p for p in parameters if p[3].dtype == self.dtype]),
+            (TensorCategory.LOW_PRECISION, [p for p in parameters if p[3].dtype != self.dtype]),
+            (TensorCategory.BUFFER, self._buffers),
         ):
             for name, owner, key, tensor in members:
-                slots.append(
-                    FlatTensorEntry(name, owner, key, section=section, begin=offset, end=offset + tensor.numel())
-                )
-                offset += tensor.numel()
+                end = offset + tensor.numel()
+                slots.append(FlatTensorEntry(name, owner, key, section, offset, end, added.get(name, True)))
+                offset = end
         self.slots: tuple[FlatTensorEntry, ...] = tuple(slots)
         self.size = offset
         """The number of elements in the flat vector, written D in shapes."""
+
+    def with_added(self, added: Mapping[str, bool]) -> FlatLayout:
+        """Returns the layout that has the parameters `added` besides those that were averaged from the start."""
+        layout = copy.copy(self)
+        layout._previous = self
+        layout._place(added)
+        return layout
+
+    def of(self, vector: Tensor) -> FlatLayout:
+        """Returns the layout of a flat `vector`: this one, or one from which it was derived by `with_added`."""
+        if vector.numel() == self.size:
+            return self
+        assert self._previous is not None, "the vector holds other parameters than this layout"
+        return self._previous.of(vector)
+
+    @torch.no_grad()
+    def convert(self, vector: Tensor, source: FlatLayout, out: Tensor, from_model: bool = True) -> Tensor:
+        """Copies `vector` of the layout `source` into `out` of this one. Tensors that it lacks come `from_model`."""
+        places = {slot.name: slot for slot in source.slots}
+        for slot in self.slots:
+            if (old := places.get(slot.name)) is not None:
+                out[slot.begin : slot.end].copy_(vector[old.begin : old.end])
+            elif from_model:
+                out[slot.begin : slot.end].view(slot.tensor().shape).copy_(slot.tensor())
+        return out
 
     def cut(self, fragments: int) -> list[ModelFragment]:
         """Partitions the flat vector into `fragments` ranges of similar size, or fewer if rows are too long."""
@@ -170,8 +211,8 @@ class FlatLayout:
         Frozen parameters, which may be large, are copied only with `copies_frozen`. Otherwise they alias the model's
         and must not be modified.
         """
-        averaged = {memory_key(slot.tensor()): slot for slot in self.slots}
-        aliased = set() if copies_frozen else {memory_key(parameter) for parameter in self.frozen} - averaged.keys()
+        averaged = {memory_key(slot.tensor()): slot for slot in (self if vector is None else self.of(vector)).slots}
+        aliased = set() if copies_frozen else set(map(memory_key, self.frozen.values())) - averaged.keys()
         copies: dict[Hashable, Tensor] = {}  # tied tensors stay tied
         state = {}
         for name, tensor in model.state_dict(keep_vars=True).items():
@@ -179,10 +220,10 @@ class FlatLayout:
                 continue
             key = memory_key(tensor)
             if key not in copies:
-                copy, slot = tensor.detach() if key in aliased else tensor.detach().clone(), averaged.get(key)
+                values, slot = tensor.detach() if key in aliased else tensor.detach().clone(), averaged.get(key)
                 if vector is not None and slot is not None:
-                    local_tensor(copy).copy_(vector[slot.begin : slot.end].view(local_tensor(tensor).shape))
-                copies[key] = copy
+                    local_tensor(values).copy_(vector[slot.begin : slot.end].view(local_tensor(tensor).shape))
+                copies[key] = values
             state[name] = copies[key]
         return state
 
@@ -210,12 +251,22 @@ class FlatLayout:
         return sha.hexdigest()
 
 
-def _averaged_tensors(model: nn.Module):
-    """Returns the trainable parameters, the persistent floating-point buffers to average, and the frozen parameters.
+def local_names(model: nn.Module, broadcast_buffers: bool = True) -> set[str]:
+    """Returns the names of the tensors that DistributedDataParallel would not synchronize, not even at the start."""
+    names = set() if broadcast_buffers else {name for name, _ in model.named_buffers(remove_duplicate=False)}
+    for prefix, module in model.named_modules():
+        names.update(
+            f"{prefix}.{name}".lstrip(".") for name in getattr(module, "_ddp_params_and_buffers_to_ignore", ())
+        )
+    return names
 
-    The first two are lists of (name, owner, key, tensor), in which tied tensors come once.
+
+def _model_tensors(model: nn.Module, local: Container[str]):
+    """Returns the parameters and the persistent floating-point buffers to average, without the `local` ones.
+
+    Both are lists of (name, owner, key, tensor), in which tied tensors come once.
     """
-    parameters, buffers, frozen, seen = [], [], [], set()
+    parameters, buffers, seen = [], [], set()
     for prefix, owner in model.named_modules():
         persistent = {key: b for key, b in owner._buffers.items() if key not in owner._non_persistent_buffers_set}
         for key, tensor in [*owner._parameters.items(), *persistent.items()]:
@@ -224,27 +275,28 @@ def _averaged_tensors(model: nn.Module):
                 continue
             if is_lazy(tensor):
                 raise ConfigurationError(f"{name!r} is lazy; run one forward pass before attach")
-            if memory_key(tensor) in seen:
+            if memory_key(tensor) in seen or name in local or not tensor.numel():
                 continue
             seen.add(memory_key(tensor))
-            if key in persistent:
-                if tensor.is_floating_point() and not _has_infinity(tensor):
-                    buffers.append((name, owner, key, tensor))
-            elif not tensor.requires_grad:
-                frozen.append(tensor)
-            elif not tensor.is_floating_point():
-                raise ConfigurationError(
-                    f"parameter {name!r} is {tensor.dtype}; only real floating-point parameters are averaged"
-                )
-            elif type(tensor.data) is not Tensor:
-                raise ConfigurationError(
-                    f"parameter {name!r} is a {type(tensor.data).__name__}, but lasgd averages plain tensors. Every "
-                    "rank must hold the whole model, or fully_shard must shard it over the ranks of one node "
-                    "(docs/how-to/multi-gpu.md)"
-                )
-            else:
+            if key not in persistent:
                 parameters.append((name, owner, key, tensor))
-    return [p for p in parameters if p[3].numel()], [b for b in buffers if b[3].numel()], frozen
+            elif tensor.is_floating_point() and not _has_infinity(tensor):
+                buffers.append((name, owner, key, tensor))
+    return parameters, buffers
+
+
+def _check_parameters(parameters) -> None:
+    for name, _, _, tensor in parameters:
+        if not tensor.is_floating_point():
+            raise ConfigurationError(
+                f"parameter {name!r} is {tensor.dtype}; only real floating-point parameters are averaged"
+            )
+        if type(tensor.data) is not Tensor:
+            raise ConfigurationError(
+                f"parameter {name!r} is a {type(tensor.data).__name__}, but lasgd averages plain tensors. Every rank "
+                "must hold the whole model, or fully_shard must shard it over the ranks of one node "
+                "(docs/how-to/multi-gpu.md)"
+            )
 
 
 def describe_tensor(name: str, tensor: Tensor) -> tuple[str, list[int], str]:

@@ -60,6 +60,8 @@ class FragmentState:
     """The local step count at the snapshot of the oldest correction that has not been applied yet."""
     awaits_mean: bool = False
     """True while the rank is recovering and has not yet received the other ranks' mean of this fragment."""
+    lacks_mean: bool = False
+    """True from an extension of the layout to the next mean, while ranks have no common reference for quantization."""
 
     @property
     def is_pending(self) -> bool:
@@ -145,4 +147,5 @@ class FragmentState:
             WeightMergeMode.EMPTY,
         )
         self.state = next(state for state in order if state in states)
+        self.lacks_mean = any(old.lacks_mean for old in previous)
         self.pending_since_step = min((old.pending_since_step for old in previous if old.is_pending), default=0)

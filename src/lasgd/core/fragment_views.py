@@ -5,16 +5,17 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from itertools import compress
+from types import MappingProxyType
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from lasgd.core.flat_layout import FlatTensorEntry, ModelFragment, TensorCategory, TensorRowRange
+from lasgd.core.flat_layout import ModelFragment, TensorCategory, TensorRowRange
 from lasgd.errors import ConfigurationError, format_count
 
-SavedWeights = Mapping[FlatTensorEntry, Tensor]
-"""Copies of the training weights to read while the model temporarily holds other weights; empty otherwise."""
+SavedWeights = Mapping[str, Tensor]
+"""Copies of the training weights by name, to read while the model temporarily holds other weights; else empty."""
 
 
 class ForeachGroup(NamedTuple):
@@ -26,9 +27,9 @@ class ForeachGroup(NamedTuple):
     residual: list[Tensor]
     device_residual: list[Tensor]  # the same memory as `residual`, unless that is offloaded to the host
 
-    def tensors(self, saved: SavedWeights | None = None) -> list[Tensor]:
+    def tensors(self, saved: SavedWeights = MappingProxyType({})) -> list[Tensor]:
         """Returns views of the model's tensors in this group, or of their `saved` copies if there are any."""
-        return [rows.view(saved[rows.slot] if saved else rows.slot.tensor()) for rows in self.rows]
+        return [rows.view(saved[rows.slot.name]) if rows.slot.name in saved else rows.live() for rows in self.rows]
 
 
 class FragmentViews:

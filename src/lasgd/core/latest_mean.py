@@ -7,7 +7,7 @@ step of the mean) and divergence detection are inactive while m' is unknown.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -46,6 +46,10 @@ class LatestMean:
         self._known = set(range(len(fragments))) if is_complete else set()
         self._previous = None if self._previous is None else self._values.new_empty(largest)
         self._scratch = self._values.new_empty(min(largest, self._chunk_size))
+
+    def relocate(self, convert: Callable[[Tensor], Tensor]) -> None:
+        """Replaces the storage by `convert(storage)` for a new layout, in which no previous mean is known."""
+        self._values, self._known = convert(self._values), set()
 
     def share(self, largest: int) -> Tensor:
         """Returns the storage, for an averager that writes each new mean (at most `largest` elements) into it."""

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from lasgd.core.flat_layout import FlatLayout
 from lasgd.core.run_state import SharedRunState
 from lasgd.core.timeouts import NoProgressTimeout
 
@@ -29,18 +30,18 @@ class _FragmentAssembler:
 
     def __init__(self, size: int, dtype: torch.dtype):
         self.vector = torch.empty(size, dtype=dtype)
-        self._filled = 0
+        self.filled = 0
         self._next_begin: int | None = None
 
     def take(self, begin: int, values: Tensor) -> bool:
         """Copies one averaged fragment into the vector. Returns whether all elements have been filled."""
         size, end = self.vector.numel(), begin + values.numel()
         if self._next_begin not in (None, begin):
-            self._filled = 0  # a round was missed
+            self.filled = 0  # a round was missed
         self.vector[begin:end].copy_(values)
-        self._filled += values.numel()
+        self.filled += values.numel()
         self._next_begin = end % size
-        return self._filled >= size
+        return self.filled >= size
 
 
 class MeanCollector:
@@ -61,6 +62,14 @@ class MeanCollector:
         with self._lock:
             if self._latest is None:
                 self._latest = _FragmentAssembler(self._size, self._dtype)
+
+    def set_layout(self, layout: FlatLayout) -> None:
+        """Converts the vectors to a changed `layout`. New parameters have this rank's values until their next mean."""
+        with self._lock:
+            self._size = layout.size
+            for each in filter(None, (self._latest, self._collecting)):
+                converted = torch.empty(layout.size, dtype=self._dtype)
+                each.vector, each.filled = layout.convert(each.vector, layout.of(each.vector), converted), 0
 
     def deliver_evaluations(self, callback: Callable[[MeanSnapshot], None]) -> None:
         """Registers a callback that gets the averaged model on the communicator thread when an evaluation is due."""

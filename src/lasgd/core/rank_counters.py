@@ -65,6 +65,10 @@ class RankCounters:
     """True if this rank requests that the run ends as if its budget were used, as in early stopping."""
     wants_change: bool = False
     """True if this rank requests a membership change because some rank is waiting to join or leave."""
+    wants_extension: bool = False
+    """True if this rank trains parameters that are not averaged yet."""
+    lacks_mean: bool = False
+    """True if such parameters have been added, and not all fragments have been averaged since."""
     is_leaving: bool = False
     """True if this rank is about to leave the run while the others continue."""
     saved_checkpoint: int = 0

@@ -29,7 +29,7 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -54,7 +54,7 @@ class Replica:
 
     def __init__(
         self,
-        model: nn.Module,
+        model: nn.Module | FlatLayout,
         counters: RankCounters,
         fragments: int = 1,
         *,
@@ -66,7 +66,10 @@ class Replica:
         `averages_on_host` offloads both to CPU memory and does the communicator's arithmetic there. Only a buffer for
         one fragment then stays on the GPU.
         """
-        self.layout = FlatLayout(model)
+        self.layout = self.initial_layout = model if isinstance(model, FlatLayout) else FlatLayout(model)
+        """The averaged tensors, now and at the start. Checkpoints use the initial layout."""
+        self.resumed_additions: Mapping[str, bool] = {}
+        """The parameters that had been added to the layout in the run that this one resumes."""
         self.counters = counters
         self.fences = create_fences(self.layout.device, averages_on_host)
         self.on_recovery: Callable[[], None] = lambda: None
@@ -95,7 +98,7 @@ class Replica:
         self._health = Health.HEALTHY  # the reason for a recovery, until the mean is applied to x
         self._divergence = DivergenceDetector()
         self._outgoing, self._incoming = StagingBuffer(self.fences.host_buffer), StagingBuffer(self._allocate)
-        self._set_states(self._create_states(fragments), fragments)
+        self._set_states(self._create_states(fragments, self.layout, self._residual), fragments)
         self._index = len(self.fragments) - 1
         self.fences.after_training()  # orders the communicator's first read after this initialization
 
@@ -129,6 +132,11 @@ class Replica:
     def health(self) -> Health:
         """The reason why this rank is recovering, or HEALTHY if it is not."""
         return self._health if self.is_recovering else Health.HEALTHY
+
+    @property
+    def lacks_mean(self) -> bool:
+        """True after `extend` until every fragment has been averaged."""
+        return any(entry.lacks_mean for entry in self._states)
 
     # Communicator thread
 
@@ -190,7 +198,7 @@ class Replica:
                 self._set_health(Health.HEALTHY)
             return
         entry = self._states[fragment.index]
-        views = entry.views
+        views, entry.lacks_mean = entry.views, False
         with self.fences.side_stream():
             mean = outcome.values
             if not (self.sends_from_device or self.fences.is_on_host):
@@ -326,7 +334,7 @@ class Replica:
         The communicator reads a saved copy meanwhile. Use it between local steps. It waits for a snapshot in progress.
         """
         with torch.no_grad():
-            saved = {slot: slot.tensor().detach().clone() for slot in self.layout.slots}
+            saved = {slot.name: slot.tensor().detach().clone() for slot in self.layout.slots}
         self.fences.after_training()
         with self._snapshot_lock, self._lock:
             self._saved_weights = saved
@@ -352,8 +360,9 @@ class Replica:
     @torch.no_grad()
     def parameters(self, flat: Tensor | None = None) -> Tensor:
         """Returns a flat copy of the averaged tensors, in `flat` or else on the CPU. Training thread only."""
-        flat = torch.empty(self.layout.size, dtype=self.layout.dtype) if flat is None else flat
-        for slot in self.layout.slots:
+        layout = self.layout
+        flat = torch.empty(layout.size, dtype=layout.dtype) if flat is None else flat
+        for slot in layout.slots:
             tensor = slot.tensor()
             flat[slot.begin : slot.end].view(tensor.shape).copy_(tensor)
         return flat
@@ -454,11 +463,11 @@ class Replica:
             return self._allocate(self.layout.size, self.layout.dtype)
         return self._latest.share(self.max_fragment_size)
 
-    def _create_states(self, count: int) -> list[FragmentState]:
+    def _create_states(self, count: int, layout: FlatLayout, residual: Tensor) -> list[FragmentState]:
         """Partitions the flat vector into `count` fragments without pending corrections, and allocates buffers."""
-        fragments = self.layout.cut(count)
+        fragments = layout.cut(count)
         largest = max(fragment.size for fragment in fragments)
-        buffers = [self._residual, self._allocate(largest, self.layout.dtype)]
+        buffers = [residual, self._allocate(largest, self.layout.dtype)]
         if self.fences.is_offloaded:
             buffers.append(torch.empty(largest, dtype=self.layout.dtype, device=self.layout.device))
         return [FragmentState(FragmentViews(fragment, *buffers)) for fragment in fragments]
@@ -470,24 +479,45 @@ class Replica:
         if self._latest is not None:
             self._latest.set_fragments(self.fragments, self.max_fragment_size)
 
+    def extend(self, added: Mapping[str, bool]) -> None:
+        """Sets the parameters that are averaged besides the initial ones (`FlatLayout.added`), between two rounds."""
+        self._repartition(self._requested_fragments, self.layout.with_added(added))
+        self._index = len(self.fragments) - 1
+
     @torch.no_grad()
-    def _repartition(self, fragments: int) -> None:
-        """Changes the number of model fragments once each has been averaged, preserving pending corrections."""
-        with self.fences.side_stream():
-            states = self._create_states(fragments)  # outside the lock, because pinning memory is slow
+    def _repartition(self, fragments: int, layout: FlatLayout | None = None) -> None:
+        """Changes the number of model fragments or their layout, preserving pending corrections."""
+        with self.fences.side_stream():  # allocates outside the lock, because pinning memory is slow
+            residual = self._residual if layout is None else self._allocate(layout.size, layout.dtype).zero_()
+            states = self._create_states(fragments, layout or self.layout, residual)
             with self._lock:
                 self.fences.before_reading()
                 old_states, is_recovering = self._states, self.is_recovering
                 for entry in old_states:
                     views = entry.views
+                    if layout is not None and entry.state is WeightMergeMode.REPLACEMENT:
+                        entry.state = WeightMergeMode.EMPTY  # it lacks the new parameters
                     if entry.state is WeightMergeMode.EMPTY:
                         views.residual[: views.parameter_end].zero_()
                     if not entry.is_pending:  # a new fragment takes all its buffers from r
                         views.read_model(views.buffer_groups, self._saved_weights, into_residual=True)
+                if layout is not None:
+                    self._move_to(layout, residual)
                 self._set_states(states, fragments)
                 self._divergence.remap_fragments([entry.views.fragment for entry in old_states], self.fragments)
                 for entry in self._states:
                     fragment = entry.views.fragment
-                    entry.continue_from([old for old in old_states if old.views.fragment.overlaps(fragment)])
-                    entry.awaits_mean = is_recovering  # a recovery restarts, and lasts one full cycle
+                    entry.continue_from([old for old in old_states if layout or old.views.fragment.overlaps(fragment)])
+                    entry.lacks_mean |= layout is not None
+                    # A recovery restarts, and lasts one full cycle.
+                    entry.awaits_mean = is_recovering if layout is None else not self.is_healthy
                 self.fences.after_residual_access()
+
+    def _move_to(self, layout: FlatLayout, residual: Tensor) -> None:
+        """Copies the residual and the latest mean into vectors of another layout. Call it under the lock."""
+        layout.convert(self._residual, self.layout, residual, from_model=False)
+        if self._latest is not None:
+            self._latest.relocate(lambda old: layout.convert(old, self.layout, self._allocate(layout.size, old.dtype)))
+        self.fences.wait_side_stream()  # before the old vectors are freed
+        self.layout, self._residual = layout, residual
+        self._divergence.reset()

@@ -113,7 +113,7 @@ class DivergenceDetector:
         history, self._history = self._history, {}
         for fragment in after:
             overlapping = [old.index for old in before if old.overlaps(fragment)]
-            if all(index in history for index in overlapping):
+            if history and all(index in history for index in overlapping):
                 steps, divisors, largest = zip(*(history[index] for index in overlapping), strict=True)
                 self._history[fragment.index] = min(steps), max(divisors), math.hypot(*largest)
 

@@ -122,6 +122,8 @@ class SharedRunState:
         """The ranks that currently participate, in ascending order. Each has one row in the header."""
         self.change_due = False
         """True if the group must be reconfigured before the next round because ranks want to join or leave."""
+        self.extension_due = False
+        """True if the ranks must add unfrozen parameters to the flat vector before the next round."""
         self.budget, self.budget_s = samples, seconds
         self.steps_per_round = steps_per_round
         self.fragments = min_fragments if fragments == "auto" else fragments
@@ -166,7 +168,7 @@ class SharedRunState:
         self.departed_samples = 0
         """The total samples processed by ranks that are no longer members."""
         self.has_joining_ranks = False
-        """True while some members are catching up on missed rounds and do not have the latest mean."""
+        """True while some members are catching up on missed rounds or new parameters, and lack the latest mean."""
 
     @property
     def world_size(self) -> int:
@@ -252,7 +254,9 @@ class SharedRunState:
             self.due_s = 0.0
         self._update_milestones()
         self._update_health(table[:, RankStatusField.UNHEALTHY])
-        if self.end is None:
+        self.has_joining_ranks |= _is_requested(table, RankRequestFlags.FULL_PRECISION)
+        self.extension_due = self.end is None and _is_requested(table, RankRequestFlags.EXTEND)
+        if self.end is None and not self.extension_due:  # the final average must include the new parameters
             self.end = self._reason_to_end(table)
         self.change_due = self.end is None and _is_requested(table, RankRequestFlags.CHANGE)
 
@@ -300,7 +304,7 @@ class SharedRunState:
             [counts.get(rank, 0) for rank in members],
             None,
         )
-        self.has_joining_ranks, self.change_due = has_joining_ranks, False
+        self.has_joining_ranks, self.change_due, self.extension_due = has_joining_ranks, False, False
         if self._fragment_tuner is not None:
             self._fragment_tuner = FragmentCountTuner(self._fragment_tuner.min_fragments)  # new members mean new links
 

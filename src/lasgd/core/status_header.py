@@ -33,6 +33,8 @@ class RankRequestFlags(IntFlag):
     NO_PAUSE = 4  # run rounds back to back, because this rank is about to leave
     ABORT = 8  # stop the run early because of an error in the script, but with a final average
     FINISH = 16  # end the run as if its budget were used
+    EXTEND = 64  # add parameters to the flat vector after this round, because this rank has unfrozen them
+    FULL_PRECISION = 128  # do not quantize, because the latest mean lacks such parameters
 
 
 class RankMetricField(IntEnum):
@@ -72,6 +74,8 @@ def header_row(
         RankRequestFlags.END * counters.wants_stop
         + RankRequestFlags.FINISH * counters.wants_finish
         + RankRequestFlags.CHANGE * counters.wants_change
+        + RankRequestFlags.EXTEND * counters.wants_extension
+        + RankRequestFlags.FULL_PRECISION * counters.lacks_mean
         + RankRequestFlags.NO_PAUSE * counters.is_leaving
         + RankRequestFlags.ABORT * counters.wants_abort,
         counters.saved_checkpoint,

@@ -42,6 +42,14 @@ def check_algorithm(algorithm: Algorithm, config: AveragingConfig, group: object
         policy.require(MembershipPolicy.ABORT, "nodes of several ranks cannot be elastic; remove the lighthouse")
 
 
+def combine_models(argument: Any) -> Any:
+    """Returns a ModuleList or ModuleDict for a list or dict of modules, and any other argument unchanged."""
+    if isinstance(argument, dict) and all(isinstance(module, nn.Module) for module in argument.values()):
+        return nn.ModuleDict(argument)
+    is_list = isinstance(argument, list | tuple) and all(isinstance(module, nn.Module) for module in argument)
+    return nn.ModuleList(argument) if is_list else argument
+
+
 def unwrap_optimizers(argument: Any) -> list[Optimizer]:
     """Returns a list of the optimizers without framework wrappers. Raises ConfigurationError for unsupported ones."""
     argument = list(argument) if isinstance(argument, list | tuple) else [argument]
@@ -70,7 +78,9 @@ def _unwrap(optimizer: Any) -> Any:
 def check_model(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
     """Raises ConfigurationError if the model is wrapped, or if an optimizer has parameters from outside the model."""
     if not isinstance(model, nn.Module):
-        raise ConfigurationError(f"model should be a torch.nn.Module, got {type(model).__name__}")
+        raise ConfigurationError(
+            f"model should be a torch.nn.Module or a list or dict of them, got {type(model).__name__}"
+        )
     for name, module in model.named_modules():
         _check_not_wrapped(name, module)
     model_ids = {id(p) for p in model.parameters()}
@@ -79,8 +89,8 @@ def check_model(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
         if foreign:
             raise ConfigurationError(
                 f"optimizer {index} updates {len(foreign)} parameters that are not in the model, the first of shape "
-                f"{tuple(foreign[0].shape)}: they would not be averaged. Attach a module that holds them all, "
-                "for example nn.ModuleList([model, loss])"
+                f"{tuple(foreign[0].shape)}: they would not be averaged. Attach all modules that hold them, "
+                "for example [model, loss]"
             )
 
 

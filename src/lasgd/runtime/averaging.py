@@ -85,7 +85,7 @@ class Averaging:
         self._first_batch = DuplicateBatchDetector(model, self.counters, self._ensure_started)
         index = self.group.members.index(self.rank)
         self._reshard = functools.partial(
-            reshard, rank=index, world_size=self.world_size, model=model, layout=self.replica.layout
+            reshard, rank=index, world_size=self.world_size, model=model, layout=self.replica.initial_layout
         )
         self._loop = BatchIterator(
             runtime.loop_state, self.counters, self._on_batch, self.wait_end, context.shared_data

@@ -27,10 +27,11 @@ from lasgd.runtime.membership.initial_sync import not_averaged
 from lasgd.runtime.membership.intra_node_sync import IntraNodeSync
 from lasgd.runtime.membership.manager import MembershipManager
 from lasgd.runtime.membership.min_ranks import MinRanksGuard
+from lasgd.runtime.membership.trained_parameters import TrainedParameterMonitor
 from lasgd.runtime.monitoring.metrics_logger import MetricsLogger
 from lasgd.runtime.monitoring.parent_watchdog import ParentWatchdog
 from lasgd.runtime.monitoring.stats import TrainingStats, stats
-from lasgd.runtime.monitoring.usage_checks import AddedParameterCheck, WeightLoadingMonitor
+from lasgd.runtime.monitoring.usage_checks import WeightLoadingMonitor
 
 POLL_INTERVAL_S = 0.05
 JOIN_TIMEOUT_S = 2.0
@@ -70,8 +71,11 @@ class RankRuntime:
         )
         frozen = not_averaged(model, replica.layout)
         membership = MembershipManager(group, replica, run_state, frozen, config.start_timeout_s)
-        check_model = AddedParameterCheck(model, optimizers, replica, context.lifecycle).check
-        self.rounds = RoundExecutor(context, self.averager, membership, check_model)
+        extends = algorithm.supports_fragments and node_sync is None
+        self._trained = TrainedParameterMonitor(model, optimizers, replica, context.lifecycle, extends)
+        membership.find_unfrozen = self._trained.find
+        membership.layout_callbacks += [self.averager.set_layout, context.means.set_layout]
+        self.rounds = RoundExecutor(context, self.averager, membership)
         self.communicator = Communicator(context, self.rounds)
         if context.shared_data is not None:
             context.shared_data.has_begun = lambda: self.communicator.has_begun
@@ -82,6 +86,7 @@ class RankRuntime:
             self.communicator,
             ParentWatchdog(replica.counters, group.rank),
             WeightLoadingMonitor(model, replica) if algorithm.communicate else None,
+            self._trained,
             node_sync,
             P2PWorker(context, self.p2p) if self.p2p else None,
         ]
@@ -142,6 +147,8 @@ class RankRuntime:
         lifecycle.raise_failure()
         if run_state.has_final_average:
             self.context.replica.apply_final_average()
+            if names := list(self._trained.find(is_last=True)):
+                self._warn(f"{names[0]!r} changed too late in the run to be averaged, and differs between ranks")
             if self.ddp is not None:
                 self.ddp.wait_equal_buffers()
         self.has_finished = True

@@ -6,6 +6,8 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from torch import Tensor
+
 from lasgd.core.ranges import count
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.checkpoint_resharding import check_saved_together, is_outlier, merge_positions
@@ -46,10 +48,19 @@ class AveragingStateSaver:
             "checkpoint": run_state.checkpoint,
             "evaluation": run_state.evaluation,
             **self._loop.state(),
-            "layout": self._replica.layout.digest(),
-            **self._replica.wait_state(self._context.timeout_s),
-            **self._averager.state(),
+            "layout": self._replica.initial_layout.digest(),
+            "added": self._replica.layout.added,
+            **self._tensor_state(),
         }
+
+    def _tensor_state(self) -> dict[str, Any]:
+        """Returns the averaging tensors in the initial layout, which a resumed run and all other ranks have too."""
+        state = self._replica.wait_state(self._context.timeout_s) | self._averager.state()
+        initial, layout = self._replica.initial_layout, self._replica.layout
+        for name, value in state.items():
+            if isinstance(value, Tensor) and value.numel() != initial.size:
+                state[name] = initial.convert(value, layout.of(value), value.new_empty(initial.size))
+        return state
 
     def wait_loaded(self, state: dict[str, Any]) -> None:
         """Restores this rank's averaging state and agrees with the other ranks on the run's progress. Collective."""
@@ -64,6 +75,7 @@ class AveragingStateSaver:
         self._averager.load_state(state)
         self._replica.load_state(state)
         self._loop.load_state(state | agreed)
+        self._replica.resumed_additions = state.get("added", {})
         elapsed_s, checkpoint = agreed["elapsed_s"], agreed["checkpoint"]
         self._replica.counters.resume(state["local_steps"], state["samples"], checkpoint, elapsed_s)
         samples = sum(scalars["samples"] for scalars in all_scalars)

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from lasgd.core.algorithm_requests import AllReduceMean, AllReduceResult
+from lasgd.core.flat_layout import FlatLayout
 from lasgd.core.quantization import Codec, QuantizedAllReduce
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import SharedRunState
@@ -46,6 +47,9 @@ class Averager:
 
     def load_state(self, state: dict[str, Any]) -> None:
         """Restores the averager's checkpoint state, which must be equal on all ranks, before the first round."""
+
+    def set_layout(self, layout: FlatLayout) -> None:
+        """Adapts to a change of the averaged parameters."""
 
     def set_members(self, members: Sequence[int]) -> None:
         """Discards the checksum and the communication buffers after a membership change."""
@@ -96,6 +100,12 @@ class QuantizedAverager(Averager):
         self._replica.counters.checksum = checksum_if_cheap(host_received, header)
         received.copy_(host_received)
         return AllReduceResult(self._all_reduce.finish(values, sent.weight, sent.begin, received), header), arrived_s
+
+    def set_layout(self, layout: FlatLayout) -> None:
+        """Converts the latest mean to `layout`. Ranks have the same one after a cycle of full-precision rounds."""
+        with self._replica.fences.side_stream():
+            latest = self._all_reduce.latest
+            self._all_reduce.latest = layout.convert(latest, layout.of(latest), self._replica.share_mean())
 
     def set_members(self, members: Sequence[int]) -> None:
         """Reassigns the chunks of the quantized all-reduce to `members`, and discards the communication buffers."""

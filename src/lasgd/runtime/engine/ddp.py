@@ -160,6 +160,7 @@ class DDPGradientSync(RuntimeComponent):
         self._forward_begin_s: float | None = None  # set while DDP prepares the forward pass
         self._is_closed = False
         self.module = self._ddp = _ReleasableDDP(model, gradient_group, self._forward)
+        self._ddp.broadcast_buffers = context.config.broadcast_buffers
         # The method carries no annotations because DDP compares them with classes, and here they would be strings.
         self._ddp.register_comm_hook(None, self._reduce)
         first = next(parameter for parameter in model.parameters() if parameter.requires_grad)
@@ -208,7 +209,8 @@ class DDPGradientSync(RuntimeComponent):
 
     def wait_equal_buffers(self) -> None:
         """Broadcasts rank 0's buffers after training, because the last forward pass has changed them on each rank."""
-        wait_broadcast(self._context.group, self._model.buffers(), self._context.timeout_s)
+        buffers = [b for name, b in self._model.named_buffers() if name not in self._context.replica.layout.local]
+        wait_broadcast(self._context.group, buffers, self._context.timeout_s)
 
     def finish(self) -> None:
         """Stops the thread that waits for gradient all-reduces."""

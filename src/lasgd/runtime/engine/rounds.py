@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from functools import partial
 
 from lasgd.core.algorithm_requests import AllReduceMean, AllReduceResult, FailedResponse
@@ -18,14 +17,11 @@ from lasgd.runtime.membership.manager import MembershipManager
 class RoundExecutor:
     """Runs and times the all-reduce of each round on the communicator thread."""
 
-    def __init__(
-        self, context: RankContext, averager: Averager, membership: MembershipManager, check_model: Callable[[], None]
-    ):
-        """`check_model` is called before each round and raises an error if the trainable parameters have changed."""
+    def __init__(self, context: RankContext, averager: Averager, membership: MembershipManager):
         self.membership = membership
         self.arrived_s: float | None = None
         """The `time.monotonic()` at which the latest mean arrived."""
-        self._context, self._averager, self._check_model = context, averager, check_model
+        self._context, self._averager = context, averager
         self._timeout = AdaptiveTimeout(context.timeout_s)
         self._due_s: float | None = None
         self._round_s, self._round_fragments = 0.0, 0
@@ -40,7 +36,6 @@ class RoundExecutor:
         lifecycle = self._context.lifecycle
         if lifecycle.failure is not None:
             return FailedResponse(lifecycle.failure)
-        self._check_model()
         try:
             with self._context.replica.fences.side_stream():
                 return self.membership.wait_mean(request, partial(self._run_round, keeps_mean=keeps_mean))
@@ -63,7 +58,7 @@ class RoundExecutor:
         header = run_state.header(
             group.rank, replica.counters, sent.weight, health, self._round_s, self._round_fragments
         )
-        begin_s, kind = time.monotonic(), (len(replica.fragments), run_state.wire, request.exact)
+        begin_s, kind = time.monotonic(), (replica.layout.size, len(replica.fragments), run_state.wire, request.exact)
         configured_s = context.config.start_timeout_s if self.arrived_s is None else context.timeout_s
         timeout_s = group.policy.round_timeout_s(configured_s, self._timeout.limit_s(kind))
         context.peer_stats.round_limit_s = timeout_s

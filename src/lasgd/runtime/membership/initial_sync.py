@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Container, Hashable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -31,7 +31,7 @@ def wait_initial_sync(
 
     Raises the same ConfigurationError on all ranks if they disagree, and PeerError if one is missing.
     """
-    state = _unique_state(model)
+    state = _unique_state(model, layout.local)
     others = [describe_tensor(name, tensor) for name, tensor in _named_not_averaged(model, layout).items()]
 
     def synchronize() -> dict[int, int]:
@@ -52,7 +52,11 @@ def not_averaged(model: nn.Module, layout: FlatLayout) -> list[Tensor]:
 
 def _named_not_averaged(model: nn.Module, layout: FlatLayout) -> dict[str, Tensor]:
     averaged = {memory_key(slot.tensor()) for slot in layout.slots}
-    return {name: tensor for name, tensor in _unique_state(model).items() if memory_key(tensor) not in averaged}
+    return {
+        name: tensor
+        for name, tensor in _unique_state(model, layout.local).items()
+        if memory_key(tensor) not in averaged
+    }
 
 
 def check_writable(model: nn.Module) -> None:
@@ -61,11 +65,11 @@ def check_writable(model: nn.Module) -> None:
         check_not_expanded(name, tensor)
 
 
-def _unique_state(model: nn.Module) -> dict[str, Tensor]:
-    """Returns the model's parameters and persistent buffers by name, listing tied tensors only once."""
+def _unique_state(model: nn.Module, local: Container[str] = ()) -> dict[str, Tensor]:
+    """Returns the model's parameters and persistent buffers by name, tied ones once, and without the `local` ones."""
     state: dict[Hashable, tuple[str, Tensor]] = {}
     for name, tensor in model.state_dict(keep_vars=True).items():
-        if isinstance(tensor, Tensor):
+        if isinstance(tensor, Tensor) and name not in local:
             state.setdefault(memory_key(tensor), (name, local_tensor(tensor)))
     return dict(state.values())
 

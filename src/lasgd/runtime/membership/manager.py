@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import astuple
 
 import torch
 from torch import Tensor
 
 from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult, FailedResponse
-from lasgd.core.flat_layout import ModelFragment
+from lasgd.core.flat_layout import FlatLayout, ModelFragment
 from lasgd.core.membership_transition import MemberSyncState, plan_transition
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import EndReason, SharedRunState
@@ -43,6 +43,11 @@ class MembershipManager:
         """A joining rank receives the tensors `not_averaged`, such as frozen parameters, within `timeout_s` each."""
         self.callbacks: list[Callable[[Sequence[int]], None]] = []
         """Functions that are called with the new members after each change, before the next round."""
+        self.layout_callbacks: list[Callable[[FlatLayout], None]] = []
+        """Functions that are called with the new layout after the averaged parameters have changed."""
+        self.find_unfrozen: Callable[[], dict[str, bool]] = dict
+        """Returns the parameters that this rank wants to add to the layout, in the form of `FlatLayout.added`."""
+        self._unfrozen: dict[str, bool] = {}
         self._group, self._rendezvous, self._replica, self._run_state = group, group.rendezvous, replica, run_state
         self._not_averaged, self._timeout_s = not_averaged, timeout_s
         self._generation = group.rendezvous.generation  # of the latest completed round
@@ -54,6 +59,8 @@ class MembershipManager:
 
     def wait_between_rounds(self) -> None:
         """Applies a pending membership change, which may be this rank's own departure. Raises PeerError."""
+        if self._group.is_connected and self._run_state.extension_due:
+            self._wait_extended()
         if self._group.is_connected and not self._run_state.change_due:
             return
         if self._run_state.change_due and self._may_depart:
@@ -62,6 +69,26 @@ class MembershipManager:
         else:
             self.wait_reconfigured()
         self._ended_between_rounds = self._run_state.end is not None
+
+    def _wait_extended(self) -> None:
+        """Adds the parameters that any rank has unfrozen to the layout. Collective."""
+        layout, policy = self._replica.layout, self._group.policy
+        votes = [[name in self._unfrozen, self._unfrozen.get(name, False)] for name in layout.frozen]
+        table, timeout_s = torch.tensor(votes, dtype=torch.float64), self._timeout_s
+        try:
+            self._group.wait_all_reduce(table, torch.empty(0), policy.round_timeout_s(timeout_s, EXCHANGE_TIMEOUT_S))
+        except PeerError as error:
+            return policy.on_lost_rank(error)  # the reconfiguration gives all members the same layout
+        rows = zip(layout.frozen, table.tolist(), strict=True)
+        self._extend(layout.added | {name: optimized > 0 for name, (changed, optimized) in rows if changed})
+        self._run_state.extension_due, self._run_state.has_joining_ranks = False, True
+
+    def _extend(self, added: Mapping[str, bool]) -> None:
+        if added != self._replica.layout.added:
+            self._replica.extend(added)
+            self._rounds_after_last_step = 0
+            for callback in self.layout_callbacks:
+                callback(self._replica.layout)
 
     @property
     def _may_depart(self) -> bool:
@@ -79,6 +106,8 @@ class MembershipManager:
             return FailedResponse(PeerError("training has finished in a round that this rank missed"))
         counters = self._replica.counters
         has_left = counters.has_left
+        self._unfrozen = self.find_unfrozen()
+        counters.wants_extension, counters.lacks_mean = bool(self._unfrozen), self._replica.lacks_mean
         counters.wants_change = self._rendezvous.is_change_requested or self._may_depart
         try:
             mean = run_round(request)
@@ -157,13 +186,15 @@ class MembershipManager:
         group, run_state, replica, counters = self._group, self._run_state, self._replica, self._replica.counters
         steps_alone, has_ended = counters.local_steps - self._steps_at_round, run_state.end is not None
         status = MemberSyncState(group.rank, self._generation, run_state.round, replica.health, steps_alone, has_ended)
-        payload = json.dumps([astuple(status), replica.cycle_position, run_state.state_dict(), final_offset])
+        added = replica.layout.added
+        payload = json.dumps([astuple(status), replica.cycle_position, run_state.state_dict(), final_offset, added])
         reports = map(json.loads, group.wait_exchange("member status", payload.encode(), EXCHANGE_TIMEOUT_S))
-        rows, positions, states, final_offsets = zip(*reports, strict=True)
+        rows, positions, states, final_offsets, additions = zip(*reports, strict=True)
         statuses = [MemberSyncState(*row) for row in rows]
         if (transition := plan_transition(statuses)) is None:
             raise PeerError(MODEL_LOST_MESSAGE)
         source = group.members.index(transition.source)
+        self._extend(additions[source])
         if group.rank in transition.rejoining:
             run_state.load_state_dict(states[source])
             replica.rejoin(tuple(positions[source]), transition.rejoining[group.rank])
@@ -176,7 +207,7 @@ class MembershipManager:
             self._send_not_averaged(transition.source, new_ranks)
         self._generation, self._rendezvous.has_model = statuses[source].generation, True
         self._final_offsets = list(final_offsets) if run_state.end is not None else []
-        run_state.set_members(group.members, transition.has_joining_ranks)
+        run_state.set_members(group.members, transition.has_joining_ranks or any(additions))
         for callback in self.callbacks:
             callback(group.members)
 

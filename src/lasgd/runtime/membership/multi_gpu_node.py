@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from lasgd.config import AveragingConfig
-from lasgd.core.flat_layout import local_tensor, memory_key
+from lasgd.core.flat_layout import local_names, local_tensor, memory_key
 from lasgd.errors import ConfigurationError, format_ranks
 from lasgd.processes.cpu_cores import ranks_sharing_cores, usable_cores
 from lasgd.rendezvous.group import RankGroup
@@ -49,7 +49,7 @@ class MultiGpuNode:
     """With DDP, the tensors that each rank of the node averages; with fully_shard, this rank's shard only."""
 
     @classmethod
-    def wait_detected(cls, model: nn.Module, timeout_s: float) -> MultiGpuNode | None:
+    def wait_detected(cls, model: nn.Module, timeout_s: float, broadcast_buffers: bool = True) -> MultiGpuNode | None:
         """Returns the node over whose ranks `model` is wrapped or sharded, or None. Collective if there is a node.
 
         A wrapper over all ranks counts as a node only on a single host and with a device mesh. Raises the same
@@ -75,7 +75,8 @@ class MultiGpuNode:
                 )
         nodes = _wait_nodes(dist.get_process_group_ranks(process_group), timeout_s)
         _check_equal_sizes(nodes)
-        tensors = _local_tensors(module)
+        local = local_names(module, broadcast_buffers)
+        tensors = {name: tensor for name, tensor in _local_tensors(module).items() if name not in local}
         shards = [tensors] if module is model else _partition(tensors, len(nodes[0]))
         if trainable := [tensor for tensor in tensors.values() if tensor.requires_grad]:
             shards = [_with_placeholder(shard, trainable[0]) for shard in shards]

@@ -1,57 +1,21 @@
-"""Detects mistakes in a training script: parameters added or weights loaded mid-run, and unsharded data."""
+"""Detects mistakes in a training script: weights loaded mid-run, and unsharded data."""
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
 
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.status_header import RankMetricField
-from lasgd.errors import ConfigurationError, format_ranks
+from lasgd.errors import format_ranks
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.lifecycle.optimizer_hooks import CopySafeHook
-from lasgd.runtime.lifecycle.phase import RunLifecycle
-
-
-class AddedParameterCheck:
-    """Detects parameters that were unfrozen or added to an optimizer after `attach`, and would not be averaged."""
-
-    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], replica: Replica, lifecycle: RunLifecycle):
-        self._model, self._optimizers, self._replica, self._lifecycle = model, optimizers, replica, lifecycle
-        self._known = {id(parameter): parameter for parameter in self._parameters()}
-
-    def check(self) -> None:
-        """Raises ConfigurationError if an optimizer has gained a trainable parameter. Cheap enough for every round."""
-        if any(parameter.requires_grad for parameter in self._replica.layout.frozen):
-            raise ConfigurationError(
-                f"{self._lifecycle.where}: a parameter that was frozen when lasgd.attach was called is trainable now, "
-                "and would not be averaged. Close this averaging, and attach again after unfreezing"
-            )
-        count = sum(len(group["params"]) for optimizer in self._optimizers for group in optimizer.param_groups)
-        if count == len(self._known):
-            return
-        # A parameter that replaced an averaged one in its module is averaged instead of it.
-        covered = self._known.keys() | {id(slot.tensor()) for slot in self._replica.layout.slots}
-        for parameter in self._parameters():
-            if parameter.requires_grad and id(parameter) not in covered:
-                names = [repr(name) for name, other in tuple(self._model.named_parameters()) if other is parameter]
-                label = names[0] if names else f"of shape {tuple(parameter.shape)}"
-                raise ConfigurationError(
-                    f"{self._lifecycle.where}: the parameter {label} has been given to an optimizer since lasgd.attach "
-                    "was called, and would not be averaged. Close this averaging, and attach again after adding it"
-                )
-
-    def _parameters(self) -> Iterator[nn.Parameter]:
-        for optimizer in self._optimizers:
-            for group in optimizer.param_groups:
-                yield from tuple(group["params"])
 
 
 class WeightLoadingMonitor(RuntimeComponent):

@@ -1,0 +1,98 @@
+"""Detects parameters that begin to change during a run, so that frozen ones need neither memory nor traffic before."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from lasgd.core.replica import Replica
+from lasgd.errors import ConfigurationError
+from lasgd.runtime.lifecycle.component import RuntimeComponent
+from lasgd.runtime.lifecycle.optimizer_hooks import optimizer_parameters
+from lasgd.runtime.lifecycle.phase import RunLifecycle
+
+SAMPLED_ELEMENTS = 64
+MAX_ROUNDS_BETWEEN_COMPARISONS = 128
+
+
+class TrainedParameterMonitor(RuntimeComponent):
+    """Finds parameters that are not averaged although an optimizer trains them, or the script updates them (an EMA)."""
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizers: Sequence[Optimizer],
+        replica: Replica,
+        lifecycle: RunLifecycle,
+        extends: bool,
+    ):
+        """Unless the run `extends` its layout by such parameters, they are an error."""
+        self._model, self._optimizers, self._replica, self._lifecycle = model, optimizers, replica, lifecycle
+        self._checked = len(optimizer_parameters(optimizers))
+        self._initial = {id(parameter): parameter for parameter in model.parameters()}
+        self._extends, self._rounds, layout = extends, 0, replica.layout
+        self._frozen = {
+            name: p for name, p in model.named_parameters() if not (p.requires_grad or name in layout.local)
+        }
+        self._watched = {
+            name: p
+            for name, p in layout.frozen.items()
+            if extends and p.is_floating_point() and p.device == layout.device and type(p.data) is Tensor
+        }
+        self._samples: Tensor | None = None
+
+    def step_done(self) -> None:
+        """Samples the frozen parameters after the first step, when checkpoints have been loaded."""
+        if self._samples is None and self._watched:
+            self._samples = self._sample()
+
+    def find(self, is_last: bool = False) -> dict[str, bool]:
+        """Returns the names of the parameters to add to the layout, and whether an optimizer trains each.
+
+        The communicator calls it before each round. Raises ConfigurationError for one that cannot be averaged.
+        """
+        layout, parameters = self._replica.layout, optimizer_parameters(self._optimizers)
+        if len(parameters) != self._checked:
+            self._check_added(parameters)
+        frozen = layout.frozen if self._extends else self._frozen
+        trained = {id(p) for p in parameters if p.requires_grad or p.grad is not None} if frozen and not is_last else ()
+        names = [name for name, parameter in frozen.items() if id(parameter) in trained]
+        if names and not self._extends:
+            raise ConfigurationError(
+                f"{self._lifecycle.where}: {names[0]!r} was frozen when lasgd.attach was called and is trainable now. "
+                "Only the algorithm lasgd without multi-GPU nodes supports that. Attach again after unfreezing"
+            )
+        self._rounds += 1
+        is_due = self._rounds.bit_count() == 1 or self._rounds % MAX_ROUNDS_BETWEEN_COMPARISONS == 0
+        if self._samples is not None and (is_due or is_last or self._replica.counters.wants_extension):
+            has_changed = (self._sample() != self._samples).any(1).tolist()
+            names += [name for name, changed in zip(self._watched, has_changed, strict=True) if changed]
+        optimized = set(map(id, parameters)) if names else ()
+        found = {
+            **self._replica.resumed_additions,
+            **{name: id(frozen[name]) in optimized for name in names if name in frozen},
+        }
+        return {name: is_optimized for name, is_optimized in found.items() if name in frozen}
+
+    def _sample(self) -> Tensor:
+        views = [
+            p.detach().as_strided((SAMPLED_ELEMENTS,), (p.numel() // SAMPLED_ELEMENTS,)) for p in self._watched.values()
+        ]
+        return torch.stack([view.float() for view in views]).nan_to_num_().cpu()
+
+    def _check_added(self, parameters: Sequence[Tensor]) -> None:
+        # A parameter that replaced an averaged one in its module is averaged instead of it.
+        covered = {*self._initial, *(id(slot.tensor()) for slot in self._replica.layout.slots)}
+        for parameter in parameters:
+            if parameter.requires_grad and id(parameter) not in covered:
+                names = [repr(name) for name, other in tuple(self._model.named_parameters()) if other is parameter]
+                label = names[0] if names else f"of shape {tuple(parameter.shape)}"
+                raise ConfigurationError(
+                    f"{self._lifecycle.where}: the parameter {label} has been given to an optimizer, but was not in "
+                    "the model when lasgd.attach was called, and would not be averaged. Add it to the model before "
+                    "attach, frozen if necessary"
+                )
+        self._checked = sum(id(parameter) in covered for parameter in parameters)
