@@ -25,7 +25,7 @@ import sys
 import time
 import traceback
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import ModuleType
 from typing import Any, NoReturn
@@ -67,6 +67,8 @@ class Run:
     """A folder that all ranks and launches of this mode can reach."""
     earlier: list[Any]
     """What this rank has returned in earlier launches; None if it was killed or took no part."""
+    is_restarted: bool = False
+    """Whether this process replaces one that was killed in the same launch."""
 
     @property
     def is_lasgd(self) -> bool:
@@ -74,8 +76,14 @@ class Run:
 
     def kill(self) -> NoReturn:
         """Ends this rank like a power failure. Other ranks may then fail, unless this is the last launch."""
-        (self.shared / f"{self.launch}-{self.rank}.json").write_text('{"is_killed": true}')
+        self.report({"is_killed": True})
         os._exit(9)
+
+    def report(self, outcome: Mapping[str, Any]) -> None:
+        """Stores how this rank has ended. It is atomic, because the launcher reads it meanwhile."""
+        path = self.shared / f"{self.launch}-{self.rank}.part"
+        path.write_text(json.dumps(outcome))
+        path.rename(path.with_suffix(".json"))
 
 
 @dataclass(frozen=True)
@@ -96,6 +104,8 @@ class Scenario:
     separate_disks: bool = False
     """Whether each rank has its own working directory under lasgd."""
     slow_rank: int | None = 1
+    restarts: bool = False
+    """Whether a killed rank of an elastic run is started again at once, while the others continue."""
 
     def refusal(self, mode: str) -> str:
         return "" if mode == "ddp" else self.refused if isinstance(self.refused, str) else self.refused.get(mode, "")
@@ -243,6 +253,10 @@ def _launch_all(each: Scenario, mode: str, folder: Path, deadline_s: float) -> N
         while running and time.monotonic() < deadline_s:
             time.sleep(0.02)
             running = [pid for pid in running if not os.waitpid(pid, os.WNOHANG)[0]]
+            for rank, outcome in enumerate(_outcomes(folder, launch, ranks)):
+                if each.restarts and mode == "elastic" and outcome.get("is_killed"):
+                    (folder / f"{launch}-{rank}.json").unlink()
+                    running.append(_fork(_rank, each, replace(runs[rank], is_restarted=True), port, deadline_s))
             if not each.refusal(mode) and any("steps" in o and "error" in o for o in _outcomes(folder, launch, ranks)):
                 deadline_s = min(deadline_s, time.monotonic() + 15) if launch + 1 == len(each.launches) else deadline_s
         for pid in running:
@@ -296,6 +310,7 @@ def _rank(each: Scenario, run: Run, port: int, deadline_s: float) -> None:
         time.sleep(run.is_lasgd * STEP_S * (SLOWDOWN if run.rank == each.slow_rank else 1))
 
     register_optimizer_step_post_hook(count_step)
+    modules, begin_s = set(sys.modules), time.monotonic()
     try:
         outcome["values"] = json.loads(json.dumps(each.script(run), default=lambda value: value.tolist()))
     except BaseException as error:
@@ -304,8 +319,9 @@ def _rank(each: Scenario, run: Run, port: int, deadline_s: float) -> None:
         outcome["error"] = f"{type(error).__name__}: {error}"
         outcome["refusal"] = str(error) if isinstance(error, ConfigurationError) else ""
     atexit._run_exitfuncs()
-    name.with_suffix(".part").write_text(json.dumps(outcome))
-    name.with_suffix(".part").rename(name.with_suffix(".json"))
+    packages = sorted({module.partition(".")[0] for module in set(sys.modules) - modules})
+    print(f"{time.monotonic() - begin_s:.1f} s, {time.process_time():.1f} s of CPU time, with imports from {packages}")
+    run.report(outcome)
 
 
 class Server:

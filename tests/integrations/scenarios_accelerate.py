@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import importlib
 import time
 from pathlib import Path
 
@@ -26,6 +28,10 @@ from torch.optim.lr_scheduler import LinearLR, ReduceLROnPlateau, StepLR
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from lasgd.integrations.accelerate import Accelerator
+
+for name in ("datasets", "torchdata.stateful_dataloader"):  # or Accelerate imports them in every rank
+    with contextlib.suppress(ImportError):
+        importlib.import_module(name)
 
 TITLE = "Accelerate"
 STOCK_CLASSES = subclasses(tracking.GeneralTracker, tracking)
@@ -352,7 +358,7 @@ def several_models(run: Run):
     accelerator = new_accelerator(run, epochs=2)
     teacher = nn.Linear(4, 1).requires_grad_(False)
     teacher.load_state_dict({"weight": torch.tensor([[1.0, -2.0, 0.5, 1.5]]), "bias": torch.zeros(1)})
-    teacher, seen, models = accelerator.prepare(teacher), [], []
+    teacher, seen, models = accelerator.prepare_model(teacher, evaluation_mode=True), [], []
     for _ in range(2):
         first, first_optimizer, loader = prepared(accelerator)
         second = nn.Linear(4, 1)
@@ -443,6 +449,42 @@ def resume_within_an_epoch(run: Run):
             accelerator.save_state("checkpoint")
             (run.shared / "saved").touch()
     return coverage(run, seen, 1) | {"weights": weights(model)} if run.launch else None
+
+
+@scenario(
+    {"A machine that is killed and restarted": "It joins an elastic run, and gets one batch per missed epoch."},
+    tolerance=LOSS | {"rates": 1e-9},
+    summed=["main_processes"],
+    identical=["weights"],
+    separate_disks=True,
+    restarts=True,
+)
+def restart(run: Run):
+    accelerator = new_accelerator(run, epochs=8)
+    model, optimizer, loader = prepared(accelerator, batch_size=8 if run.rank or not run.is_lasgd else 4)
+    scheduler, test_loader = accelerator.prepare(StepLR(optimizer, 2, 0.9), DataLoader(TEST_DATA, 5))
+    counter, rates, evaluated = Counter(), [], []
+    accelerator.register_for_checkpointing(counter)
+    if Path("checkpoint").exists():
+        accelerator.load_state("checkpoint")
+    for epoch in range(counter.epoch, 8):
+        for batch in loader:
+            train_step(accelerator, model, optimizer, batch)
+            if run.is_restarted:
+                (run.shared / "joined").touch()
+            elif run.mode == "elastic" and epoch == 2 and run.rank == 0:
+                run.kill()
+            elif run.mode == "elastic" and epoch >= 3 and not (run.shared / "joined").exists():
+                time.sleep(0.2)
+        scheduler.step()
+        counter.epoch = epoch + 1
+        accelerator.save_state("checkpoint")
+        evaluated = [index for batch in test_loader for index in accelerator.gather_for_metrics(batch[0]).tolist()]
+        rates.append(scheduler.get_last_lr()[0])
+    values = {"rates": rates[-4:], "evaluated": sorted(evaluated), "ranks": accelerator.num_processes}
+    values["main_processes"] = int(accelerator.is_main_process)
+    accelerator.end_training()
+    return values | result(accelerator, model)
 
 
 def refusal(run: Run, during_step):

@@ -11,17 +11,18 @@ Accelerate runs in non-distributed mode, so it does not wrap the model. The diff
 from __future__ import annotations
 
 import contextlib
-import functools
 import json
 import os
 import tempfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from types import MethodType
 from typing import Any
 
 import torch
 from torch.utils.data import BatchSampler
 
+from lasgd.core.flat_layout import memory_key
 from lasgd.errors import ConfigurationError
 from lasgd.extras import incompatible_framework_error
 from lasgd.integrations.ranks import Ranks
@@ -126,7 +127,8 @@ class Accelerator(accelerate.Accelerator):
         prepared: Any = super().prepare_optimizer(optimizer, *args, **kwargs)
         if prepared not in self.loop.optimizers:
             self.loop.optimizers.append(prepared)
-            prepared.step = functools.partial(self.loop.step, prepared)
+            loop = self.loop  # schedulers expect `step` to be a method of the optimizer
+            prepared.step = MethodType(lambda *args, **kwargs: loop.step(*args, **kwargs), prepared)
         return prepared
 
     def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
@@ -181,7 +183,8 @@ class Accelerator(accelerate.Accelerator):
         seen, is_set, self.flag_tensor = self._seen_triggers, bool(self.flag_tensor), None
         if self.loop.run is not None:
             self._seen_triggers = self.averaging.all_reduce("trigger", self._own_triggers, "sum")
-        return is_set or self._seen_triggers > seen
+        self.loop.is_triggered = is_set or self._seen_triggers > seen
+        return self.loop.is_triggered
 
     def unwrap_model(self, *args: Any, **kwargs: Any) -> Any:
         """Returns the model. If the script has broken out of its loop, it first waits for the final average."""
@@ -200,9 +203,9 @@ class Accelerator(accelerate.Accelerator):
         """Returns the state dict of the mean of all replicas."""
         state, run = super().get_state_dict(model, unwrap), self.loop.run
         if run is not None and self.ranks.is_training:
-            with run.use_mean_weights():
-                trained = {tensor.data_ptr() for tensor in run.averaging.model.state_dict().values()}
-                state.update({name: t.clone() for name, t in state.items() if t.data_ptr() in trained})
+            mean, attached = run.mean(), run.averaging.model.state_dict()  # which may hold several models
+            by_memory = {memory_key(attached[name]): tensor for name, tensor in mean.items()}
+            state.update({name: by_memory.get(memory_key(t), t) for name, t in state.items() if torch.is_tensor(t)})
         return state
 
     def save_state(self, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:

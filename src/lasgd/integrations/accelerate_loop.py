@@ -6,6 +6,8 @@ import atexit
 import contextlib
 import math
 import sys
+import time
+import warnings
 from collections.abc import Iterator, Sized
 from itertools import islice
 from typing import TYPE_CHECKING, Any
@@ -23,6 +25,8 @@ from lasgd.runtime.data.shared_loader import SharedLoader
 if TYPE_CHECKING:
     from lasgd.integrations.accelerate import Accelerator
 
+WARN_AFTER_IDLE_S = 5.0
+
 
 class TrainingLoop:
     """One training of a script. It attaches at the first batch, and finishes when the script leaves its last epoch."""
@@ -38,7 +42,7 @@ class TrainingLoop:
         """The steps of a checkpoint that was written without lasgd."""
         self.epoch = 0
         """The epoch that the script is in, or between epochs the next one."""
-        self.has_broken_out = self.has_finished = self.is_placeholder = self.has_skipped = False
+        self.has_broken_out = self.has_finished = self.is_placeholder = self.has_skipped = self.is_triggered = False
         self._accelerator: Any = accelerator
         self._schedules: list[UserSteppedScheduler] = []
         self._loops = self._steps = 0
@@ -71,7 +75,8 @@ class TrainingLoop:
             self.has_broken_out = self._steps > steps
             raise
         finally:
-            is_counted = self._steps > steps or sys.exception() is None  # `next(iter(loader))` is not an epoch
+            # `next(iter(loader))` is not an epoch.
+            is_counted = self._steps > steps or not has_batch or sys.exception() is None
             self.epoch, self._loops = self.epoch + is_counted, self._loops + is_counted
             self._is_between_epochs = True
         if self._has_left:
@@ -112,7 +117,7 @@ class TrainingLoop:
             getattr(accelerator.scaler, "_per_optimizer_states", {}).clear()  # in place of `scaler.update()`
             return
         groups = optimizer.param_groups
-        if "initial_lr" in groups[0] and not any(each.optimizer is optimizer.optimizer for each in self._schedules):
+        if "initial_lr" in groups[0] and not any(each.optimizer.param_groups is groups for each in self._schedules):
             rates = [float(group["lr"]) for group in groups]
             if self._rates.setdefault(id(optimizer), rates) != rates:
                 raise ConfigurationError(
@@ -126,12 +131,18 @@ class TrainingLoop:
         assert loader is not None
         accelerator.wait_checkpoints()
         options, ranks, shared = dict(accelerator.options), accelerator.ranks, SharedLoader(loader)
+        size = shared.size or (len(loader.dataset) if isinstance(loader.dataset, Sized) else None)
+        if not (accelerator.steps or (accelerator.epochs and size) or "samples" in options):
+            raise ConfigurationError(
+                "lasgd needs the length of the training. Pass Accelerator(epochs=...), or Accelerator(steps=...) if "
+                "the script has a limit of steps or its data has no length"
+            )
         accumulation = accelerator.gradient_accumulation_steps
         batch_size = options.pop("batch_size", 0) // accumulation or shared.batch_size
         plan = wait_plan(
             ranks,
             batch_size,
-            shared.size or (len(loader.dataset) if isinstance(loader.dataset, Sized) else None),
+            size,
             epochs=accelerator.epochs,
             max_steps=accelerator.steps,
             samples=options.pop("samples", None),
@@ -186,7 +197,17 @@ class TrainingLoop:
             return
         self.has_finished, self._has_left = True, self.has_broken_out
         atexit.unregister(self._finish_at_exit)
-        run.finish(stop=not self.has_broken_out)  # at a limit of steps, slower ranks have yet to take theirs
+        is_at_limit, begin_s = self.has_broken_out and not self.is_triggered, time.monotonic()
+        with warnings.catch_warnings():  # their advice is for loops without a framework
+            warnings.filterwarnings("ignore", ".*Loop over your data with")
+            # Slower ranks have yet to reach a limit of steps, and a rank that has joined may have fewer epochs.
+            run.finish(stop=self.is_triggered or not (is_at_limit or run.averaging.has_joined))
+        if is_at_limit and (idle_s := time.monotonic() - begin_s) > WARN_AFTER_IDLE_S:
+            warnings.warn(
+                f"rank {run.ranks.index} has left its training loop and waited {idle_s:.0f} s for slower ranks. Pass "
+                "the limit as Accelerator(steps=...), and compare accelerator.global_step instead of an own counter",
+                stacklevel=2,
+            )
         for schedule in self._schedules:
             schedule.catch_up()
         places = run.ranks.wait_gather([self.epoch, self.has_broken_out, self._is_stale])

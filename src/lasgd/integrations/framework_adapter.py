@@ -257,7 +257,6 @@ class FrameworkAdapter:
         if self.ranks.is_training:
             if stop and not self.finished:
                 self.stop()
-            self.averaging.__enter__().wait_end()  # a rank may finish before its first batch
             self._mean, self.ranks.is_training = None, False
             with self.ranks.group.staying_open():
                 self.averaging.finish()

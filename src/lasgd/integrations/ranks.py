@@ -8,6 +8,7 @@ import fcntl
 import io
 import json
 import os
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 from pickle import UnpicklingError
@@ -42,7 +43,7 @@ class Ranks:
         # A rank without a checkpoint may restart a lost run too: it starts from the beginning, as it would with DDP.
         group = group or connect(config, resumes=True)
         self.group: RankGroup = group if isinstance(group, RankGroup) else RankGroup.from_transport(group)
-        self._collectives, self._has_trained = 0, False
+        self._has_trained = False
         self._lock_files: dict[Path, IO[bytes]] = {}
         world_size, self._lock_offset = self.wait_agreed("ranks", [self.group.world_size, int(os.urandom(3).hex(), 16)])
         self.world_size: int = world_size
@@ -81,28 +82,29 @@ class Ranks:
 
     def wait_agreed(self, topic: str, value: Any) -> Any:
         """Returns the main rank's JSON-serializable `value`, also on a joining rank if `topic` is in STARTUP_TOPICS."""
-        payload, group = json.dumps(value).encode(), self.group
-        values = group.wait_retrying(
-            lambda: group.wait_exchange(topic, payload, COLLECTIVE_TIMEOUT_S), self.config.start_timeout_s
-        )
-        return json.loads(values[0])
+        payload, group, timeout_s = json.dumps(value).encode(), self.group, self.config.start_timeout_s
+        agreed = group.wait_retrying(lambda: group.wait_exchange(topic, payload, timeout_s), timeout_s)[0]
+        group.rendezvous.share_startup_value(topic, agreed)  # this rank may be the main one when another joins
+        return json.loads(agreed)
 
     def wait_gather(self, value: Any) -> list[Any]:
         """Returns the values of all ranks, with tensors on the CPU. Raises ConfigurationError for arbitrary objects."""
         if self.is_training or not self.group.is_open:
             return [value]
-        self._collectives += 1
-        group, topic, file = self.group, f"script/{self._collectives}", io.BytesIO()
+        group, file = self.group, io.BytesIO()
         torch.save(value, file)
+
+        def all_gather(row: torch.Tensor) -> torch.Tensor:  # unlike `wait_exchange`, it notices a killed rank at once
+            rows = row.new_empty(group.world_size, len(row))
+            group.wait_all_gather(row, rows, COLLECTIVE_TIMEOUT_S)
+            return rows
 
         def gather() -> list[Any]:
             if self.is_joining:
                 return [value]
-            sizes = list(map(int, group.wait_exchange(topic, str(file.tell()).encode(), COLLECTIVE_TIMEOUT_S)))
-            sent = torch.frombuffer(bytearray(file.getvalue().ljust(max(sizes))), dtype=torch.uint8)
-            received = sent.new_empty(len(sizes), len(sent))
-            group.wait_all_gather(sent, received, COLLECTIVE_TIMEOUT_S)
-            return [_decode(row[:size].numpy().tobytes()) for row, size in zip(received, sizes, strict=True)]
+            sizes = all_gather(torch.tensor([file.tell()], device="cpu")).view(-1).tolist()
+            rows = all_gather(torch.frombuffer(bytearray(file.getvalue().ljust(max(sizes))), dtype=torch.uint8))
+            return [_decode(row[:size].numpy().tobytes()) for row, size in zip(rows, sizes, strict=True)]
 
         return group.wait_retrying(gather, self.config.start_timeout_s)
 
@@ -163,7 +165,8 @@ class Ranks:
 
     def _leave(self, pid: int) -> None:
         if os.getpid() == pid:  # not in a forked worker
-            self.group.leave()
+            error = getattr(sys, "last_value", None)  # the uncaught exception
+            self.group.leave(None if error is None else f"{type(error).__name__}: {error}")
 
 
 def _decode(payload: bytes) -> Any:

@@ -78,6 +78,7 @@ class SharedData:
         """Yields this rank's batches below position `end`, but no further than the end of the current epoch."""
         loader, cursor, schedule = self._loader, self.cursor, self.schedule
         assert loader is not None and cursor is not None and schedule is not None
+        self._yielded *= bool(self._counters.local_steps)  # a batch that the script has only looked at comes again
         cursor.rewind(keep=self._yielded)
         if loader.size and (position := cursor.next_position()) is not None:
             end = min(end, schedule.epoch_end(position))
