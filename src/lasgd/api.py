@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
@@ -14,6 +15,7 @@ from torch.optim import Optimizer
 import lasgd
 from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
+from lasgd.checkpoint.checkpointer import AutomaticCheckpoints, Checkpointer, is_sharded
 from lasgd.config import AveragingConfig, check_budget
 from lasgd.core.flat_layout import FlatLayout
 from lasgd.core.outer_momentum import MIN_FRAGMENTS, check_momentum, default_outer_settings
@@ -42,8 +44,10 @@ from lasgd.runtime.membership.initial_sync import check_writable, wait_initial_s
 from lasgd.runtime.membership.intra_node_sync import IntraNodeSync
 from lasgd.runtime.membership.multi_gpu_node import MultiGpuNode
 from lasgd.runtime.rank_runtime import RankRuntime
-from lasgd.runtime.seeding import seed_per_rank
 from lasgd.transport.base import Transport
+
+DEFAULT_CHECKPOINTS, DEFAULT_CHECKPOINT_EVERY_S = 10, 300.0
+"""The checkpoint schedule of `attach(run=...)`, unless the config has one."""
 
 _SCHEDULE = ("wire", "steps_per_round", "evaluations", "checkpoints", "checkpoint_every_s")
 """The fields of the config that the run state takes over."""
@@ -60,6 +64,7 @@ def attach(
     adapt_steps: bool = True,
     timeout_s: float = 60.0,
     run: str | os.PathLike[str] | lasgd.Recorder | None = None,
+    state: Mapping[str, Any] | None = None,
     trackers: Sequence[str | Tracker] = (),
     config: AveragingConfig | None = None,
     group: RankGroup | Transport | None = None,
@@ -92,7 +97,9 @@ def attach(
         adapt_steps: If True, use the hyperparameters that you would use with DDP. The local learning rate and momentum,
             the outer momentum and the boost are derived from them. If False, ranks use your values unchanged.
         timeout_s: The timeout of one averaging round.
-        run: A new or empty folder in which to record the run, for `lasgd watch` and `lasgd report`, or a `Recorder`.
+        run: The folder for the checkpoints and the records of the run. If any rank's folder has a checkpoint, all ranks
+            resume from the newest. Hosts need not share the folder. A `Recorder` records without checkpoints.
+        state: Further objects for the checkpoints by name, such as {"scheduler": scheduler}. See `register_state`.
         trackers: Where to log metrics: "tensorboard", "wandb", or objects with `log(numbers, samples)` and `close()`.
         config: All other options.
         group: The result of `connect`, or a connected transport. The averaging takes ownership of it.
@@ -115,6 +122,9 @@ def attach(
     check_trackers(trackers)
     recorder = run if run is None or isinstance(run, lasgd.Recorder) else lasgd.Recorder(run)
     check_writable(model)
+    saves = recorder is not run
+    if saves and not (config.checkpoints or config.checkpoint_every_s):
+        config = replace(config, checkpoints=DEFAULT_CHECKPOINTS, checkpoint_every_s=DEFAULT_CHECKPOINT_EVERY_S)
 
     with ExitStack() as cleanup:
         node_transport = None
@@ -122,7 +132,7 @@ def attach(
             node_transport, group = node.wait_groups(config)
             _on_error(cleanup, node_transport.leave)
         if not isinstance(group, RankGroup):
-            group = connect(config) if group is None else RankGroup.from_transport(group)
+            group = connect(config, resumes=saves) if group is None else RankGroup.from_transport(group)
         _on_error(cleanup, group.leave)
         world_size = group.policy.planned_world_size(group.world_size)
         adapts = adapt_steps and spec.supports_outer_momentum and world_size > 1
@@ -144,7 +154,7 @@ def attach(
         if recorder is not None:
             recorder.open(group, config.lighthouse or "", run_settings)
             _on_error(cleanup, lambda _: recorder.release())
-        settings["run"] = run is not None
+        settings["run"] = "checkpoints" if saves else run is not None
         batch_sizes = wait_initial_sync(group, settings, batch_size, model, replica.layout, config.start_timeout_s)
         if samples is not None:
             check_budget(f"samples: {samples:,}", samples, group.world_size, min(batch_sizes.values()))
@@ -166,9 +176,10 @@ def attach(
         for tracker in trackers:
             target = (None, run_settings) if recorder is None else (recorder.folder, recorder.settings)
             averaging.metrics_logger.add_sink(TrackerSink(tracker, averaging, *target))
-        seed_per_rank(group.rank, averaging)
         if group.is_joining:
             averaging.wait_joined(config.start_timeout_s)
+        if saves and recorder is not None:
+            _wait_resumed(runtime, averaging, recorder, model, state or {})
         return averaging
 
 
@@ -177,7 +188,7 @@ def connect(config: AveragingConfig | None = None, *, resumes: bool = False) -> 
 
     Args:
         config: With `config.lighthouse` the run is elastic. Otherwise torchrun's environment defines the ranks.
-        resumes: Whether this rank has a checkpoint from which it may restart an elastic run that has lost all ranks.
+        resumes: Whether the script resumes from checkpoints, and so may restart an elastic run that has lost all ranks.
 
     Raises:
         ConfigurationError: If environment variables are missing or inconsistent.
@@ -190,6 +201,29 @@ def connect(config: AveragingConfig | None = None, *, resumes: bool = False) -> 
     else:
         rendezvous = StaticRendezvous(wait_transport(config.start_timeout_s, config.transport))
     return RankGroup(rendezvous, config.policy, config.start_timeout_s)
+
+
+def _wait_resumed(
+    runtime: RankRuntime, averaging: Averaging, recorder: lasgd.Recorder, model: nn.Module, state: Mapping[str, Any]
+) -> None:
+    """Makes the run save checkpoints in its folder, and resumes from the newest one of any rank. Collective."""
+    warn = recorder.warnings.add
+    if is_sharded(model):
+        warn("run= saves no checkpoints of a fully_shard model. Use torch.distributed.checkpoint: examples/sharded.py")
+        return
+    objects = {f"optimizer {index}" if index else "optimizer": each for index, each in enumerate(runtime.optimizers)}
+    with ExitStack() as stack:
+        group = None if averaging.node is None else connect(averaging.config)
+        if group is not None:
+            stack.callback(group.leave)
+        folder, objects = recorder.folder / "checkpoints", {"model": model, **objects}
+        checkpointer = Checkpointer(folder, averaging, objects, group=group, is_leader=recorder.is_leader, warn=warn)
+        averaging.checkpointer = checkpointer
+        # It precedes the recorder, so that the checkpoint of a stopped run is complete when run.json says so.
+        runtime.components.insert(runtime.components.index(recorder), AutomaticCheckpoints(checkpointer, averaging))
+        checkpointer.register(state)
+        if checkpointer.resume() and recorder.is_leader():
+            logging.getLogger("lasgd").warning(f"{recorder.folder}: resuming at {averaging.progress:.1%} of the budget")
 
 
 def _on_error(stack: ExitStack, release: Callable[[str], None]) -> None:

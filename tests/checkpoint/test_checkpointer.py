@@ -14,7 +14,7 @@ import torch
 
 import lasgd
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, train_step, values, wait_all
-from lasgd.checkpoint.checkpointer import RngState
+from lasgd.checkpoint.stateful import RngState
 from lasgd.checkpoint.storage import ShardStorage
 from lasgd.config import attach_arguments
 from lasgd.recipe.resume import RecipeCheckpointState
@@ -71,7 +71,7 @@ def folder(tmp_path, start):
             rank.recipe.position = rank.averaging.counters.samples = 100 * number + index
             run_state = rank.averaging.run_state
             run_state.round = run_state.elapsed_s = 10 * number + index
-            run_state.evaluation = number
+            run_state.evaluation, run_state.samples = number, 200 * number + 1
             rank.save(number)
     return tmp_path
 
@@ -79,7 +79,7 @@ def folder(tmp_path, start):
 def resume(ranks: list[Rank]) -> list[int]:
     """Resumes all ranks and returns the checkpoint number of each."""
     assert all(raise_any(wait_all([rank.checkpointer.resume for rank in ranks])))
-    return [rank.averaging.checkpoint_due for rank in ranks]
+    return [rank.averaging.durable_checkpoint for rank in ranks]
 
 
 def damage(folder: Path, number: int, index: int, how: str) -> None:
@@ -134,7 +134,7 @@ def test_all_ranks_resume_from_the_newest_checkpoint_with_the_same_run_state(sta
     assert ranks[0].warnings == []
 
 
-def test_a_checkpoint_that_one_rank_cannot_read_is_skipped_by_all_and_deleted(start, folder):
+def test_a_checkpoint_that_one_rank_cannot_read_is_skipped_by_all_and_not_overwritten(start, folder):
     damage(folder, 3, 1, "truncate")
     damage(folder, 2, 0, "truncate")
     ranks = start()
@@ -143,7 +143,8 @@ def test_a_checkpoint_that_one_rank_cannot_read_is_skipped_by_all_and_deleted(st
     assert newest.startswith("checkpoint 3 was skipped: rank 1: ")
     assert "000003/rank-1-of-2.pt cannot be read: truncated" in newest
     assert older.startswith("checkpoint 2 was skipped: rank 0: ")
-    assert complete_checkpoints(folder) == [(1, 2)]
+    assert [number for number, _ in complete_checkpoints(folder)] == [1, 2, 3]
+    assert [rank.averaging.checkpoint_due for rank in ranks] == [3, 3], "the next checkpoint gets number 4"
 
 
 def test_resuming_from_another_folder_deletes_nothing_there(start, folder):
@@ -163,11 +164,13 @@ def test_without_a_usable_checkpoint_the_error_lists_every_cause(start, folder, 
     assert str(caught.value).count(cause) == 3
 
 
-@pytest.mark.parametrize(("world_size", "listing"), [(2, r"rank 0: \[1, 2, 3\]; rank 1: none"), (1, "rank 0: none")])
-def test_missing_shards_are_an_error_and_not_a_fresh_start(start, folder, world_size, listing):
+@pytest.mark.parametrize("world_size", [1, 2, 3])
+def test_one_shard_is_enough_and_the_samples_of_the_others_stay_counted(start, folder, world_size):
     ShardStorage(folder, 1, 2).prune(keep=range(0))
-    with pytest.raises(lasgd.ConfigurationError, match=listing):
-        resume(start(world_size))
+    ranks = start(world_size)
+    assert resume(ranks) == [3] * world_size
+    assert [rank.averaging.run_state.samples for rank in ranks] == [601] * world_size
+    assert "1 of their shards are missing" in ranks[0].warnings[0]
 
 
 def test_a_checkpoint_with_an_unhealthy_rank_is_skipped_by_all(start, folder):

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from lasgd.checkpoint.storage import ShardStorage
+from lasgd.checkpoint.storage import ShardStorage, list_shards
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.run_folder.file_utils import complete_checkpoints
 from lasgd.run_folder.records import has_checkpoint, is_safe_to_overwrite
@@ -37,8 +37,8 @@ def test_what_is_written_is_read_back(tmp_path):
     checkpoints.save(4, STATE)
     state = checkpoints.load(4)
     assert torch.equal(state["model"]["weight"], STATE["model"]["weight"])
-    assert checkpoints.available() == [(4, 3)]
-    assert ShardStorage(tmp_path / "checkpoints", index=0, num_shards=3).available() == []
+    assert available(checkpoints) == [(4, 3)]
+    assert available(ShardStorage(tmp_path / "checkpoints", index=0, num_shards=3)) == []
 
 
 def test_a_full_disk_leaves_the_earlier_checkpoint_and_no_trace_of_the_new_one(tmp_path):
@@ -168,10 +168,10 @@ def test_old_new_and_unfinished_shards_of_one_rank_are_removed_and_the_others_st
         mine.save(number, {})
     theirs.save(3, {})
     mine.prune(keep=range(2, 99))
-    assert mine.available() == [(2, 3), (3, 3)]
+    assert available(mine) == [(2, 3), (3, 3)]
     mine.prune(keep=range(3))
-    assert mine.available() == [(2, 3)]
-    assert theirs.available() == [(3, 3)]
+    assert available(mine) == [(2, 3)]
+    assert available(theirs) == [(3, 3)]
     unfinished = [mine.folder / "000004" / f".rank-{rank}-of-3.pt.77.tmp" for rank in (0, 1)]
     unfinished[0].parent.mkdir()
     for path in unfinished:
@@ -205,16 +205,8 @@ def test_shards_of_ranks_that_no_longer_exist_are_removed_with_the_others(tmp_pa
     assert len(list(now[0].folder.rglob("*.pt"))) == 2
 
 
-def test_checkpoints_of_another_number_of_ranks_can_be_used_if_all_shards_are_there(tmp_path):
-    ShardStorage(tmp_path / "checkpoints", 0, 2).save(1, {})
-    ShardStorage(tmp_path / "checkpoints", 0, 3).save(2, {})
-    assert [ShardStorage(tmp_path / "checkpoints", rank, 2).available() for rank in range(2)] == [[(1, 2)], []]
-    ShardStorage(tmp_path / "checkpoints", 1, 3).save(2, {})
-    ShardStorage(tmp_path / "checkpoints", 2, 3).save(2, {})
-    assert [ShardStorage(tmp_path / "checkpoints", rank, 2).available() for rank in range(2)] == [
-        [(1, 2), (2, 3)],
-        [(2, 3)],
-    ]
+def available(storage: ShardStorage) -> list[tuple[int, int]]:
+    return [(file.number, file.num_shards) for file in list_shards(storage.folder) if file.index == storage.index]
 
 
 def test_only_a_full_set_of_shards_counts_as_a_checkpoint(tmp_path):

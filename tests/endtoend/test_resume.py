@@ -74,9 +74,11 @@ def test_a_killed_run_resumes_with_the_next_batch_and_the_state_of_the_newest_co
     with running(Ranks(*SLOW, "--workers", "1", "--out", "run", cwd=tmp_path, before=HOOK)) as ranks:
         wait_checkpoint(out, 2, 8)
         ranks.kill()
-    # Rank 1 was killed while writing its newest shard, so it is one checkpoint behind.
+    # Both ranks were killed before they had written their newest shards.
     newest = max(complete_checkpoint_numbers(out, 2))
-    (out / "checkpoints" / f"{newest:06d}" / "rank-1-of-2.pt").unlink()
+    for path in out.glob("checkpoints/*/*.pt"):
+        if int(path.parent.name) >= newest:
+            path.unlink()
     unfinished = out / "checkpoints" / f"{newest:06d}" / ".rank-1-of-2.pt.1.tmp"
     unfinished.touch()
     number = max(complete_checkpoint_numbers(out, 2))
@@ -103,7 +105,7 @@ def test_a_killed_run_resumes_with_the_next_batch_and_the_state_of_the_newest_co
         assert start["optimizer"]["state"]
         for key in ("residual", "local_steps", "samples"):
             assert equal_states(start["averaging"][key], stored["averaging"][key])
-        assert equal_states(start["rng"], stored["rng"]["cpu"])
+        assert equal_states(start["rng"], stored["rng"]["cpu"]["torch"])
         # ... and it draws exactly the batches that come next.
         drawn = positions(tmp_path, rank)
         assert drawn == list(

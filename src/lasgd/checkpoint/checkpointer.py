@@ -2,25 +2,30 @@
 
 from __future__ import annotations
 
-import copy
-import json
 import logging
 import os
 import sys
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+import time
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
-from lasgd.checkpoint.storage import ShardStorage
-from lasgd.errors import ConfigurationError, format_count
+from lasgd.checkpoint.selection import CheckpointSelector
+from lasgd.checkpoint.stateful import RngState, as_stateful, cpu_bytes, plain_state
+from lasgd.checkpoint.storage import ShardStorage, list_shards, load_shard
+from lasgd.checkpoint.transfer import wait_gather
+from lasgd.core.run_state import EndReason
+from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.rendezvous.group import RankGroup
-from lasgd.run_folder.file_utils import BackgroundWriter, complete_checkpoints
+from lasgd.run_folder.file_utils import BackgroundWriter
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.checkpoint_resharding import is_healthy
+from lasgd.runtime.data.local_loader import estimate_states
+from lasgd.runtime.lifecycle.component import RuntimeComponent
 
 FINAL_QUEUE_TIMEOUT_S = 60.0
 """How long the last checkpoint of a run waits for a free slot in the write queue."""
@@ -28,12 +33,16 @@ FINAL_QUEUE_TIMEOUT_S = 60.0
 CLOSE_TIMEOUT_S = 600.0
 """How long `Checkpointer.close` waits for queued checkpoints to reach the disk."""
 
+MAX_COPIED_BYTES = 128 * 2**20
+"""A larger state in CPU memory is written to the page cache instead of being copied first."""
+
 
 class Checkpointer:
     """Saves checkpoints in a background thread, and resumes training from the newest usable one.
 
-    Create it on every rank, after `lasgd.attach`. The `checkpoints` and `checkpoint_every_s` fields of
-    `AveragingConfig` set the schedule. Without them, a checkpoint is saved only if the run is stopped early.
+    `lasgd.attach(run=...)` creates and calls one. To choose the folder or the moment of saving yourself, create it on
+    every rank after `attach`. The `checkpoints` and `checkpoint_every_s` fields of `AveragingConfig` set the schedule.
+    Without them, a checkpoint is saved only if the run is stopped early.
 
         with lasgd.Checkpointer("checkpoints", averaging, {"model": model, "optimizer": optimizer}) as checkpointer:
             checkpointer.resume()
@@ -42,15 +51,16 @@ class Checkpointer:
                 checkpointer.save_if_due()
 
     Each rank writes its own shard, because replicas differ. In an elastic run, where any rank may be lost, the leader
-    writes a single shard instead. An old checkpoint is deleted once all ranks have saved a newer one without NaN or
-    Inf. A failed write causes a warning and does not stop training.
+    writes a single shard instead. Any shard is enough to resume from. An old checkpoint is deleted once all ranks have
+    saved a newer one without NaN or Inf. A failed write causes a warning and does not stop training.
 
     Args:
-        folder: The directory for the checkpoints. Hosts need not share it unless the number of shards changes.
-        averaging: The object that `lasgd.attach` returned. Its state and torch's random state are always saved.
-        objects: Objects with `state_dict` and `load_state_dict`, by name. "model" is required, without a DDP wrapper.
-            If the number of ranks changes, the model becomes the mean of the saved replicas, and each other object gets
-            the state of one saved rank. To choose that state itself, an object can define
+        folder: The directory for the checkpoints. Hosts need not share it.
+        averaging: The object that `lasgd.attach` returned. Its state, which includes the position in the data, and the
+            state of the random number generators are always saved.
+        objects: Dicts, and objects with `state_dict` and `load_state_dict`, by name. "model" is required, without a DDP
+            wrapper. If the number of ranks changes, the model becomes the mean of the saved replicas, and each other
+            object gets the state of one saved rank. To choose that state itself, an object can define
             `reshard_state_dict(states, index)`, which receives the states of all saved ranks and this rank's index.
         group: All ranks of the run, from `lasgd.connect`. Required only if a node has several synchronous ranks.
         is_leader: Returns whether this rank writes the single shard of an elastic run. Defaults to the lowest rank.
@@ -69,24 +79,24 @@ class Checkpointer:
     ):
         if not isinstance(objects, Mapping) or not isinstance(objects.get("model"), torch.nn.Module):
             raise ConfigurationError("Checkpointer needs a dict of objects, with a torch.nn.Module named 'model'")
-        for name, stateful in objects.items():
-            if name in ("averaging", "rng", "version"):
-                raise ConfigurationError(f"Checkpointer: the name {name!r} is reserved; choose another one")
-            if not (hasattr(stateful, "state_dict") and hasattr(stateful, "load_state_dict")):
-                raise ConfigurationError(f"Checkpointer: {name!r} needs the methods state_dict and load_state_dict")
-        if any(hasattr(parameter, "device_mesh") for parameter in objects["model"].parameters()):
+        if is_sharded(objects["model"]):
             raise ConfigurationError("save a fully_shard model with torch.distributed.checkpoint: examples/sharded.py")
         if averaging.node is not None and group is None:
             raise ConfigurationError("with several ranks per node, Checkpointer needs group=lasgd.connect()")
         self._folder, self._averaging, self._group = Path(folder), averaging, group or averaging.group
-        self._objects = {**objects, "rng": RngState(next(objects["model"].parameters()).device, averaging)}
+        self._objects: dict[str, Any] = {}
+        self._loaded: dict[str, Any] | None = None  # after resuming: what objects that are registered later need
+        self.register(objects)
+        self._objects["rng"] = RngState(next(objects["model"].parameters()).device, averaging)
         self._is_leader = is_leader or (lambda: averaging.rank == averaging.run_state.members[0])
         self._warn = warn or logging.getLogger("lasgd").warning
         self._writer = BackgroundWriter(self._warn)
         self._last_trigger = self._trigger()
         self._last_saved = averaging.counters.saved_checkpoint
         self._averaged = averaging.replica.layout.names(objects["model"])
-        self._must_resume = not averaging.has_joined and bool(complete_checkpoints(self._folder))
+        self._attempt = "new"  # tells the shards of this launch from those of another one with the same numbers
+        self._samples_on_disk = 0  # of a checkpoint that is ahead of the run that this rank has joined
+        self._must_resume = not averaging.has_joined and any(self._folder.glob("*/rank-*-of-*.pt"))
         averaging.on_last_batch(self.save_if_due)  # so that a stopped run resumes within the interrupted epoch
 
     def __enter__(self) -> Checkpointer:
@@ -102,8 +112,31 @@ class Checkpointer:
         if not self._writer.wait_written(CLOSE_TIMEOUT_S):
             self._warn(f"a checkpoint was not written within {CLOSE_TIMEOUT_S:g} s")
 
+    def register(self, objects: Mapping[str, Any]) -> None:
+        """Adds objects to all later checkpoints. After `resume`, it restores them. Call it before the first step."""
+        for name, value in objects.items():
+            if name in ("averaging", "rng", "version", "attempt", "writer", *self._objects):
+                raise ConfigurationError(f"the name {name!r} is already used in checkpoints; choose another one")
+            self._objects[name] = as_stateful(name, value)
+        if self._loaded is not None:
+            self._restore(self._loaded, list(objects))
+            for name, optimizer in self._optimizers():  # creating a scheduler has changed the learning rates
+                for group, saved in zip(optimizer.param_groups, self._loaded[name]["param_groups"], strict=False):
+                    group.update({key: value for key, value in saved.items() if key != "params"})
+
+    def _optimizers(self) -> list[tuple[str, Optimizer]]:
+        return [(name, each) for name, each in self._objects.items() if isinstance(each, Optimizer)]
+
+    @property
+    def lacks_scheduler(self) -> bool:
+        """Whether a learning rate scheduler has been created for an optimizer, but none is saved."""
+        is_scheduled = any("initial_lr" in group for _, each in self._optimizers() for group in each.param_groups)
+        return is_scheduled and not any(isinstance(each, LRScheduler) for each in self._objects.values())
+
+    # Saving
+
     def save_if_due(self) -> None:
-        """Copies the state to the CPU and queues it for writing if a checkpoint is due. Call it after every step.
+        """Takes the state and queues it for writing if a checkpoint is due. Call it after every step.
 
         If the write queue is full, the checkpoint is skipped with a warning. Only the last one of a run waits.
         """
@@ -113,185 +146,162 @@ class Checkpointer:
                 f"{self._folder} has checkpoints of an earlier run. Call resume() or use another folder"
             )
         averaging.counters.saved_checkpoint = self._last_saved  # the next round sends it to the other ranks
+        if averaging.counters.local_steps and self._loaded:
+            self._loaded = {}
         if (trigger := self._trigger()) == self._last_trigger:
             return
         self._last_trigger, number = trigger, trigger[0]
         overrides = {"checkpoint": number}
         if self._group.policy.shards_checkpoints:
-            storage = self._storage(self._folder)
-        elif self._is_leader():
+            storage = ShardStorage(self._folder, self._group.members.index(self._group.rank), self._group.world_size)
+        elif self._is_leader() and averaging.run_state.samples >= self._samples_on_disk:
             storage = ShardStorage(self._folder, index=0, num_shards=1)
             overrides |= {"rank": 0, "world_size": 1, "samples": averaging.run_state.samples}
         else:
             self._last_saved = number
             return
         timeout_s = FINAL_QUEUE_TIMEOUT_S if averaging.finished else 0.0
-        if timeout_s or not self._writer.is_full:
-            shard = {name: _copy_to_cpu(stateful.state_dict()) for name, stateful in self._objects.items()}
-            shard["averaging"], durable = averaging.state_dict() | overrides, averaging.durable_checkpoint
-            if self._writer.wait_submit(lambda: self._write(storage, number, shard, durable), timeout_s):
+        try:
+            if (timeout_s or not self._writer.is_full) and self._writer.wait_submit(
+                self._prepare_write(storage, number, overrides), timeout_s
+            ):
                 return
-        self._warn(f"checkpoint {number} was skipped: the disk is still busy with earlier ones")
+            self._warn(f"checkpoint {number} was skipped: the disk is still busy with earlier ones")
+        except LasgdError as error:
+            self._warn(str(error))
 
     def _trigger(self) -> tuple[int, bool]:
         """Returns a value that changes when a checkpoint is due. A leaving rank saves too, as it may be the last."""
         return self._averaging.checkpoint_due, self._averaging.counters.is_leaving
 
-    def _storage(self, folder: Path) -> ShardStorage:
-        return ShardStorage(folder, self._group.members.index(self._group.rank), self._group.world_size)
+    def _prepare_write(self, storage: ShardStorage, number: int, overrides: dict[str, Any]) -> Callable[[], None]:
+        """Copies the state or writes it to the page cache, and returns the job that completes the checkpoint."""
+        averaging, begin_s = self._averaging, time.monotonic()
+        states = {name: stateful.state_dict() for name, stateful in self._objects.items()}
+        copies, durable = cpu_bytes(states) <= MAX_COPIED_BYTES, averaging.durable_checkpoint
+        shard = plain_state(states, copies) | {"attempt": self._attempt, "writer": averaging.rank}
+        shard["averaging"] = averaging.state_dict(buffers=copies) | overrides
+        complete, healthy = None, True
+        if not copies:
+            complete, healthy, shard = storage.start_save(number, shard), is_healthy(shard, self._averaged), {}
+            averaging.counters.waited_s += time.monotonic() - begin_s
 
-    def _write(self, storage: ShardStorage, number: int, shard: dict[str, Any], durable: int) -> None:
-        storage.save(number, shard)
-        if is_healthy(shard, self._averaged):  # otherwise all ranks keep their older checkpoints
-            self._last_saved = number
-        storage.prune(keep=range(durable, sys.maxsize))
+        def write() -> None:
+            (complete or storage.start_save(number, shard))()
+            if healthy and is_healthy(shard, self._averaged):  # otherwise all ranks keep their older checkpoints
+                self._last_saved = number
+            storage.prune(keep=range(durable, sys.maxsize))
+
+        return write
+
+    # Resuming
 
     def resume(self, folder: str | os.PathLike[str] | None = None) -> bool:
         """Restores all objects from the newest usable checkpoint. Call it once on all ranks, before the first step.
 
-        Checkpoints that are incomplete, damaged or unhealthy are skipped and deleted. If `folder` names another
-        directory than this checkpointer's own, the checkpoint is read from there and nothing is deleted.
+        Ranks that lack that checkpoint receive it. Checkpoints that are damaged or unhealthy are skipped with a
+        warning, and new ones get higher numbers. If `folder` is given, the checkpoint is read from there.
 
-        Returns False if the default folder has no checkpoints, or if this rank has joined a running job.
+        A rank that has joined a running job has its model already, and restores only the other objects and the position
+        in its own loaders. Returns False for such a rank, and if no rank has a checkpoint in the default folder.
         Raises ConfigurationError if no checkpoint is usable otherwise, or if a state does not fit its object.
         """
-        if self._averaging.has_joined:
+        averaging, source = self._averaging, self._folder if folder is None else Path(folder)
+        if averaging.has_joined:
+            self._attempt = os.urandom(8).hex()
+            self._resume_after_joining(source)
             return False
-        storage = self._storage(self._folder if folder is None else Path(folder))
-        if not (candidates := self._wait_candidates(storage)):
+        self._attempt = wait_gather(self._group, os.urandom(8).hex(), averaging.config.start_timeout_s)[0]
+        selector = CheckpointSelector(source, self._folder, self._group, averaging, self._objects)
+        if (selected := selector.wait_selected()) is None:
             if folder is not None:
                 raise ConfigurationError(f"{folder} has no checkpoint to resume from")
             return False
-        number, shard, warnings = self._wait_select(storage, candidates)
-        for name, stateful in self._objects.items():
-            try:
-                stateful.load_state_dict(shard[name])
-            except (KeyError, RuntimeError, ValueError) as error:
-                detail = f"{type(error).__name__}: {error}".splitlines()[-1].strip("\t .")
-                raise ConfigurationError(f"the checkpoint in {storage.folder} does not fit {name}: {detail}") from error
-        self._averaging.load_state_dict(shard["averaging"])
-        self._last_trigger, self._last_saved = self._trigger(), number
-        if self._folder.exists() and self._folder.samefile(storage.folder):
-            storage.prune(keep=range(number + 1))
-            self._must_resume = False
-        if storage.index == 0:
-            for warning in warnings:
-                self._warn(warning)
+        number, shard = selected
+        self._restore(shard, list(self._objects))
+        del shard["model"]
+        averaging.load_state_dict(shard.pop("averaging") | {"checkpoint": selector.max_number})
+        averaging.run_state.durable_checkpoint = averaging.counters.saved_checkpoint = number
+        self._last_trigger, self._last_saved, self._loaded = self._trigger(), number, shard
+        self._must_resume &= source.resolve() != self._folder.resolve()
+        for warning in selector.warnings if self._group.rank == self._group.members[0] else ():
+            self._warn(warning)
         return True
 
-    def _wait_all_gather(self, topic: str, value: Any) -> list[Any]:
-        payloads = self._group.wait_exchange(topic, json.dumps(value).encode(), self._averaging.config.start_timeout_s)
-        return [json.loads(payload) for payload in payloads]
-
-    def _wait_candidates(self, storage: ShardStorage) -> list[tuple[int, int]]:
-        """Returns (number, shard count) of the checkpoints that are available to every rank, newest first."""
-        has_files = any(storage.folder.glob("*/rank-*-of-*.pt"))
-        flags, available = zip(*self._wait_all_gather("checkpoints", [has_files, storage.available()]), strict=True)
-        common = set.intersection(*(set(map(tuple, entries)) for entries in available))
-        if any(flags) and not common:
-            listing = (f"rank {rank}: {[n for n, _ in entries] or 'none'}" for rank, entries in enumerate(available))
-            raise ConfigurationError(
-                f"no checkpoint in {storage.folder} is complete ({'; '.join(listing)}). If the ranks are on several "
-                "hosts, copy all shards into this folder on each host. To start over, delete the folder"
-            )
-        if common and (self._averaging.node is not None or not self._averaging.algorithm.shares_run_state):
-            common = {(number, num_shards) for number, num_shards in common if num_shards == storage.num_shards}
-            if not common:
-                kind = self._averaging.algorithm.name if self._averaging.node is None else "multi-rank nodes"
-                raise ConfigurationError(f"checkpoints of {kind} cannot be resharded. Keep the number of ranks")
-        return sorted(common, reverse=True)
-
-    def _wait_select(
-        self, storage: ShardStorage, candidates: list[tuple[int, int]]
-    ) -> tuple[int, dict[str, Any], list[str]]:
-        """Agrees with all ranks on the checkpoint to resume from. Returns its number, this rank's shard and warnings.
-
-        Takes the newest readable checkpoint in which all ranks were healthy. Failing that, takes the newest readable
-        one with at least one healthy rank, from which the other ranks will recover.
-        """
-        warnings, fallback = [], None
-        for number, num_shards in candidates:
-            shard, local_problems = self._load(storage, number, num_shards)
-            report = [bool(shard), not local_problems or num_shards != storage.num_shards, local_problems]
-            reports = self._wait_all_gather(f"checkpoint/{number}/{num_shards}", report)
-            readable, healthy, problems_by_rank = zip(*reports, strict=True)
-            problems = "; ".join(dict.fromkeys(problem for entries in problems_by_rank for problem in entries))
-            resharded = []
-            if num_shards != storage.num_shards:
-                resharded = [f"checkpoint {number} was saved by {format_count(num_shards, 'rank')}"]
-            if not problems:
-                return number, shard, warnings + resharded
-            if fallback is None and all(readable) and any(healthy):
-                compromise = f"checkpoint {number} was the best to resume from, although {problems}"
-                fallback = number, shard, [*warnings, compromise, *resharded]
-            warnings.append(f"checkpoint {number} was skipped: {problems}")
-        if fallback is None:
-            raise ConfigurationError(
-                f"no checkpoint in {storage.folder} can be used by every rank: {'. '.join(warnings)}. Start a new run"
-            )
-        return fallback
-
-    def _load(self, storage: ShardStorage, number: int, num_shards: int) -> tuple[dict[str, Any], list[str]]:
-        """Returns this rank's shard of a checkpoint, resharded if necessary or empty if unusable, and any problems."""
-        problems = []
-        custom = {name: [] for name, stateful in self._objects.items() if hasattr(stateful, "reshard_state_dict")}
-
-        def read_shards(*indices: int) -> Iterator[dict[str, Any]]:
-            for index in indices:
-                shard = ShardStorage(storage.folder, index, num_shards).load(number)
-                if not is_healthy(shard, self._averaged):
-                    condition = "was recovering" if shard["averaging"].get("is_recovering") else "held NaN or Inf"
-                    problems.append(f"rank {index} {condition}")
-                for name in custom.keys() & shard.keys():
-                    custom[name].append(shard[name])
-                yield shard
-
+    def _resume_after_joining(self, folder: Path) -> None:
+        averaging, run_state = self._averaging, self._averaging.run_state
+        if not (files := [file for file in list_shards(folder) if not file.problem]):
+            return
+        newest = max(files, key=lambda file: file.samples)
         try:
-            if num_shards == storage.num_shards:
-                return next(read_shards(storage.index)), problems
-            shard = self._averaging.reshard_checkpoint(read_shards(*range(num_shards)))
+            shard = load_shard(newest.path(folder))
         except ConfigurationError as error:
-            return {}, [f"rank {storage.index}: {error}"]
-        for name in custom.keys() & shard.keys():
-            shard[name] = self._objects[name].reshard_state_dict(custom[name], storage.index)
-        return shard, problems
+            self._warn(f"the optimizer and the other objects of this rank start anew: {error}")
+            return
+        state = shard.pop("averaging")
+        if state["layout"] != averaging.replica.initial_layout.digest():
+            raise ConfigurationError(f"the checkpoint in {folder} belongs to another model. Use another folder")
+        if newest.samples > run_state.samples:
+            self._samples_on_disk = newest.samples
+            self._warn(
+                f"this rank has joined a run at {run_state.samples:,} samples, although its checkpoint in {folder} has "
+                f"{newest.samples:,}. It is kept until the run has caught up. To resume from it, stop all ranks and "
+                "start them together"
+            )
+            return
+        del shard["model"]
+        if is_healthy(shard):
+            self._restore(shard, [name for name in self._objects if name not in ("model", "rng")])
+            is_own = shard["writer"] not in run_state.members or shard["writer"] == averaging.rank
+            loaders = state["loaders"] if is_own else estimate_states([state["loaders"]], 1)
+            averaging.load_loop_state(state | {"loaders": loaders})
+            self._loaded = shard
+
+    def _restore(self, shard: Mapping[str, Any], names: Sequence[str]) -> None:
+        for name in names:
+            if name not in shard:
+                raise ConfigurationError(
+                    f"the checkpoint has no state for {name!r}. Register the same objects as when it was saved, and "
+                    "do so before the first step"
+                )
+            try:
+                self._objects[name].load_state_dict(shard[name])
+            except (KeyError, RuntimeError, ValueError) as error:
+                detail = f"{type(error).__name__}: {error}".splitlines()[-1].strip("\t .")
+                raise ConfigurationError(
+                    f"the checkpoint in {self._folder} does not fit {name}: {detail}. Resume with the original script, "
+                    "or start a new run in another folder"
+                ) from error
 
 
-class RngState:
-    """Saves and restores the state of torch's random number generators, which determine dropout masks, for example."""
+class AutomaticCheckpoints(RuntimeComponent):
+    """Calls a Checkpointer between the iterations of the training loop and at its end, for `attach(run=...)`."""
 
-    def __init__(self, device: torch.device, averaging: Averaging):
-        self._device, self._averaging = device, averaging
+    def __init__(self, checkpointer: Checkpointer, averaging: Averaging):
+        self._checkpointer, self._averaging, self._is_checked = checkpointer, averaging, False
+        averaging.on_iteration(self._save_if_due)
 
-    def state_dict(self) -> dict[str, torch.Tensor]:
-        """Returns the generator states. Returns none after the end of the run, when all ranks share one seed again."""
-        if not self._averaging.is_running:
-            return {}
-        state = {"cpu": torch.get_rng_state()}
-        if self._device.type == "cuda":
-            state["cuda"] = torch.cuda.get_rng_state(self._device)
-        return state
+    def _save_if_due(self) -> None:
+        if not self._is_checked and self._checkpointer.lacks_scheduler:
+            self._averaging.metrics_logger.warn(
+                "the optimizer has a learning rate scheduler that checkpoints do not include, so a resumed run would "
+                "restart its schedule. Call averaging.register_state(scheduler=scheduler) before the first step"
+            )
+        self._is_checked = True
+        self._checkpointer.save_if_due()
 
-    def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
-        """Restores the random number generators that `state` contains. The others keep their per-rank seed."""
-        if "cpu" in state:
-            torch.set_rng_state(state["cpu"])
-        if "cuda" in state and self._device.type == "cuda":
-            torch.cuda.set_rng_state(state["cuda"], self._device)
+    def wait_finalized(self) -> None:
+        """Saves the checkpoint of a run that was stopped early, and waits for the disk."""
+        self._checkpointer.save_if_due()
+        self._checkpointer.close()
 
-    def reshard_state_dict(self, states: list[dict[str, torch.Tensor]], index: int) -> dict[str, torch.Tensor]:
-        """Returns the saved generator states of rank `index`. An added rank gets none, so that no two ranks match."""
-        return states[index] if index < len(states) else {}
+    def wait_closed(self, timeout_s: float) -> None:
+        """Saves the checkpoint of a rank that has left the run, and waits for the disk."""
+        if self._averaging.run_state.end is EndReason.DEPARTED:
+            self._checkpointer.save_if_due()
+        self._checkpointer.close()
 
 
-def _copy_to_cpu(state: Any) -> Any:
-    """Returns a deep copy of a state dict with all tensors on the CPU, which can be saved while training continues."""
-    if isinstance(state, torch.Tensor):
-        return state.detach().to("cpu", copy=True)
-    if isinstance(state, Counter):  # MultiStepLR keeps its milestones in one
-        return state.copy()
-    if isinstance(state, Mapping):
-        return {key: _copy_to_cpu(value) for key, value in state.items()}
-    if isinstance(state, list | tuple):
-        return (list if isinstance(state, list) else tuple)(map(_copy_to_cpu, state))
-    return state.item() if isinstance(state, np.generic) else copy.deepcopy(state)  # weights_only rejects NumPy types
+def is_sharded(model: torch.nn.Module) -> bool:
+    """Returns whether `fully_shard` has sharded the model."""
+    return any(hasattr(parameter, "device_mesh") for parameter in model.parameters())

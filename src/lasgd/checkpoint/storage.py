@@ -5,19 +5,20 @@ Checkpoint 4 of a run with two ranks consists of 000004/rank-0-of-2.pt and 00000
 
 from __future__ import annotations
 
+import re
 import zipfile
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, NamedTuple
 
 import torch
 
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.run_folder.file_utils import atomic_write, complete_checkpoints
+from lasgd.run_folder.file_utils import atomic_write
 
-FORMAT_VERSION = 4
+FORMAT_VERSION = 5
 MAX_CREATE_ATTEMPTS = 100
 
 
@@ -35,12 +36,24 @@ class ShardStorage:
 
     def save(self, number: int, shard: Mapping[str, Any]) -> None:
         """Writes this shard of checkpoint `number` atomically. Raises a LasgdError that names the file on failure."""
-        path = self.path(number)
+        self.start_save(number, shard)()
+
+    def start_save(self, number: int, shard: Mapping[str, Any]) -> Callable[[], None]:
+        """Hands `shard` to the operating system, after which its tensors may change. Raises LasgdError.
+
+        Returns the function that waits for the disk and completes the file. Another thread may call it.
+        """
+        steps = self._save_in_steps(self.path(number), shard)
+        next(steps)
+        return lambda: next(steps, None)
+
+    def _save_in_steps(self, path: Path, shard: Mapping[str, Any]) -> Iterator[None]:
         try:
             with atomic_write(path) as temporary, _create_file(temporary) as file:
                 # Given a path instead of a file object, torch reports a full disk only as a failed assertion.
                 torch.save({"version": FORMAT_VERSION, **shard}, file)
                 file.flush()
+                yield
                 if unsafe := torch.serialization.get_unsafe_globals_in_checkpoint(temporary):
                     raise LasgdError(
                         f"{path} was not written, because {', '.join(unsafe)} cannot be loaded safely. Keep only "
@@ -54,31 +67,8 @@ class ShardStorage:
             raise LasgdError(f"{path} could not be written: {_cause(error)}; earlier checkpoints are kept.") from error
 
     def load(self, number: int) -> dict[str, Any]:
-        """Loads this shard of checkpoint `number` to the CPU, without executing code from the file.
-
-        Raises ConfigurationError if the file is damaged or has another format version.
-        """
-        path = self.path(number)
-        try:
-            with zipfile.ZipFile(path) as archive:  # torch.save stores a CRC-32 per record, which torch.load ignores
-                if record := archive.testzip():
-                    raise ValueError(f"damaged: the checksum of record {record} does not match")
-            shard = torch.load(path, map_location="cpu", weights_only=True)
-        except Exception as error:  # a damaged file can raise any exception type
-            cause = "truncated or not a checkpoint" if isinstance(error, zipfile.BadZipFile) else _cause(error)
-            raise ConfigurationError(f"{path} cannot be read: {cause}") from error
-        if not isinstance(shard, dict) or shard.get("version") != FORMAT_VERSION:
-            raise ConfigurationError(f"{path} is not a checkpoint of this version of lasgd")
-        return shard
-
-    def available(self) -> list[tuple[int, int]]:
-        """Returns (number, shard count) of every checkpoint that this rank has the files to resume from, oldest first.
-
-        If the number of ranks is unchanged, a rank needs only its own shard. Otherwise it needs all shards.
-        """
-        names = (path.parent.name for path in self.folder.glob(f"*/{self.path(0).name}"))
-        local = {(int(name), self.num_shards) for name in names if name.isdigit()}
-        return sorted(local.union(complete_checkpoints(self.folder)))
+        """Loads this shard of checkpoint `number`. See `load_shard`."""
+        return load_shard(self.path(number))
 
     def prune(self, keep: range) -> None:
         """Deletes this shard's files, including partially written ones, of checkpoints whose number is not in `keep`.
@@ -93,6 +83,54 @@ class ShardStorage:
                 with suppress(OSError):
                     path.unlink()
                     path.parent.rmdir()  # succeeds for the last shard only
+
+
+class ShardFile(NamedTuple):
+    """Describes one file in a folder of checkpoints."""
+
+    number: int
+    num_shards: int
+    index: int  # pyright: ignore[reportIncompatibleMethodOverride]
+    attempt: str = ""  # identifies the ranks that were started together; empty if the file cannot be read
+    samples: int = 0  # of all ranks together
+    problem: str = ""  # why the file cannot be read
+
+    def path(self, folder: Path) -> Path:
+        """Returns the path of the file in `folder`."""
+        return ShardStorage(folder, self.index, self.num_shards).path(self.number)
+
+
+def list_shards(folder: Path) -> list[ShardFile]:
+    """Describes all shards in `folder`, without reading their tensors."""
+    files = []
+    for path in sorted(folder.glob("*/rank-*-of-*.pt")):
+        if match := re.fullmatch(r"(\d{6,})/rank-(\d+)-of-(\d+)\.pt", f"{path.parent.name}/{path.name}"):
+            file = ShardFile(int(match[1]), int(match[3]), int(match[2]))
+            try:
+                shard = load_shard(path, lazily=True)
+                files.append(file._replace(attempt=shard["attempt"], samples=shard["averaging"]["agreed_samples"]))
+            except (ConfigurationError, KeyError) as error:
+                problem = str(error) if isinstance(error, ConfigurationError) else f"{path} is not a checkpoint"
+                files += [file._replace(problem=problem)] if path.exists() else []  # a running rank may delete it
+    return files
+
+
+def load_shard(path: Path, lazily: bool = False) -> dict[str, Any]:
+    """Loads a shard to the CPU, without executing code from the file. `lazily` maps it and skips the checksums.
+
+    Raises ConfigurationError if the file is damaged or has another format version.
+    """
+    try:
+        with zipfile.ZipFile(path) as archive:  # torch.save stores a CRC-32 per record, which torch.load ignores
+            if not lazily and (record := archive.testzip()):
+                raise ValueError(f"damaged: the checksum of record {record} does not match")
+        shard = torch.load(path, map_location="cpu", weights_only=True, mmap=lazily)
+    except Exception as error:  # a damaged file can raise any exception type
+        cause = "truncated or not a checkpoint" if isinstance(error, zipfile.BadZipFile) else _cause(error)
+        raise ConfigurationError(f"{path} cannot be read: {cause}") from error
+    if not isinstance(shard, dict) or shard.get("version") != FORMAT_VERSION:
+        raise ConfigurationError(f"{path} is not a checkpoint of this version of lasgd")
+    return shard
 
 
 def _create_file(path: Path, attempts: int = MAX_CREATE_ATTEMPTS) -> BinaryIO:

@@ -247,7 +247,7 @@ class FlatLayout:
         sha = hashlib.sha256()
         for slot in self.slots:
             values = slot.tensor().detach().contiguous().cpu()
-            sha.update(values.view(-1).view(torch.uint8).numpy().tobytes())
+            sha.update(values.view(-1).view(torch.uint8).numpy().data)
         return sha.hexdigest()
 
 

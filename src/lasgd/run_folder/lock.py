@@ -168,7 +168,8 @@ class RankFolderLock:
 def _check_reusable(folder: Path) -> None:
     if is_finished(folder):
         raise ConfigurationError(f"run: {folder} holds a finished run. Choose another folder or remove it.")
-    if any(folder.iterdir()) and (not (folder / PROGRESS_FILE).exists() or (folder / "settings.json").exists()):
+    has_files = any(path.name != "checkpoints" for path in folder.iterdir())
+    if has_files and (not (folder / PROGRESS_FILE).exists() or (folder / "settings.json").exists()):
         raise ConfigurationError(f"run: {folder} is not empty and was not written by attach. Choose another folder.")
 
 

@@ -15,8 +15,13 @@ from lasgd.run_folder.file_utils import atomic_write
 def save_model(out: Path, state: Mapping[str, Any], name: str = "model.safetensors") -> None:
     """Writes the tensors of a model's state dict into the run folder `out`. Raises LasgdError."""
     with atomic_write(out / name) as temporary:
-        # safetensors' save_file ignores the umask and makes the file readable only by its owner.
-        temporary.write_bytes(safetensors.torch.save(_untie(state), metadata={"format": "pt"}))
+        temporary.touch()
+        mode = temporary.stat().st_mode  # save_file ignores the umask and makes the file readable only by its owner
+        try:
+            safetensors.torch.save_file(_untie(state), temporary, metadata={"format": "pt"})
+        except safetensors.SafetensorError as error:
+            raise OSError(str(error)) from error
+        temporary.chmod(mode)
 
 
 def _untie(state: Mapping[str, Any]) -> dict[str, Tensor]:

@@ -33,7 +33,7 @@ from lasgd.runtime.monitoring.collective_guard import CollectiveGuard
 from lasgd.runtime.monitoring.stats import TrainingStats
 from lasgd.runtime.monitoring.usage_checks import DuplicateBatchDetector
 from lasgd.runtime.rank_runtime import RankRuntime
-from lasgd.runtime.seeding import restore_common_seed
+from lasgd.runtime.seeding import reseed_after_resume, restore_common_seed, seed_per_rank
 from lasgd.runtime.state_dict import AveragingStateSaver
 
 CLOSED_MESSAGE = "this averaging is closed; call lasgd.attach again for another run"
@@ -72,6 +72,8 @@ class Averaging:
         """The module that the training loop calls: the attached model, or its DDP wrapper with `ddp=True`."""
         self.has_joined = False
         """Whether this rank has received its model from a run in progress. It must then not load a checkpoint."""
+        self.checkpointer: Any = None
+        """The `lasgd.Checkpointer` that `attach` has created for `run`, or None."""
         self.close_reason: str | None = None
         """The reason why this rank left before the run finished, or None."""
         self._runtime, self._context, self._lifecycle = runtime, context, context.lifecycle
@@ -103,6 +105,8 @@ class Averaging:
         # Closing at exit notifies the other ranks, and joins threads that could abort a finalized interpreter.
         self._at_exit = functools.partial(_close_at_exit, weakref.ref(self))
         atexit.register(self._at_exit)
+        seed_per_rank(self.rank, self)
+        self._seeded_state = torch.get_rng_state()
 
     # Progress
 
@@ -232,6 +236,10 @@ class Averaging:
     def on_recovery(self, callback: Callable[[], None]) -> None:
         """Registers a callback that runs after this rank has diverged and been reset to the mean of the others."""
         self._recovery_callbacks.append(callback)
+
+    def on_iteration(self, callback: Callable[[], None]) -> None:
+        """Registers a callback that runs after each iteration of `batches` with a step, or else after each step."""
+        self._loop.step_callbacks.append(callback)
 
     def on_last_batch(self, callback: Callable[[], None]) -> None:
         """Registers a callback that runs when `batches` stops at the end of the run, before the epoch is counted."""
@@ -377,6 +385,8 @@ class Averaging:
                 self.replica.parameters(), self.run_state.samples, time.monotonic(), self.run_state.evaluation
             )
             self._replica_callback(snapshot)
+        for callback in () if self._loop.is_used else self._loop.step_callbacks:
+            callback()
         if waited_s := self._runtime.min_ranks.wait(self._is_over):
             self.counters.waited_s += waited_s
             self.counters.start_clock(time.monotonic())
@@ -489,12 +499,22 @@ class Averaging:
         """
         return self.replica.swapped_weights()
 
-    def state_dict(self) -> dict[str, Any]:
+    def register_state(self, **objects: Any) -> None:
+        """Adds objects to the checkpoints of `attach(run=...)`, and restores them if the run has been resumed.
+
+        Each is a dict or has `state_dict` and `load_state_dict`, like a scheduler or a GradScaler. Call it before the
+        first step. Without `run`, it does nothing.
+        """
+        if self.checkpointer is not None:
+            self.checkpointer.register(objects)
+
+    def state_dict(self, *, buffers: bool = True) -> dict[str, Any]:
         """Returns a copy of this rank's averaging state, to be saved with the model and the optimizer.
 
-        Every rank saves its own state, either after an epoch or when `checkpoint_due` changes.
+        Every rank saves its own state, either after an epoch or when `checkpoint_due` changes. `buffers=False` omits
+        two tensors of the model's size, which loses at most the correction of one round.
         """
-        return self._state.state_dict()
+        return self._state.state_dict(buffers)
 
     def reshard_checkpoint(self, saved: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
         """Converts the checkpoints of all ranks of an earlier run into this rank's, for any new world size.
@@ -540,7 +560,12 @@ class Averaging:
         """Restores a result of `loader_state`, before the first batch."""
         self._loop.load_loader_states(state)
 
+    def load_loop_state(self, state: Mapping[str, Any]) -> None:
+        """Restores only the epoch and the position in this rank's own loaders from a `state_dict`, after joining."""
+        self._loop.load_state(state)
+
     def _on_resumed(self) -> None:
+        reseed_after_resume(self.run_state.samples, self._seeded_state)
         if isinstance(self._runtime.loop_state, NodeRunState):
             self._runtime.loop_state.resume_from(self.run_state)
         self._skip_evaluations()

@@ -119,7 +119,7 @@ def reshard(
     """
     counters: list[Mapping[str, Any]] = []
     template: Mapping[str, Any] | None = None
-    mean, latest, num_healthy = torch.zeros(layout.size, dtype=layout.dtype), None, 0
+    mean, latest, num_healthy = torch.zeros((), dtype=layout.dtype), None, 0
     for number, shard in enumerate(saved):
         averaging = _validate_shard(shard, number, layout)
         if averaging["world_size"] == world_size:
@@ -127,11 +127,13 @@ def reshard(
                 return dict(shard)
             continue
         counters.append({name: value for name, value in averaging.items() if not isinstance(value, Tensor)})
-        replica = _flatten(shard["model"], model, layout).add_(averaging["residual"].cpu())
+        if averaging["world_size"] == 1 and is_healthy(shard, layout.names(model)):  # there is nothing to average
+            return {**shard, "averaging": {**averaging, **_reshard_counters(counters, rank, world_size)}}
+        replica = _flatten(shard["model"], model, layout).add_(averaging.get("residual", torch.zeros(())).cpu())
         if not is_healthy(shard, layout.names(model)) or is_outlier(replica, averaging.get("latest_mean"), layout):
             continue
         num_healthy += 1
-        mean += (replica - mean) / num_healthy  # a running mean is exact if all replicas are equal
+        mean = replica.sub_(mean).div_(num_healthy).add_(mean)  # a running mean is exact if all replicas are equal
         if template is None or number == rank % averaging["world_size"]:
             template = shard
         shard_mean = averaging.get("latest_mean")
@@ -149,17 +151,24 @@ def reshard(
     values = _unflatten(mean, template["model"], model, layout)
     averaging = {
         **template["averaging"],
-        **{name: max(state[name] for state in counters) for name in RUN_COUNTERS},
-        **{name: sum(state[name] for state in counters[rank::world_size]) for name in ("samples", "local_steps")},
-        "position": merge_positions([state["position"] for state in counters]),
-        "loaders": estimate_states([state["loaders"] for state in counters], saved_world_size / world_size),
-        "rank": rank,
-        "world_size": world_size,
+        **_reshard_counters(counters, rank, world_size),
         "is_recovering": False,
         "residual": mean - _flatten(values, model, layout),  # the rounding error of low-precision weights
         "latest_mean": mean if latest is None else latest[1],
     }
     return {**template, "model": values, "averaging": averaging}
+
+
+def _reshard_counters(saved: Sequence[Mapping[str, Any]], rank: int, world_size: int) -> dict[str, Any]:
+    """Returns the progress and the data position of `rank`, given the averaging states of all saved ranks."""
+    return {
+        **{name: max(state[name] for state in saved) for name in RUN_COUNTERS},
+        **{name: sum(state[name] for state in saved[rank::world_size]) for name in ("samples", "local_steps")},
+        "position": merge_positions([state["position"] for state in saved]),
+        "loaders": estimate_states([state["loaders"] for state in saved], saved[0]["loader_ranks"] / world_size),
+        "rank": rank,
+        "world_size": world_size,
+    }
 
 
 def _validate_shard(shard: Mapping[str, Any], number: int, layout: FlatLayout) -> Mapping[str, Any]:

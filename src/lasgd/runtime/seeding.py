@@ -31,6 +31,15 @@ def seed_per_rank(rank: int, run: object) -> None:
         _seed(seeds, rank)
 
 
+def reseed_after_resume(samples: int, unchanged: torch.Tensor) -> None:
+    """Gives a resumed rank new seeds, unless the script has restored torch's generator since it was `unchanged`.
+
+    Otherwise a resumed run would repeat the shuffling and the dropout masks of its first steps.
+    """
+    if samples and torch.equal(torch.get_rng_state(), unchanged):
+        _seed(_peek_seeds(), samples)
+
+
 def restore_common_seed(run: object) -> None:
     """Reseeds the generators identically on all ranks once the last active run has ended. Idempotent.
 

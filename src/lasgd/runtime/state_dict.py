@@ -27,10 +27,10 @@ class AveragingStateSaver:
         self._loop, self._averager = loop, averager
         self._num_loads = 0
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self, buffers: bool) -> dict[str, Any]:
         """Returns this rank's step and sample counts, the run's progress, and copies of the averaging tensors.
 
-        These are the residual (averaging corrections not yet applied) and the latest mean of all ranks.
+        These `buffers` are the residual (averaging corrections not yet applied) and the latest mean of all ranks.
         """
         counters, run_state, rank = self._replica.counters, self._run_state, self._context.group.rank
         # Ranks have gaps after membership changes, so save the index. The leader adds the samples of departed ranks.
@@ -50,7 +50,8 @@ class AveragingStateSaver:
             **self._loop.state(),
             "layout": self._replica.initial_layout.digest(),
             "added": self._replica.layout.added,
-            **self._tensor_state(),
+            "loader_ranks": len(members),
+            **(self._tensor_state() if buffers else {"is_recovering": not self._replica.is_healthy}),
         }
 
     def _tensor_state(self) -> dict[str, Any]:
@@ -67,7 +68,11 @@ class AveragingStateSaver:
         all_scalars, position = self._wait_gather_scalars(state)
         # Shards differ because a slow rank saves a few rounds later, so all ranks take the maximum.
         agreed = {key: max(scalars[key] for scalars in all_scalars) for key in all_scalars[0]}
-        if "latest_mean" in state:
+        if "residual" not in state:  # saved without buffers: the first rank's weights stand in for the latest mean
+            initial, latest = self._replica.initial_layout, self._replica.parameters()
+            wait_broadcast(self._context.group, [latest], self._context.config.start_timeout_s)
+            state = state | {"residual": latest.new_zeros(()).expand(initial.size), "latest_mean": latest}
+        elif "latest_mean" in state:
             state = state | {"latest_mean": state["latest_mean"].clone()}
             wait_broadcast(self._context.group, [state["latest_mean"]], self._context.config.start_timeout_s)
             if is_outlier(self._replica.parameters(), state["latest_mean"], self._replica.layout):
