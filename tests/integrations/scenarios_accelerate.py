@@ -40,6 +40,9 @@ ROWS = {
         "Not tested",
         "They need their services, and behave like the `GeneralTracker` above.",
     ),
+    "`distributed_type`, `model.module`": ("Differs", "It is `DistributedType.NO`, and the model is not wrapped."),
+    "A scheduler that is stepped after each batch but not prepared": ("Refused", "When it first changes the rate."),
+    "More loops over the training loader than `epochs`": ("Refused", "When the additional loop begins."),
     "FSDP, DeepSpeed, Megatron-LM, TPUs": ("Refused", "Every rank needs the whole model. Not tested."),
 }
 
@@ -120,11 +123,13 @@ class Tracker(tracking.GeneralTracker):
             "while the loop over the loader runs."
         ),
         "`gather` and `reduce` of a loss during training": "An estimate from the latest values, without waiting.",
+        "`gather` and `reduce` of an epoch's statistics": "Exact before the evaluation. The ranks wait for each other.",
         "`init_trackers`, `log`, `GeneralTracker`": "The main process logs, at its own steps.",
-        "`get_state_dict`, `save`, `save_model`, `unwrap_model`": "The mean, and at the end the final average.",
+        "`get_state_dict`, `save`, `save_model`": "They hold the mean, and at the end the final average.",
+        "`unwrap_model`": "During training it returns this rank's replica, which is close to the mean.",
         "`clip_grad_norm_`, `clip_grad_value_`": "They clip this rank's gradient.",
     },
-    tolerance=COVERAGE | {"rates": 1e-6},
+    tolerance=COVERAGE | {"rates": 1e-6, "samples": 16},
     identical=["weights"],
 )
 def epochs_with_evaluation(run: Run):
@@ -134,9 +139,10 @@ def epochs_with_evaluation(run: Run):
     model, optimizer, loader = prepared(accelerator)
     scheduler = LinearLR(optimizer.optimizer, 1.0, 0.2, 3 * SIZE // 8)
     scheduler, test_loader = accelerator.prepare(scheduler, DataLoader(TEST_DATA, 5, shuffle=True))
-    seen, values = [], {"rates": [], "evaluated": [], "counted": []}
+    seen, values = [], {"rates": [], "evaluated": [], "counted": [], "samples": [], "epochs": []}
     for epoch in range(3):
         model.train()
+        earlier = len(seen)
         for indices, x, y in loader:
             seen += indices.tolist()
             loss = mse_loss(model(x), y)
@@ -148,6 +154,10 @@ def epochs_with_evaluation(run: Run):
             optimizer.zero_grad()
             gathered = accelerator.gather(loss.detach().repeat(8))
             mean_rank = accelerator.reduce(torch.tensor(float(run.rank)), "mean")
+        samples = accelerator.gather(torch.tensor([[len(seen) - earlier, epoch]]))
+        assert samples[run.rank, 0] == len(seen) - earlier
+        values["samples"].append(accelerator.reduce(torch.tensor(len(seen) - earlier), "sum"))
+        values["epochs"].append(samples[:, 1])
         model.eval()
         evaluated, count = [], torch.tensor(0)
         for indices, _, _ in test_loader:

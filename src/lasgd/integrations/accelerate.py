@@ -4,7 +4,7 @@ Accelerate runs in non-distributed mode, so it does not wrap the model. The diff
 
     data          the first prepared loader is for training; each loop over it yields this rank's share of an epoch
     evaluation    during training, other loaders yield all data while the model holds the mean of all replicas
-    collectives   are exact before and after training, and never block during it
+    collectives   are exact before and after training, and never block within an epoch
     checkpoints   hold the mean; one rank per disk writes them, and any number of ranks can resume from the newest
 """
 
@@ -164,8 +164,8 @@ class Accelerator(accelerate.Accelerator):
     # Training
 
     def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
-        """Gathers the ranks' data. During training it returns this rank's, which in an evaluation is all."""
-        if self.collectives.is_exact():
+        """Gathers the ranks' data. In a training step or an evaluation of all data, it returns this rank's."""
+        if self.collectives.is_exact() or (self.loop.is_between_epochs and not self.collectives.has_all_data):
             return super().gather_for_metrics(input_data, use_gather_object)
         return accelerate.utils.recursively_apply(torch.atleast_1d, input_data)
 
@@ -217,7 +217,7 @@ class Accelerator(accelerate.Accelerator):
         if not self.ranks.is_writer(self.project_dir if settings.automatic_checkpoint_naming else folder.parent):
             settings.iteration += 1
             return folder
-        hook = self.register_save_state_pre_hook(lambda *_: (folder / POSITION_FILE).write_text(""))
+        hook = self.register_save_state_pre_hook(lambda *_: (folder / POSITION_FILE).open("w").close())
         with hook, self.collectives.alone():
             super().save_state(output_dir, *args, **kwargs)
         (folder / POSITION_FILE).write_text(json.dumps(self.loop.position()))

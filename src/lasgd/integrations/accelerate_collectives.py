@@ -6,6 +6,8 @@ import contextlib
 import functools
 import inspect
 import sys
+import time
+import warnings
 from collections.abc import Callable, Iterator
 from itertools import count
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -16,12 +18,16 @@ from accelerate.utils import operations, recursively_apply
 from torch import Tensor
 
 from lasgd.errors import ConfigurationError
-from lasgd.integrations.ranks import Ranks
+from lasgd.integrations.ranks import COLLECTIVE_TIMEOUT_S, Ranks
+from lasgd.runtime.averaging import Averaging
 
 if TYPE_CHECKING:
     from lasgd.integrations.accelerate_loop import TrainingLoop
 
 FUNCTIONS = ("gather", "gather_object", "reduce", "broadcast", "broadcast_object_list", "pad_across_processes")
+MAX_EPOCH_VALUES = 16
+"""The most elements of a tensor that is gathered between two epochs. Each takes one round."""
+POLL_INTERVAL_S = 0.005
 
 
 class Collectives:
@@ -122,8 +128,10 @@ class Collectives:
                 return [each.to(tensor.device) for each in self._ranks.wait_gather(tensor.clone())]
             if self.has_all_data or run is None:
                 return [tensor] * (1 if self.has_all_data else self._ranks.world_size)
+            if self.loop.is_between_epochs and 0 < tensor.numel() <= MAX_EPOCH_VALUES:
+                return self._wait_epoch_values(run.averaging, tensor)
             # A loss estimates that of other ranks. Counts depend on the speed, and features on the batch.
-            if not tensor.is_floating_point() or tensor.dim() > 1:
+            if not tensor.is_floating_point() or tensor.dim() > 1 or self.loop.is_between_epochs:
                 _refuse(f"{name} of a {tensor.dtype} tensor of shape {tuple(tensor.shape)}")
             if tensor.numel() == 1 and self._ranks.is_training and not tensor.is_cuda:
                 mean = run.averaging.all_reduce(f"{_call_site()} {next(numbers)}", tensor)
@@ -131,6 +139,27 @@ class Collectives:
             return [tensor] * self._ranks.world_size
 
         return recursively_apply(lambda tensor: combine(values(tensor.detach())), data, error_on_other_type=True)
+
+    def _wait_epoch_values(self, averaging: Averaging, tensor: Tensor) -> list[Tensor]:
+        """Waits for the ranks' statistics of an epoch, which they all end at about the same time."""
+        self.loop.calls += 1
+        names = [f"epoch {self.loop.epoch} call {self.loop.calls} {index}" for index in range(tensor.numel())]
+        for name, value in zip(names, tensor.flatten().tolist(), strict=True):
+            averaging.all_reduce(name, value)
+        deadline_s = time.monotonic() + COLLECTIVE_TIMEOUT_S * (not self.loop.has_missed_epoch)
+        while True:
+            values = [averaging.values_by_rank(name) for name in names]
+            ranks = set(values[0]).intersection(*values)
+            training = {each.rank for each in averaging.stats().ranks if each.state != "left"}
+            if ranks >= training or not averaging.is_running or time.monotonic() > deadline_s:
+                break
+            time.sleep(POLL_INTERVAL_S)
+        if len(ranks) < averaging.world_size:
+            warnings.warn(f"{_call_site()}: the result lacks the ranks that are not in this epoch", stacklevel=1)
+        return [
+            torch.tensor([each[r] for each in values], dtype=torch.float64).view(tensor.shape).to(tensor)
+            for r in sorted(ranks)
+        ]
 
 
 def _refuse(call: str) -> Any:

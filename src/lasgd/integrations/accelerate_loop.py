@@ -43,10 +43,13 @@ class TrainingLoop:
         self.epoch = 0
         """The epoch that the script is in, or between epochs the next one."""
         self.has_broken_out = self.has_finished = self.is_placeholder = self.has_skipped = self.is_triggered = False
+        self.is_between_epochs = self.has_missed_epoch = False
+        self.calls = 0
+        """The collectives since the end of the latest epoch."""
         self._accelerator: Any = accelerator
         self._schedules: list[UserSteppedScheduler] = []
         self._loops = self._steps = 0
-        self._has_left = self._is_stale = self._is_between_epochs = False
+        self._has_left = self._is_stale = False
         self._rates: dict[int, list[float]] = {}  # of each optimizer's previous step in this epoch
 
     def batches(self) -> Iterator[Any]:
@@ -64,7 +67,7 @@ class TrainingLoop:
         self._rates.clear()
         has_batch = False
         try:
-            self.has_broken_out = self._is_between_epochs = False
+            self.has_broken_out = self.is_between_epochs = False
             for batch in () if self.has_finished else run.epoch(self.epoch, self._shared):
                 has_batch = True
                 accelerator.update_state(is_aligned=False)
@@ -78,7 +81,8 @@ class TrainingLoop:
             # `next(iter(loader))` is not an epoch.
             is_counted = self._steps > steps or not has_batch or sys.exception() is None
             self.epoch, self._loops = self.epoch + is_counted, self._loops + is_counted
-            self._is_between_epochs = True
+            self.is_between_epochs, self.calls = True, 0
+            self.has_missed_epoch = run.averaging.has_joined and not has_batch
         if self._has_left:
             raise ConfigurationError(
                 "the script has broken out of its loop over the training loader, which ended the training, and now "
@@ -165,7 +169,7 @@ class TrainingLoop:
         for prepared in accelerator._schedulers:
             if not isinstance(scheduler := prepared.scheduler, ReduceLROnPlateau | UserSteppedScheduler):
                 total = steps * self._scheduler_steps
-                prepared.scheduler = UserSteppedScheduler(scheduler, total, run, lambda: self._is_between_epochs)
+                prepared.scheduler = UserSteppedScheduler(scheduler, total, run, lambda: self.is_between_epochs)
                 self._schedules.append(prepared.scheduler)
         return run
 
@@ -210,7 +214,8 @@ class TrainingLoop:
             )
         for schedule in self._schedules:
             schedule.catch_up()
-        places = run.ranks.wait_gather([self.epoch, self.has_broken_out, self._is_stale])
+        is_last = self.epoch >= run.plan.epochs and self._accelerator.steps is None  # with or without a break
+        places = run.ranks.wait_gather([self.epoch, self.has_broken_out and not is_last, self._is_stale])
         self._accelerator.update_state(is_aligned=places.count(places[0]) == len(places))
         if self.has_skipped and run.progress < 1 and self.saved and self.saved["steps"] > self.saved["global_step"]:
             raise ConfigurationError(

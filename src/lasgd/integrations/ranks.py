@@ -172,7 +172,7 @@ class Ranks:
 def _decode(payload: bytes) -> Any:
     """Reads what another rank has saved, without running code from it."""
     numpy_types = [np.ndarray, np.dtype, *(type(np.dtype(code)) for code in "?bhilBHILefdU")]
-    numpy_functions = [np.zeros(1).__reduce__()[0], np.float32(0).__reduce__()[0]]
+    numpy_functions: list[Any] = [np.zeros(1).__reduce__()[0], np.float32(0).__reduce__()[0]]
     try:
         with torch.serialization.safe_globals([*numpy_types, *numpy_functions, type(Path())]):
             return torch.load(io.BytesIO(payload), map_location="cpu", weights_only=True)

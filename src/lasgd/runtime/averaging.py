@@ -214,6 +214,10 @@ class Averaging:
         """
         return self._context.scalars.reduce(name, value, op)
 
+    def values_by_rank(self, name: str) -> dict[int, float]:
+        """Returns the latest value that each rank has published with `all_reduce`, without blocking."""
+        return self._context.scalars.values(name)
+
     # Callbacks
 
     def on_record(self, callback: IntervalCallback) -> None:

@@ -44,7 +44,7 @@ class ScalarReducer(RuntimeComponent):
         """Publishes `value` unless it is None, and returns the reduction of all ranks' latest values."""
         if op not in OPS:
             raise unknown_name_error("op", op, OPS)
-        key = int.from_bytes(hashlib.sha256(name.encode()).digest()[:6]) + 1  # exact in float64, and never 0
+        key = _key(name)
         if isinstance(value, Tensor) and value.numel() != 1:
             raise ConfigurationError(f"all_reduce takes single numbers, and {name} has the shape {tuple(value.shape)}")
         if isinstance(value, Tensor) and value.is_cuda and not self._has_ended:
@@ -53,9 +53,7 @@ class ScalarReducer(RuntimeComponent):
         elif value is not None:
             self._publish(key, to_float(name, value.detach() if isinstance(value, Tensor) else value))
         self._publish_copies(waits=False)
-        with self._lock:
-            by_rank = dict(self._values[key])
-        members = self._group.members
+        by_rank, members = self.values(name), self._group.members
         if self._has_ended and len(members) > 1 and by_rank.keys() == {self._group.rank}:
             warnings.warn(
                 f"all_reduce returns only this rank's value of {name!r}, because no other rank has published one "
@@ -64,6 +62,11 @@ class ScalarReducer(RuntimeComponent):
             )
         values = [number for rank, number in sorted(by_rank.items()) if op == "sum" or rank in members]
         return float(sum(values)) if op == "sum" else sum(values) / len(values) if values else math.nan
+
+    def values(self, name: str) -> dict[int, float]:
+        """Returns the latest value of each rank that has published one."""
+        with self._lock:
+            return dict(self._values[_key(name)])
 
     def next_entry(self) -> tuple[int, float]:
         """Returns the key and the value to send in the next round, or zeros. Called on the communicator thread."""
@@ -115,3 +118,7 @@ class ScalarReducer(RuntimeComponent):
         with self._lock:
             self._turns[key] = self._turns.get(key) or self._values[key].get(self._group.rank) != value
             self._values[key][self._group.rank] = value
+
+
+def _key(name: str) -> int:
+    return int.from_bytes(hashlib.sha256(name.encode()).digest()[:6]) + 1  # exact in float64, and never 0
