@@ -450,7 +450,7 @@ def resume_within_an_epoch(run: Run):
         loader = accelerator.skip_first_batches(loader, 10)
     seen = []
     for step, batch in enumerate(loader, 1):
-        if not run.launch and step <= 10 and not (run.shared / "saved").exists():
+        if not run.launch and (run.is_lasgd or step <= 10) and not (run.shared / "saved").exists():
             with (run.shared / "seen").open("a") as file:
                 file.write("".join(f"{index}\n" for index in batch[0].tolist()))
         train_step(accelerator, model, optimizer, batch)

@@ -214,7 +214,10 @@ class Accelerator(accelerate.Accelerator):
         if settings.automatic_checkpoint_naming:
             output_dir = Path(self.project_dir, "checkpoints", f"checkpoint_{self.save_iteration}")
         folder = Path(output_dir)
-        if not self.ranks.is_writer(self.project_dir if settings.automatic_checkpoint_naming else folder.parent):
+        disk = Path(self.project_dir) if settings.automatic_checkpoint_naming else folder.resolve().parent
+        if os.path.ismount(folder.resolve()) or (disk.exists() and not os.access(disk, os.W_OK)):
+            disk = folder
+        if not self.ranks.is_writer(disk):
             settings.iteration += 1
             return folder
         hook = self.register_save_state_pre_hook(lambda *_: (folder / POSITION_FILE).open("w").close())
@@ -253,7 +256,7 @@ class Accelerator(accelerate.Accelerator):
         self.loop.epoch = epoch  # the script does not know of it
 
     def _load_newest(self, offer: tuple[int, Path] | None, *args: Any, **kwargs: Any) -> bool:
-        with tempfile.TemporaryDirectory(prefix=".lasgd-", dir=".") as scratch:
+        with tempfile.TemporaryDirectory(prefix="lasgd-") as scratch:
             folder = self.ranks.wait_newest(offer, scratch) if self.collectives.is_aligned else offer and offer[1]
             if folder is None:
                 return False
@@ -261,7 +264,8 @@ class Accelerator(accelerate.Accelerator):
                 super().load_state(str(folder), *args, **kwargs)
             self.step = 0  # gradient accumulation starts anew
             if self.loop.run is None:
-                self.loop.resume(_position(folder), is_stale=offer is not None and offer[1] != folder)
+                newest, named = (_position(each) or {} for each in (folder, offer[1] if offer else folder))
+                self.loop.resume(newest or None, is_stale=newest.get("epoch") != named.get("epoch"))
         return True
 
 
@@ -273,7 +277,7 @@ def _position(folder: Path) -> dict[str, Any] | None:
 def _offer(folder: Path) -> tuple[int, Path] | None:
     """Returns the samples and the path of a checkpoint, or None if it is missing or incomplete."""
     with contextlib.suppress(ValueError):
-        return ((_position(folder) or {}).get("samples", 0), folder) if folder.is_dir() else None
+        return ((_position(folder) or {}).get("samples", 0), folder) if any(folder.glob("*")) else None
 
 
 def disable_distributed(ranks: Ranks) -> None:

@@ -165,9 +165,9 @@ class Collectives:
 def _refuse(call: str) -> Any:
     raise ConfigurationError(
         f"{_call_site()}: {call} needs all ranks at the same step, but they train at their own speeds. For totals, use "
-        'accelerator.averaging.all_reduce(name, total_of_this_rank, "sum"); for metrics, gather_for_metrics; for '
-        "decisions, set_trigger and check_trigger; and compute the loss from this rank's batch alone. All collectives "
-        "work before the first batch and after accelerator.end_training()"
+        'accelerator.averaging.all_reduce(name, total_of_this_rank, "sum"); for metrics, gather_for_metrics in a loop '
+        "over a prepared loader; for decisions, set_trigger and check_trigger; and compute the loss from this rank's "
+        "batch alone. All collectives work before the first batch and after accelerator.end_training()"
     )
 
 

@@ -82,6 +82,7 @@ class TrainingLoop:
             is_counted = self._steps > steps or not has_batch or sys.exception() is None
             self.epoch, self._loops = self.epoch + is_counted, self._loops + is_counted
             self.is_between_epochs, self.calls = True, 0
+            accelerator.collectives.has_all_data = False  # whether or not this rank has evaluated in its last step
             self.has_missed_epoch = run.averaging.has_joined and not has_batch
         if self._has_left:
             raise ConfigurationError(

@@ -18,6 +18,7 @@ import numpy as np
 import torch
 
 from lasgd.api import connect
+from lasgd.checkpoint.transfer import wait_newest
 from lasgd.config import AveragingConfig, attach_arguments
 from lasgd.errors import ConfigurationError
 from lasgd.rendezvous.group import RankGroup
@@ -122,10 +123,11 @@ class Ranks:
 
         A rank that lacks it receives it in the folder `scratch`.
         """
-        if self.is_joining:
-            return None
-        offers = self.wait_gather(offer)
-        return max(filter(None, offers), default=(0, None))[1]
+        group, timeout_s = self.group, self.config.start_timeout_s
+        self.wait_barrier()
+        return group.wait_retrying(
+            lambda: None if self.is_joining else wait_newest(group, offer, Path(scratch), timeout_s), timeout_s
+        )
 
     def is_writer(self, folder: str | os.PathLike[str]) -> bool:
         """Returns whether this rank writes checkpoints to `folder`, which it creates. It never blocks.
