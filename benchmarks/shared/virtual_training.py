@@ -13,7 +13,7 @@ from lasgd.core.run_state import EndReason
 from lasgd.lab.emulation.fault_injection import match_fault_records, missed_faults_error
 from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster
 from lasgd.recipe.local_step import lr_factor
-from lasgd.runtime.lifecycle.optimizer_hooks import HyperparameterOverride
+from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
 
 WARMUP = 0.05
 """The fraction of the run used for learning rate warm-up, before the cosine decay."""

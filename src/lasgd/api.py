@@ -252,7 +252,8 @@ def _resolve_momentum(
     fragments = config.fragments if possible == MIN_FRAGMENTS else possible
     settings = default_outer_settings(param_groups, world_size, fragments, config.algorithm_settings)
     spec = registry.find(spec.name, settings)
-    check_momentum(param_groups, spec.outer_momentum)
+    if "outer_momentum" in (config.algorithm_settings or {}):  # otherwise each group limits its own
+        check_momentum(param_groups, spec.outer_momentum)
     return spec
 
 

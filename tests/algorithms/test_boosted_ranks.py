@@ -19,7 +19,7 @@ from lasgd.core.boost_preconditioner import BoostPreconditioner
 from lasgd.core.outer_momentum import default_outer_settings
 from lasgd.core.replica_health import Health
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.lifecycle.optimizer_hooks import HyperparameterOverride
+from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
 from lasgd.transport.scripted import ScriptedNetwork
 from scripted_driver import Ranks
 

@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 import pytest
+import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lasgd.core.outer_momentum import MAX_LOCAL_MOMENTUM, default_outer_momentum, local_hyperparameters
+from lasgd.core.outer_momentum import (
+    MAX_LOCAL_MOMENTUM,
+    default_outer_momentum,
+    local_hyperparameters,
+    max_outer_momentum,
+)
 from lasgd.recipe.settings import TrainSettings
 from lasgd.recipe.setup import make_algorithm
 
@@ -45,16 +51,25 @@ def test_adams_steps_grow_with_the_ranks_and_its_decay_stays(ranks):
     assert "weight_decay" not in local_hyperparameters(asked, ranks, mean, is_decoupled=False)
 
 
-def test_the_mean_has_no_momentum_beside_an_optimizer_that_has_none_to_give():
-    assert default_outer_momentum([{"momentum": 0.9, "dampening": 0}, {"betas": (0.9, 0.999)}], 4, "auto") == 0.65
-    assert default_outer_momentum([{"momentum": 0.9, "dampening": 0}, {"lr": 0.1}], 4, "auto") == 0
+def test_a_group_that_has_no_momentum_to_give_does_not_take_that_of_the_others():
+    assert default_outer_momentum([{"momentum": 0.9, "dampening": 0}, {"lr": 0.1}], 4, "auto") == 0.8
+    assert max_outer_momentum({"lr": 0.1}, 4) == 0
     assert local_hyperparameters({"lr": 0.1, "momentum": 0.9}, 4, 0, is_decoupled=False) == {}
 
 
-def test_momentum_that_lengthens_no_step_is_left_alone():
+def test_muon_is_scaled_like_adam_and_keeps_its_momentum():
     muon = {"lr": 0.02, "momentum": 0.95, "ns_steps": 5}
-    assert default_outer_momentum([muon], 4, "auto") == 0
-    assert local_hyperparameters(muon, 4, 0.8, is_decoupled=True) == {}
+    assert default_outer_momentum([muon], 4, "auto") == 0.65
+    assert local_hyperparameters(muon, 4, 0.65, is_decoupled=True) == {"lr": pytest.approx(0.02 * 4**0.375 * 0.35)}
+
+
+@pytest.mark.parametrize("ranks", [2, 8, 64])
+@pytest.mark.parametrize("group", [{"betas": (0.9, 0.999)}, {"momentum": 0.9, "dampening": 0}])
+def test_local_steps_of_bfloat16_parameters_are_not_shortened(group, ranks):
+    group = group | {"lr": 1.0, "params": [torch.ones(3, dtype=torch.bfloat16, requires_grad=True)]}
+    local = group | local_hyperparameters(group, ranks, default_outer_momentum([group], ranks, "auto"), True)
+    assert local["lr"] > 0.999
+    assert local.get("momentum") == group.get("momentum")
 
 
 def outer_momentum(settings: TrainSettings) -> float:

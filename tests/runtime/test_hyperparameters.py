@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from lasgd.core.outer_momentum import ADAM_LR_EXPONENT
-from lasgd.runtime.lifecycle.optimizer_hooks import HyperparameterOverride
+from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
 
 RANKS = 2 ** (1 / ADAM_LR_EXPONENT)
 """So many that Adam's steps are twice as long."""

@@ -15,7 +15,8 @@ from lasgd.config import attach_arguments
 from lasgd.core.algorithm_requests import AllReduceResult
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.lifecycle.optimizer_hooks import MAX_BYPASSED_STEPS, WARN_AFTER_STEPS
+from lasgd.runtime.lifecycle.hyperparameters import MAX_BYPASSED_STEPS
+from lasgd.runtime.lifecycle.optimizer_hooks import WARN_AFTER_STEPS
 from lasgd.transport.scripted import ScriptedNetwork
 from scripted_driver import vector
 

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from itertools import groupby
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from lasgd.core.boost_preconditioner import BoostPreconditioner
-from lasgd.core.flat_layout import ModelFragment
+from lasgd.core.flat_layout import ModelFragment, TensorCategory
 from lasgd.core.fragment_views import FragmentViews
 
 CPU_CHUNK_SIZE, GPU_CHUNK_SIZE = 1 << 16, 1 << 22
@@ -84,10 +85,22 @@ class LatestMean:
             shared["boost"] = self._boost, mean, previous.clone()
         return mean
 
-    def add_momentum(self, views: FragmentViews, mean: Tensor, momentum: float) -> None:
-        """Adds `momentum * (mean - previous mean)` to a model slice's pending corrections and stores `mean`."""
+    def add_momentum(
+        self, views: FragmentViews, mean: Tensor, momentum: float, limit: Callable[[Tensor], float] | None = None
+    ) -> None:
+        """Adds `momentum * (mean - previous mean)` to a model slice's pending corrections and stores `mean`.
+
+        `limit` returns the largest momentum for a parameter.
+        """
         if momentum and self.is_known(views):
-            views.residual_parameters.add_(mean, alpha=momentum).sub_(self.previous(views), alpha=momentum)
+            parameters = (rows for rows in views.fragment.rows if rows.slot.section is not TensorCategory.BUFFER)
+            previous, end = self.previous(views), 0
+            for beta, run in groupby(
+                parameters, lambda r: min(momentum, limit(r.slot.tensor())) if limit else momentum
+            ):
+                begin, end = end, end + sum(rows.end - rows.begin for rows in run)
+                residual = views.residual_parameters[begin:end]
+                residual.add_(mean[begin:end], alpha=beta).sub_(previous[begin:end], alpha=beta)
         if self._previous is None:
             self._slice(views).copy_(mean)
         self._known.add(views.fragment.index)
@@ -111,6 +124,10 @@ class LatestMean:
             difference = torch.sub(views.sent[begin:end], latest[begin:end], out=self._scratch[: end - begin])
             squares = squares + torch.dot(difference, difference)
         return math.sqrt(squares)
+
+    def norm(self, views: FragmentViews) -> float:
+        """Returns the L2 norm of a model slice's previous mean."""
+        return float(self._slice(views).norm())
 
     def copy(self) -> Tensor:
         """Returns a flat CPU copy of the latest mean, filled with NaN until every fragment has been averaged."""

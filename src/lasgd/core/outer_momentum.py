@@ -7,7 +7,7 @@ get the same overall effect, each local optimizer steps with these values:
     SGD                  momentum       1 - (1 - momentum) / (1 - beta)
     SGD with a boost     momentum       0
                          lr             lr (1 - beta) / (2 (1 - momentum)), which is lr for the usual beta
-    Adam and variants    beta1          at most 0.5
+    Adam, Muon, variants beta1          at most 0.5
                          lr             lr n^(3/8) (1 - beta)
                          weight decay   weight decay / n^(3/8), if it is decoupled from the gradient
 
@@ -23,7 +23,12 @@ the mean gradient of n ranks, but each rank divides by all of its own. The mean 
 n^(1/2) times shorter than a synchronous step, and a higher learning rate compensates. The exponent 3/8 is a little
 lower because gradients are not pure noise and larger steps drive the ranks apart. The factor 1 - beta cancels the
 amplification by outer momentum. Source of the square-root rule: S. Malladi, K. Lyu, A. Panigrahi, S. Arora, "On the
-SDEs and Scaling Rules for Adaptive ComputeGradient Algorithms" (2022), arXiv 2205.10287.
+SDEs and Scaling Rules for Adaptive ComputeGradient Algorithms" (2022), arXiv 2205.10287. Muon normalizes its
+steps too, but keeps its momentum, because orthogonalizing a noisier gradient loses most of the signal. A parameter that
+gets a gradient in only some steps needs a still higher learning rate (`sparse_lr_scale`).
+
+Each parameter group has its own beta. Local steps must not be shorter than the user's if the parameters have 16 bits,
+because more of them would round to nothing. Such a group's beta is at most 1 - n^(-3/8), or 0 with SGD.
 """
 
 from __future__ import annotations
@@ -61,9 +66,9 @@ Hyperparameters = Mapping[str, Any]
 
 
 def default_outer_momentum(groups: Iterable[Hyperparameters], ranks: int, fragments: int | Literal["auto"]) -> float:
-    """Returns the default outer momentum for these optimizer parameter groups, world size and fragment count.
+    """Returns the largest outer momentum that suits one of these parameter groups, for a world size and fragment count.
 
-    It is 0 if a group has too little momentum to split, with fewer than MIN_FRAGMENTS fragments, or with one rank.
+    It is 0 if no group has enough momentum to split, with fewer than MIN_FRAGMENTS fragments, or with one rank.
 
     >>> default_outer_momentum([{"momentum": 0.9, "dampening": 0}], ranks=4, fragments="auto")
     0.8
@@ -72,7 +77,7 @@ def default_outer_momentum(groups: Iterable[Hyperparameters], ranks: int, fragme
     """
     if ranks == 1 or (fragments != "auto" and fragments < MIN_FRAGMENTS):
         return 0.0
-    return min(map(_max_outer_momentum, groups), default=0.0)
+    return max((max_outer_momentum(group, ranks) for group in groups), default=0.0)
 
 
 def default_outer_settings(
@@ -90,9 +95,9 @@ def default_outer_settings(
     {'outer_momentum': 0.8, 'boost': 'auto'}
     """
     given, outer_momentum = given or {}, default_outer_momentum(groups, ranks, fragments)
-    use_boost = (
-        outer_momentum >= MAX_LOCAL_MOMENTUM and all(map(_sgd_momentum, groups)) and "outer_momentum" not in given
-    )
+    lowest = min((default_outer_momentum([group], ranks, fragments) for group in groups), default=0.0)
+    use_boost = lowest >= MAX_LOCAL_MOMENTUM and all(map(_sgd_momentum, groups)) and "outer_momentum" not in given
+    outer_momentum = lowest if use_boost else outer_momentum
     return {"outer_momentum": outer_momentum, "boost": "auto" if use_boost else 0.0, **given}
 
 
@@ -111,11 +116,32 @@ def boost_strength(requested: BoostStrength, ranks: int, outer_momentum: float) 
     )
 
 
-def _max_outer_momentum(group: Hyperparameters) -> float:
-    if "betas" in group:
-        return min(group["betas"][0], MAX_OUTER_MOMENTUM_WITH_ADAM)
-    momentum = _sgd_momentum(group)
+def max_outer_momentum(group: Hyperparameters, ranks: int) -> float:
+    """Returns the largest default outer momentum for the parameters of one group."""
+    parameters = [p for p in group.get("params", ()) if p.requires_grad] or group.get("params", ())
+    is_coarse = 2 * sum(p.numel() for p in parameters if p.element_size() < 4) > sum(p.numel() for p in parameters)
+    if is_normalized(group):
+        limit = round(1 - ranks**-ADAM_LR_EXPONENT, 9) if is_coarse else 1.0
+        return min(group["betas"][0] if "betas" in group else group["momentum"], MAX_OUTER_MOMENTUM_WITH_ADAM, limit)
+    momentum = 0.0 if is_coarse else _sgd_momentum(group)
     return round(1 - (1 - momentum) / (1 - min(momentum, MAX_LOCAL_MOMENTUM)), 9)
+
+
+def is_normalized(group: Hyperparameters) -> bool:
+    """Returns whether a group's steps have about the same size for any gradient, as with Adam and Muon."""
+    return "betas" in group or ("momentum" in group and ("ns_steps" in group or bool(group.get("use_muon"))))
+
+
+def sparse_lr_scale(probability: float, ranks: int) -> float:
+    """Returns the additional learning rate factor for a parameter that a rank's batch uses with this `probability`.
+
+    DDP takes a full normalized step if any rank has a gradient, but the mean of the replicas moves by k / n of a step
+    if k ranks have one. With n / k to compensate, and k^(3/8) in place of n^(3/8), the factor is (n / k)^(5/8).
+
+    >>> sparse_lr_scale(1.0, 4), round(sparse_lr_scale(1e-6, 4) * 4**ADAM_LR_EXPONENT, 3)
+    (1.0, 4.0)
+    """
+    return ((1 - (1 - probability) ** ranks) / probability) ** (1 - ADAM_LR_EXPONENT)
 
 
 def _sgd_momentum(group: Hyperparameters) -> float:
@@ -125,7 +151,7 @@ def _sgd_momentum(group: Hyperparameters) -> float:
 
 def check_momentum(groups: Iterable[Hyperparameters], outer_momentum: float) -> None:
     """Raises ConfigurationError if `outer_momentum` exceeds the SGD momentum that it is split off from."""
-    min_momentum = min((_sgd_momentum(group) for group in groups if "betas" not in group), default=1.0)
+    min_momentum = min((_sgd_momentum(group) for group in groups if not is_normalized(group)), default=1.0)
     if outer_momentum > min_momentum:
         raise ConfigurationError(
             f"outer_momentum {outer_momentum:g} is taken from the momentum of the optimizer, which is only "
@@ -140,13 +166,11 @@ def local_hyperparameters(
 
     `is_decoupled` means that weight decay is applied separately from the gradient, as in AdamW.
     """
-    if "betas" in group:
-        beta1, *others = group["betas"]
+    if is_normalized(group):
         lr_scale = ranks**ADAM_LR_EXPONENT
-        overrides = {
-            "betas": (min(beta1, MAX_LOCAL_MOMENTUM), *others),
-            "lr": group["lr"] * (lr_scale * (1 - outer_momentum)),
-        }
+        overrides = {"lr": group["lr"] * (lr_scale * (1 - outer_momentum))}
+        if "betas" in group:
+            overrides["betas"] = (min(group["betas"][0], MAX_LOCAL_MOMENTUM), *group["betas"][1:])
         if is_decoupled and "weight_decay" in group:
             overrides["weight_decay"] = group["weight_decay"] / lr_scale
         return overrides

@@ -30,6 +30,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 import torch
@@ -74,6 +75,8 @@ class Replica:
         self.fences = create_fences(self.layout.device, averages_on_host)
         self.on_recovery: Callable[[], None] = lambda: None
         """Called on the training thread after a diverged model has been overwritten with the other ranks' mean."""
+        self.reset_reason = Health.DIVERGED
+        """The reason for the latest recovery."""
         self.on_apply: Callable[[ModelFragment], None] = lambda fragment: None
         """Called on the training thread for each fragment whose correction a merge applies to the model."""
         self.node_health = NodeHealth.NONE
@@ -82,6 +85,10 @@ class Replica:
         """False defers pending corrections, at steps after which the ranks of a node do not synchronize weights."""
         self.is_in_use: Callable[[Tensor], bool] | None = None
         """If set, a merge skips the tensors for which it is true, and their corrections stay in the residual."""
+        self.momentum_limit: Callable[[Tensor], float] | None = None
+        """If set, it returns the largest outer momentum for a parameter. The communicator calls it."""
+        self.count_trained: Callable[[], int] = int
+        """Returns how many parameters have had a step. When that changes, earlier drift is no longer comparable."""
         self.sends_from_device = False
         """If True, snapshots and means stay on the residual's device, because the averager quantizes them there."""
         self.deferred_merges = 0
@@ -96,7 +103,7 @@ class Replica:
         self._latest = LatestMean(self._allocate(size, dtype).zero_(), self.fences.is_on_host) if keeps_mean else None
         self._extremes = tuple(self._residual.new_zeros(()) for _ in range(2))
         self._health = Health.HEALTHY  # the reason for a recovery, until the mean is applied to x
-        self._divergence = DivergenceDetector()
+        self._divergence, self._trained_count = DivergenceDetector(), 0
         self._outgoing, self._incoming = StagingBuffer(self.fences.host_buffer), StagingBuffer(self._allocate)
         self._set_states(self._create_states(fragments, self.layout, self._residual), fragments)
         self._index = len(self.fragments) - 1
@@ -219,7 +226,7 @@ class Replica:
                     momentum = 0.0  # this rank's previous mean is outdated
                 assert not momentum or self._latest is not None, "created without keeps_mean"
                 if self._latest is not None:
-                    self._latest.add_momentum(views, mean[: views.parameter_end], momentum)
+                    self._latest.add_momentum(views, mean[: views.parameter_end], momentum, self.momentum_limit)
                 self.fences.after_residual_access()
             self.fences.wait_side_stream()
 
@@ -251,15 +258,18 @@ class Replica:
         elif self.node_health is NodeHealth.UNHEALTHY and self.is_healthy:
             self._set_health(Health.DIVERGED)
         elif self._latest is not None and not self.is_frozen:  # divergence must not make the final average fail
-            drift = self._latest.drift(entry.views)
-            if self._divergence.has_diverged(entry.views.fragment.index, drift, entry.sent_step):
+            if (count := self.count_trained()) != self._trained_count:
+                self._trained_count = count
+                self._divergence.reset()
+            drift, norm = self._latest.drift(entry.views), partial(self._latest.norm, entry.views)
+            if self._divergence.has_diverged(entry.views.fragment.index, drift, entry.sent_step, norm):
                 self._set_health(Health.DIVERGED)
 
     def _set_health(self, health: Health) -> None:
         """Starts a reset to the other ranks' mean for the reason `health`, or cancels it if `health` is HEALTHY."""
         self._divergence.reset()
         with self._lock:
-            self._health = health
+            self._health, self.reset_reason = health, health or self.reset_reason
             for entry in self._states:
                 entry.awaits_mean = health is not Health.HEALTHY
 
@@ -328,13 +338,14 @@ class Replica:
             self.on_recovery()
 
     @contextlib.contextmanager
-    def swapped_weights(self) -> Iterator[None]:
-        """Context manager in which the model's weights may be changed without affecting the averaging.
+    def swapped_weights(self, only: Tensor | None = None) -> Iterator[None]:
+        """Context manager in which the model's weights, or `only` one, may change without affecting the averaging.
 
         The communicator reads a saved copy meanwhile. Use it between local steps. It waits for a snapshot in progress.
         """
         with torch.no_grad():
-            saved = {slot.name: slot.tensor().detach().clone() for slot in self.layout.slots}
+            slots = [slot for slot in self.layout.slots if only is None or slot.tensor() is only]
+            saved = {slot.name: slot.tensor().detach().clone() for slot in slots}
         self.fences.after_training()
         with self._snapshot_lock, self._lock:
             self._saved_weights = saved

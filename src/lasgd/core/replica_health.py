@@ -9,7 +9,7 @@ drift rarely changes much from one average to the next.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import Enum, IntEnum
 from typing import TYPE_CHECKING
 
@@ -60,6 +60,9 @@ MAX_DRIFT_GROWTH = 4.0
 """A rank has diverged when its drift per local step exceeds its recent maximum by this factor. Changes of the learning
 rate or of the network cause smaller increases (docs/experiments.md)."""
 
+MAX_RELATIVE_DRIFT = 0.5
+"""Sudden drift is tolerated up to this fraction of the weights' norm, unless it also far exceeds all earlier drift."""
+
 DECAY = 0.9
 """The decay per cycle of a fragment's maximum drift and of the step count by which drift is normalized."""
 
@@ -73,17 +76,20 @@ class DivergenceDetector:
     that took no local step is never flagged, because only outer momentum has moved it.
 
     A fragment that has barely moved yet, for example behind zero-initialized weights, may drift as far as a typical
-    one.
+    one. A rarely used expert or head causes sudden drift as well, but of a size that the run has had before.
     """
 
     def __init__(self) -> None:
         self._history: dict[int, tuple[int, float, float]] = {}
         """Per fragment: the local step count and the divisor at its last round, and its maximum drift per step."""
+        self._peak = 0.0
+        """The largest drift per step that the whole model has had."""
 
-    def has_diverged(self, fragment: int, drift: float, local_steps: int) -> bool:
+    def has_diverged(self, fragment: int, drift: float, local_steps: int, norm: Callable[[], float] = float) -> bool:
         """Records a fragment's distance from the previous mean and returns whether it has grown too fast.
 
-        A `drift` of NaN means unknown and is ignored. An infinite one always counts as divergence.
+        A `drift` of NaN means unknown and is ignored. An infinite one always counts as divergence. `norm` returns the
+        norm of the fragment's previous mean.
         """
         if math.isnan(drift):
             return False
@@ -94,10 +100,14 @@ class DivergenceDetector:
         steps, min_divisor = local_steps - steps_before, DECAY * divisor
         divisor = max(1.0, steps, min_divisor)
         drift /= divisor
-        if drift == math.inf or (
-            steps > 0 and largest > 0 and drift > max(MAX_DRIFT_GROWTH * largest, self._typical_drift())
-        ):
+        if drift == math.inf:
             return True
+        typical, root_count = self._typical_drift(), math.sqrt(len(self._history))
+        self._peak = max(self._peak, typical * root_count)
+        if steps > 0 and largest > 0 and drift > max(MAX_DRIFT_GROWTH * largest, typical):
+            if drift * root_count > MAX_DRIFT_GROWTH * self._peak or drift * divisor > MAX_RELATIVE_DRIFT * norm():
+                return True
+            drift = 2 * largest  # so that further growth is examined too
         self._history[fragment] = (
             local_steps,
             divisor,
@@ -118,5 +128,5 @@ class DivergenceDetector:
                 self._history[fragment.index] = min(steps), max(divisors), math.hypot(*largest)
 
     def reset(self) -> None:
-        """Clears the drift history, because the rank will continue from the other ranks' mean."""
+        """Clears the recent drift, because the rank continues from the other ranks' mean or trains other parameters."""
         self._history.clear()

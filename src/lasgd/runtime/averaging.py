@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
+import logging
 import os
 import sys
 import time
@@ -401,6 +402,12 @@ class Averaging:
 
     @torch.no_grad()
     def _reset_optimizers(self) -> None:
+        if self.counters.local_steps:  # a rank that is new to the run loses nothing
+            health = self.replica.reset_reason
+            logging.getLogger("lasgd").warning(
+                f"{self._lifecycle.where}: this rank {'missed rounds' if health.is_joining else health.description}. "
+                "Its weights have been reset to the mean of the other ranks, and its optimizer state has been cleared"
+            )
         for optimizer in self._runtime.optimizers:
             if isinstance(optimizer, torch.optim.Adagrad):  # the only one that does not create its state lazily
                 _restart_adagrad(optimizer)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 import warnings
 from collections.abc import Sequence
@@ -11,7 +12,7 @@ from torch.optim import Optimizer
 
 from lasgd.core.quantization import find_codec
 from lasgd.core.run_state import EndReason
-from lasgd.errors import ConfigurationError, InternalError
+from lasgd.errors import ConfigurationError, InternalError, format_count
 from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.runtime.engine.averager import Averager, QuantizedAverager
 from lasgd.runtime.engine.communicator import Communicator
@@ -21,7 +22,7 @@ from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.engine.rounds import RoundExecutor
 from lasgd.runtime.engine.step_driver import StepDriver
 from lasgd.runtime.lifecycle.component import RuntimeComponent
-from lasgd.runtime.lifecycle.optimizer_hooks import HyperparameterOverride
+from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride, is_from_torch
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.runtime.membership.initial_sync import not_averaged
 from lasgd.runtime.membership.intra_node_sync import IntraNodeSync
@@ -29,6 +30,7 @@ from lasgd.runtime.membership.manager import MembershipManager
 from lasgd.runtime.membership.min_ranks import MinRanksGuard
 from lasgd.runtime.membership.trained_parameters import TrainedParameterMonitor
 from lasgd.runtime.monitoring.metrics_logger import MetricsLogger
+from lasgd.runtime.monitoring.overwrite_probe import OverwriteProbe
 from lasgd.runtime.monitoring.parent_watchdog import ParentWatchdog
 from lasgd.runtime.monitoring.stats import TrainingStats, stats
 from lasgd.runtime.monitoring.usage_checks import WeightLoadingMonitor
@@ -73,6 +75,7 @@ class RankRuntime:
         membership = MembershipManager(group, replica, run_state, frozen, config.start_timeout_s)
         extends = algorithm.supports_fragments and node_sync is None
         self._trained = TrainedParameterMonitor(model, optimizers, replica, context.lifecycle, extends)
+        replica.count_trained = lambda: sum(len(optimizer.state) for optimizer in optimizers)
         membership.find_unfrozen = self._trained.find
         membership.layout_callbacks += [self.averager.set_layout, context.means.set_layout]
         self.rounds = RoundExecutor(context, self.averager, membership)
@@ -102,13 +105,30 @@ class RankRuntime:
         membership.callbacks += [self.averager.set_members, peer_stats.set_members, self.min_ranks.set_members]
         self.override: HyperparameterOverride | None = None
         if adapts_steps:  # its hooks must precede those of Averaging, which may raise an error after a step
+            is_default = "outer_momentum" not in (config.algorithm_settings or {})
+            local = [parameter for name, parameter in model.named_parameters() if name in replica.layout.local]
             self.override = HyperparameterOverride(
-                optimizers, group.world_size, algorithm.outer_momentum, algorithm.boost
+                optimizers, group.world_size, algorithm.outer_momentum, algorithm.boost, is_default, local
             )
+            replica.momentum_limit = self.override.outer_momentum_of
             self.components.append(self.override)
             membership.callbacks.append(self.override.set_members)
         if config.keep_mean:
             context.means.keep()
+        if group.policy.planned_world_size(group.world_size) > 1:
+            if not algorithm.averages_gradients:
+                others = [optimizer for optimizer in optimizers if not is_from_torch(optimizer)]
+                self.components += [OverwriteProbe(optimizer, replica, context.lifecycle) for optimizer in others]
+            if group.rank == group.members[0] and (node_sync is None or node_sync.node.local_rank == 0):
+                logging.getLogger("lasgd").warning(self._describe_hyperparameters())
+
+    def _describe_hyperparameters(self) -> str:
+        algorithm, override = self.context.algorithm, self.override
+        start = f"{algorithm.name} on {format_count(self.context.group.world_size, 'rank')}: each steps"
+        if override is None:
+            return f"{start} with your hyperparameters, and the outer momentum is {algorithm.outer_momentum:g}"
+        groups = (override.describe(each, index) for each in self.optimizers for index in range(len(each.param_groups)))
+        return f"{start} {'; '.join(dict.fromkeys(groups))}. Pass adapt_steps=False to use your values unchanged"
 
     def stats(self) -> TrainingStats:
         """Returns the current statistics of the run and of all ranks. Thread-safe."""

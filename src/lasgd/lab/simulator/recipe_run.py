@@ -37,7 +37,7 @@ from lasgd.recipe.setup import make_optimizer, pick_device, rank_seed
 from lasgd.recording.rank_reports import RankReport, WarningLog, build_record, rank_record
 from lasgd.run_folder.records import write_json_atomically, write_unfinished
 from lasgd.run_folder.timeline import Timeline
-from lasgd.runtime.lifecycle.optimizer_hooks import HyperparameterOverride
+from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
 
 DISPLAY_INTERVAL_S = 0.25
 GRADIENT_TIMEOUT_S = 3600.0

@@ -1,4 +1,4 @@
-"""Optimizer hooks that detect a training loop's step boundaries and substitute local hyperparameters during steps."""
+"""Optimizer hooks that detect the step boundaries of a training loop."""
 
 from __future__ import annotations
 
@@ -11,12 +11,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lasgd.core.outer_momentum import BoostStrength, Hyperparameters, local_hyperparameters
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.lifecycle.component import RuntimeComponent
 
-MAX_BYPASSED_STEPS = 50
-"""How many consecutive steps may run without optimizer hooks. A GradScaler skips a few steps legitimately."""
 WARN_AFTER_STEPS = 1000
 """How many optimizer steps on one batch suggest that the loop has stopped marking its iterations."""
 
@@ -226,68 +222,3 @@ def _check_optimizer(optimizer: Optimizer) -> None:
             f"{kind} divides its work between ranks, which wait for each other in every step. Pass an ordinary "
             "optimizer, such as torch.optim.AdamW(model.parameters())"
         )
-
-
-class HyperparameterOverride(RuntimeComponent):
-    """Overrides learning rate, momentum and weight decay during each `optimizer.step()`, and restores them afterwards.
-
-    Schedulers, logs and checkpoints therefore always see the user's values in `param_groups`.
-    """
-
-    def __init__(self, optimizers: Sequence[Optimizer], ranks: int, outer_momentum: float, boost: BoostStrength = 0.0):
-        self._ranks, self._outer_momentum = ranks, outer_momentum
-        self._boost: BoostStrength = boost
-        self._bypassed_steps = 0
-        self._originals: dict[int, list[dict[str, Any]]] = {}
-        self._handles = []
-        for optimizer in optimizers:
-            # A compiled step would otherwise trace the hooks, and recompile for every learning rate.
-            before: Any = torch.compiler.disable(self._override)
-            after: Any = torch.compiler.disable(self._restore)
-            self._handles += [optimizer.register_step_pre_hook(before), optimizer.register_step_post_hook(after)]
-            self._handles.append(optimizer.register_state_dict_pre_hook(self._restore))
-
-    def set_members(self, members: Sequence[int]) -> None:
-        """Updates the world size by which hyperparameters are scaled, from the next step on."""
-        self._ranks = len(members)
-
-    def close(self) -> None:
-        """Removes the optimizer hooks. It is safe to call this more than once."""
-        for handle in self._handles:
-            handle.remove()
-        self._handles = []
-
-    def count_manual_step(self) -> None:
-        """Raises ConfigurationError if steps keep bypassing the hooks, so that local and outer momentum compound."""
-        self._bypassed_steps += 1
-        if self._bypassed_steps > MAX_BYPASSED_STEPS:
-            raise ConfigurationError(
-                f"step_boundary() was called {MAX_BYPASSED_STEPS} times without optimizer.step(), so the learning rate "
-                "and momentum cannot be adapted. Pass adapt_steps=False to attach for CUDA graphs and manual updates"
-            )
-
-    def _override(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        self._bypassed_steps = 0
-        self._restore(optimizer)
-        originals = self._originals[id(optimizer)] = []
-        for group in optimizer.param_groups:
-            overrides = local_hyperparameters(
-                group,
-                self._ranks,
-                self._outer_momentum,
-                is_decoupled=_decouples_decay(optimizer, group),
-                boost=self._boost,
-            )
-            originals.append({name: group[name] for name in overrides})
-            group.update(overrides)
-
-    def _restore(self, optimizer: Optimizer, *_: Any) -> None:
-        """Restores the user's hyperparameters. Also called before a step, because a failed step runs no post hook."""
-        for group, originals in zip(optimizer.param_groups, self._originals.pop(id(optimizer), ()), strict=False):
-            group.update(originals)
-
-
-def _decouples_decay(optimizer: Optimizer, group: Hyperparameters) -> bool:
-    """Returns whether the optimizer uses decoupled weight decay, as AdamW and most newer optimizers do."""
-    by_class = not isinstance(optimizer, torch.optim.Adam | torch.optim.NAdam | torch.optim.RAdam | torch.optim.Adamax)
-    return group.get("decoupled_weight_decay", by_class)
