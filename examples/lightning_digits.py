@@ -1,10 +1,13 @@
 """Trains a digit classifier with Lightning and LASGD.
 
 torchrun --nproc-per-node 2 lightning_digits.py        takes a few seconds; saves the model to digits.ckpt
+
+If it is interrupted, the same command resumes from the checkpoint in digits-checkpoints.
 """
 
 import lightning as L
 import torch
+from lightning.pytorch.callbacks import ModelCheckpoint
 from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset, random_split
@@ -39,10 +42,12 @@ digits = load_digits()
 data = TensorDataset(torch.tensor(digits.images, dtype=torch.float32) / 16, torch.tensor(digits.target))
 train_data, test_data = random_split(data, [0.8, 0.2], torch.Generator().manual_seed(0))
 
-trainer = L.Trainer(strategy=LasgdStrategy(), accelerator="cpu", devices=2, max_epochs=10)
+checkpoints = ModelCheckpoint("digits-checkpoints", every_n_train_steps=50, save_last=True)
+trainer = L.Trainer(strategy=LasgdStrategy(), accelerator="cpu", devices=2, max_epochs=10, callbacks=[checkpoints])
 trainer.fit(
     Classifier(),
     DataLoader(train_data, batch_size=32, shuffle=True),
     DataLoader(test_data, batch_size=256),
+    ckpt_path="last",
 )
 trainer.save_checkpoint("digits.ckpt")
