@@ -77,6 +77,7 @@ class Run:
     def kill(self) -> NoReturn:
         """Ends this rank like a power failure. Other ranks may then fail, unless this is the last launch."""
         self.report({"is_killed": True})
+        (self.shared / f"{self.launch}-killed").touch()
         os._exit(9)
 
     def report(self, outcome: Mapping[str, Any]) -> None:
@@ -248,7 +249,9 @@ def _launch_all(each: Scenario, mode: str, folder: Path, deadline_s: float) -> N
             port = listener.getsockname()[1]
         earlier = [_outcomes(folder, number, ranks) for number in range(launch)]
         runs = [Run(mode, r, ranks, launch, folder, [each[r].get("values") for each in earlier]) for r in range(ranks)]
-        lighthouse = [_fork(_lighthouse, port, ranks, deadline_s)] if mode == "elastic" else []
+        lighthouse = (
+            [_fork(_lighthouse, port, ranks, folder / f"{launch}-killed", deadline_s)] if mode == "elastic" else []
+        )
         running = [_fork(_rank, each, run, port, deadline_s) for run in runs]
         while running and time.monotonic() < deadline_s:
             time.sleep(0.02)
@@ -267,13 +270,16 @@ def _launch_all(each: Scenario, mode: str, folder: Path, deadline_s: float) -> N
             os.waitpid(pid, 0)
 
 
-def _lighthouse(port: int, ranks: int, deadline_s: float) -> None:
+def _lighthouse(port: int, ranks: int, killed: Path, deadline_s: float) -> None:
     from lasgd.network.secret import Secret
     from lasgd.network.store_server import StoreServer
-    from lasgd.rendezvous.membership_service import MembershipService
+    from lasgd.rendezvous import membership_service
 
-    with StoreServer("127.0.0.1", port, Secret(SECRET, "the test"), [MembershipService(ranks, is_new=True)]):
-        time.sleep(max(0.0, deadline_s - time.monotonic()))
+    service, usual_s = membership_service.MembershipService(ranks, is_new=True), membership_service.HEARTBEAT_TIMEOUT_S
+    with StoreServer("127.0.0.1", port, Secret(SECRET, "the test"), [service]):
+        while time.monotonic() < deadline_s:  # a busy machine must not evict ranks that the scenario has not killed
+            membership_service.HEARTBEAT_TIMEOUT_S = 2 * usual_s if killed.exists() else LAUNCH_TIMEOUT_S
+            time.sleep(0.1)
 
 
 def _rank(each: Scenario, run: Run, port: int, deadline_s: float) -> None:

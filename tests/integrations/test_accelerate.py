@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 import torch
 from torch.optim.lr_scheduler import LinearLR
@@ -123,6 +125,14 @@ def test_a_checkpoint_whose_writing_was_interrupted_is_not_loaded(accelerator, m
     monkeypatch.setattr(optimizer, "state_dict", lambda: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         one.save_state("checkpoint")
+    with pytest.raises(ConfigurationError, match="no rank has a complete checkpoint in checkpoint"):
+        one.load_state("checkpoint")
+
+
+def test_a_truncated_checkpoint_is_not_loaded(accelerator):
+    one = accelerator()
+    prepared(one)
+    os.truncate(one.save_state("checkpoint") / "model.safetensors", 100)
     with pytest.raises(ConfigurationError, match="no rank has a complete checkpoint in checkpoint"):
         one.load_state("checkpoint")
 

@@ -42,6 +42,7 @@ except ImportError as error:
 
 POSITION_FILE = "lasgd.json"
 """The file of a checkpoint that holds the position in the training. It is empty until the checkpoint is complete."""
+STATE_SUFFIXES = (".bin", ".safetensors", ".pkl")
 
 
 class Accelerator(accelerate.Accelerator):
@@ -223,7 +224,8 @@ class Accelerator(accelerate.Accelerator):
         hook = self.register_save_state_pre_hook(lambda *_: (folder / POSITION_FILE).open("w").close())
         with hook, self.collectives.alone():
             super().save_state(output_dir, *args, **kwargs)
-        (folder / POSITION_FILE).write_text(json.dumps(self.loop.position()))
+        sizes = {path.name: path.stat().st_size for path in folder.iterdir() if path.suffix in STATE_SUFFIXES}
+        (folder / POSITION_FILE).write_text(json.dumps({"position": self.loop.position(), "sizes": sizes}))
         return folder
 
     def load_state(self, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
@@ -244,8 +246,8 @@ class Accelerator(accelerate.Accelerator):
             self.ranks.wait_gather(True)  # see wait_checkpoints
         if not self._load_newest(offer, *args, **kwargs) and not self.ranks.is_joining:
             raise ConfigurationError(
-                f"no rank has a complete checkpoint in {input_dir or self.project_dir}. Check the path, or leave out "
-                "load_state to start a new training"
+                f"no rank has a complete checkpoint in {input_dir or self.project_dir}. Name an earlier one, or leave "
+                "out load_state to start a new training"
             )
 
     def wait_checkpoints(self) -> None:
@@ -270,13 +272,18 @@ class Accelerator(accelerate.Accelerator):
 
 
 def _position(folder: Path) -> dict[str, Any] | None:
-    """Returns the position in a checkpoint, or None if it was written before a training or without lasgd."""
-    return json.loads((folder / POSITION_FILE).read_text()) if (folder / POSITION_FILE).exists() else None
+    """Returns the position in a checkpoint, if it has one. Raises ValueError or OSError if it is incomplete."""
+    if not (folder / POSITION_FILE).exists():
+        return None
+    record = json.loads((folder / POSITION_FILE).read_text())
+    if any((folder / name).stat().st_size < size for name, size in record["sizes"].items()):
+        raise ValueError(f"{folder} is truncated")
+    return record["position"]
 
 
 def _offer(folder: Path) -> tuple[int, Path] | None:
     """Returns the samples and the path of a checkpoint, or None if it is missing or incomplete."""
-    with contextlib.suppress(ValueError):
+    with contextlib.suppress(ValueError, OSError):
         return ((_position(folder) or {}).get("samples", 0), folder) if any(folder.glob("*")) else None
 
 

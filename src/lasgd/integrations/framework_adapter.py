@@ -94,7 +94,8 @@ def wait_plan(
             f"the length of the training data differs between the ranks: {list(sizes)}. Give all ranks the same "
             'dataset, or pass the option weighting="shard" if each has its own data'
         )
-    step_samples = saved["step_samples"] if saved else sum(steps)
+    # An initial member that is lost before the training still counts, as it does in the world size.
+    step_samples = saved["step_samples"] if saved else sum(steps) * ranks.world_size // len(steps)
     size = dataset_size if is_shared or None in sizes else sum(sizes)
     if size and drop_last:  # a smaller dataset is reported by the sampler
         size = min(size, saved["epoch_samples"]) if saved else size - size % sum(batches) or size
