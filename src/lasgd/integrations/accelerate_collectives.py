@@ -10,7 +10,7 @@ import time
 import warnings
 from collections.abc import Callable, Iterator
 from itertools import count
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 import torch
 from accelerate.state import AcceleratorState, PartialState
@@ -18,11 +18,9 @@ from accelerate.utils import operations, recursively_apply
 from torch import Tensor
 
 from lasgd.errors import ConfigurationError
+from lasgd.integrations.accelerate_loop import TrainingLoop
 from lasgd.integrations.ranks import COLLECTIVE_TIMEOUT_S, Ranks
 from lasgd.runtime.averaging import Averaging
-
-if TYPE_CHECKING:
-    from lasgd.integrations.accelerate_loop import TrainingLoop
 
 FUNCTIONS = ("gather", "gather_object", "reduce", "broadcast", "broadcast_object_list", "pad_across_processes")
 MAX_EPOCH_VALUES = 16

@@ -10,7 +10,7 @@ import time
 import warnings
 from collections.abc import Iterator, Sized
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from accelerate.utils import send_to_device
@@ -22,16 +22,13 @@ from lasgd.errors import ConfigurationError
 from lasgd.integrations.framework_adapter import FrameworkAdapter, UserSteppedScheduler, wait_plan
 from lasgd.runtime.data.shared_loader import SharedLoader
 
-if TYPE_CHECKING:
-    from lasgd.integrations.accelerate import Accelerator
-
 WARN_AFTER_IDLE_S = 5.0
 
 
 class TrainingLoop:
     """One training of a script. It attaches at the first batch, and finishes when the script leaves its last epoch."""
 
-    def __init__(self, accelerator: Accelerator):
+    def __init__(self, accelerator: Any):
         self.run: FrameworkAdapter | None = None
         self.loader: DataLoader[Any] | None = None
         """The training loader, as the script has created it."""
@@ -46,7 +43,7 @@ class TrainingLoop:
         self.is_between_epochs = self.has_missed_epoch = False
         self.calls = 0
         """The collectives since the end of the latest epoch."""
-        self._accelerator: Any = accelerator
+        self._accelerator = accelerator
         self._schedules: list[UserSteppedScheduler] = []
         self._loops = self._steps = 0
         self._has_left = self._is_stale = False
@@ -239,7 +236,7 @@ class TrainingLoop:
 class _PreparedLoader:
     """Passes all attributes on to the loader that Accelerate has prepared for a single process."""
 
-    def __init__(self, accelerator: Accelerator, whole: Any):
+    def __init__(self, accelerator: Any, whole: Any):
         self._accelerator, self._whole = accelerator, whole
 
     def __getattr__(self, name: str) -> Any:
@@ -290,7 +287,7 @@ class TrainingLoader(_PreparedLoader):
 class EvaluationLoader(_PreparedLoader):
     """Yields this rank's shard if the ranks are aligned, and otherwise all data, with the mean in the model."""
 
-    def __init__(self, accelerator: Accelerator, whole: Any, sharded: Any):
+    def __init__(self, accelerator: Any, whole: Any, sharded: Any):
         super().__init__(accelerator, whole)
         self._sharded, self._generation = sharded, accelerator.ranks.group.rendezvous.generation
 

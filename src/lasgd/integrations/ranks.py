@@ -22,7 +22,6 @@ from lasgd.checkpoint.transfer import wait_newest
 from lasgd.config import AveragingConfig, attach_arguments
 from lasgd.errors import ConfigurationError
 from lasgd.rendezvous.group import RankGroup
-from lasgd.rendezvous.lighthouse_client import LighthouseRendezvous
 
 COLLECTIVE_TIMEOUT_S = 1800.0
 """How long a rank waits for live ranks outside of training, for example while they prepare data. It is torch's too."""
@@ -157,10 +156,8 @@ class Ranks:
         if self._has_trained:
             self.wait_barrier()
             previous, config = self.group, self.config
-            if isinstance(previous.rendezvous, LighthouseRendezvous):
-                self.group = RankGroup(previous.rendezvous.successor(), config.policy, config.start_timeout_s)
-            else:
-                self.group = connect(config)
+            successor = previous.rendezvous.successor()
+            self.group = RankGroup(successor, config.policy, config.start_timeout_s) if successor else connect(config)
             previous.leave()
             self.world_size = self.group.world_size
         self._has_trained = True

@@ -39,6 +39,10 @@ class Rendezvous(ABC):
         """Stores a value all-gathered at startup for ranks that join later. On such a rank, returns that value."""
         return None
 
+    def successor(self) -> Rendezvous | None:
+        """Returns the rendezvous of the script's next run, or None if the launcher's environment defines that."""
+        return None
+
     def announce_end(self) -> None:
         """Stops admitting ranks, because training has finished."""
         return None
