@@ -62,7 +62,7 @@ def wait_newest(
             folder = Path(tempfile.mkdtemp(prefix=".received-", dir=scratch))
             path = folder / PurePosixPath(files[0][0]).parts[0]
         if receivers and group.rank in (source, receivers[0]):
-            size = f"{sum(size for _, size, _ in files) / 1e6:,.1f} MB"
+            size = f"{sum(size for _, size, _ in files) / 1e6:,.2f} MB"
             logging.getLogger("lasgd").warning(
                 f"rank {source} sends a checkpoint of {size} to {format_ranks(receivers)}"
             )
