@@ -23,10 +23,10 @@ CPU_CHUNK_SIZE, GPU_CHUNK_SIZE = 1 << 16, 1 << 22
 
 
 class LatestMean:
-    """A flat vector that holds the most recent all-rank mean of each parameter. Elements of buffers are unused.
+    """A flat vector that holds the most recent all-rank mean of each parameter and buffer.
 
-    The communicator owns it; other threads only copy it for checkpoints, under the replica's lock. Such a copy may
-    be one round ahead of the saved weights, which only reduces the outer momentum briefly after resuming.
+    The communicator owns it; other threads only read it, for evaluation and checkpoints. A read during a round mixes
+    two consecutive means, as any mean that is assembled from fragments does.
     """
 
     def __init__(self, values: Tensor, is_on_host: bool):
@@ -102,7 +102,7 @@ class LatestMean:
                 residual = views.residual_parameters[begin:end]
                 residual.add_(mean[begin:end], alpha=beta).sub_(previous[begin:end], alpha=beta)
         if self._previous is None:
-            self._slice(views).copy_(mean)
+            self._values[views.fragment.begin : views.fragment.end].copy_(mean)
         self._known.add(views.fragment.index)
 
     def is_known(self, views: FragmentViews) -> bool:
@@ -128,6 +128,10 @@ class LatestMean:
     def norm(self, views: FragmentViews) -> float:
         """Returns the L2 norm of a model slice's previous mean."""
         return float(self._slice(views).norm())
+
+    def view(self) -> Tensor | None:
+        """Returns the flat vector itself, which must not be modified, or None until every fragment has a mean."""
+        return self._values if self._is_complete() else None
 
     def copy(self) -> Tensor:
         """Returns a flat CPU copy of the latest mean, filled with NaN until every fragment has been averaged."""

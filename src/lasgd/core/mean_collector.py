@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from lasgd.core.flat_layout import FlatLayout
+from lasgd.core.latest_mean import LatestMean
 from lasgd.core.run_state import SharedRunState
 from lasgd.core.timeouts import NoProgressTimeout
 
@@ -47,8 +48,9 @@ class _FragmentAssembler:
 class MeanCollector:
     """Keeps a CPU copy of the latest averaged model. It allocates memory only once a mean is requested."""
 
-    def __init__(self, size: int, dtype: torch.dtype):
-        self._size, self._dtype = size, dtype
+    def __init__(self, size: int, dtype: torch.dtype, existing: LatestMean | None = None):
+        """If the replica has an `existing` latest mean, that is read instead of keeping a copy."""
+        self._size, self._dtype, self._existing = size, dtype, existing
         self._lock = threading.Lock()
         self._latest: _FragmentAssembler | None = None
         self._is_complete = threading.Event()
@@ -60,7 +62,7 @@ class MeanCollector:
     def keep(self) -> None:
         """Starts keeping a copy of the latest averaged model. Thread-safe."""
         with self._lock:
-            if self._latest is None:
+            if self._latest is None and self._existing is None:
                 self._latest = _FragmentAssembler(self._size, self._dtype)
 
     def set_layout(self, layout: FlatLayout) -> None:
@@ -87,9 +89,9 @@ class MeanCollector:
 
     def take(self, begin: int, values: Tensor, run_state: SharedRunState) -> None:
         """Copies an averaged fragment that starts at offset `begin`, if it is needed for evaluation."""
+        self._fragments_received += 1
         if self._latest is not None:
             with self._lock:
-                self._fragments_received += 1
                 if self._latest.take(begin, values):
                     self._is_complete.set()
         if self._callback is None:
@@ -102,15 +104,17 @@ class MeanCollector:
             self._callback(MeanSnapshot(done.vector, run_state.samples, time.monotonic(), self._evaluation))
 
     def wait_vector(self, timeout_s: float, is_over: Callable[[], bool]) -> Tensor | None:
-        """Returns a copy of the latest complete averaged model, of shape (D,).
+        """Returns the latest complete averaged model, of shape (D,). It must not be modified.
 
         Returns None if no fragment arrives for `timeout_s`, or once `is_over()` is true.
         """
         self.keep()
         idle_timer = NoProgressTimeout(timeout_s, self._fragments_received)
-        while not self._is_complete.wait(0.05):
+        while (vector := self._existing and self._existing.view()) is None and not self._is_complete.wait(0.02):
             if is_over() or idle_timer.has_expired(self._fragments_received):
-                return None
+                return self._existing and self._existing.view()
+        if vector is not None:
+            return vector
         with self._lock:
             assert self._latest is not None
             return self._latest.vector.clone()

@@ -126,6 +126,11 @@ class Replica:
         return bool(self._saved_weights)
 
     @property
+    def latest_mean(self) -> LatestMean | None:
+        """The latest mean of all replicas, if the replica was created with `keeps_mean`."""
+        return self._latest
+
+    @property
     def is_recovering(self) -> bool:
         """True while this rank contributes nothing and collects the other ranks' mean, one fragment per round."""
         return any(entry.awaits_mean for entry in self._states)
@@ -226,7 +231,7 @@ class Replica:
                     momentum = 0.0  # this rank's previous mean is outdated
                 assert not momentum or self._latest is not None, "created without keeps_mean"
                 if self._latest is not None:
-                    self._latest.add_momentum(views, mean[: views.parameter_end], momentum, self.momentum_limit)
+                    self._latest.add_momentum(views, mean, momentum, self.momentum_limit)
                 self.fences.after_residual_access()
             self.fences.wait_side_stream()
 

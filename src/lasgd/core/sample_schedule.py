@@ -56,11 +56,13 @@ class SampleSchedule:
     speeds: Mapping[int, tuple[int, float]]
     """The samples and seconds per optimizer step of each rank that takes samples."""
     queues: Mapping[int, Ranges] = field(default_factory=dict)
-    """The untrained positions of each rank, in training order. No range crosses the boundary of an epoch."""
+    """The untrained positions of each rank, in training order. No range crosses the boundary of a window."""
     unassigned: Ranges = ()
     """Untrained positions below `frontier` that no rank has."""
     frontier: int = 0
     """The first position of the first epoch that has not been divided yet."""
+    window: int = 0
+    """If not 0, epochs are divided in parts of this many samples, so that the ranks together follow their order."""
 
     @classmethod
     def create(
@@ -70,13 +72,14 @@ class SampleSchedule:
         limit: int | None,
         batch_sizes: Mapping[int, int],
         trained: Ranges = (),
+        window: int = 0,
     ) -> SampleSchedule:
         """Returns the schedule of equally fast ranks, without the sorted positions that a checkpoint has `trained`."""
-        schedule = cls(dataset, epoch, limit, {rank: (size, 1.0) for rank, size in batch_sizes.items()})
-        frontier, unassigned = schedule.epoch_end(trained[-1][1] - 1) if trained else 0, []
+        schedule = cls(dataset, epoch, limit, {rank: (size, 1.0) for rank, size in batch_sizes.items()}, window=window)
+        frontier, unassigned = schedule._window_end(trained[-1][1] - 1) if trained else 0, []
         for begin, end in subtract([(0, frontier)], trained):
             while begin < end:
-                unassigned.append((begin, begin := min(end, schedule.epoch_end(begin))))
+                unassigned.append((begin, begin := min(end, schedule._window_end(begin))))
         return replace(schedule, unassigned=tuple(unassigned), frontier=frontier)._with_unassigned_divided({})
 
     @property
@@ -100,11 +103,19 @@ class SampleSchedule:
         end = (((position + 1) * denominator - 1) // numerator + 1) * numerator // denominator
         return end if self.limit is None else min(end, self.limit)
 
+    def _window_end(self, position: int) -> int:
+        """Returns the end of the part of an epoch that contains `position` and is divided at once."""
+        if not self.window:
+            return self.epoch_end(position)
+        numerator, denominator = self.epoch
+        offset = position - ((position + 1) * denominator - 1) // numerator * numerator // denominator
+        return min(self.epoch_end(position), position + self.window - offset % self.window)
+
     def extended(self, rank: int, samples: int) -> SampleSchedule:
         """Returns the schedule with as many more epochs divided as it takes to give `rank` a queue of `samples`."""
         schedule = self
         while rank in self.speeds and not schedule.is_exhausted and count(schedule.queue(rank)) < samples:
-            begin, end = schedule.frontier, schedule.epoch_end(schedule.frontier)
+            begin, end = schedule.frontier, schedule._window_end(schedule.frontier)
             schedule = replace(schedule, unassigned=((begin, end),), frontier=end)
             schedule = schedule._balanced(begin, end, sorted(self.speeds), {})
         return schedule
@@ -129,7 +140,7 @@ class SampleSchedule:
 
     def _with_unassigned_divided(self, reports: Mapping[int, SamplerReport]) -> SampleSchedule:
         schedule = self
-        for end in sorted({self.epoch_end(begin) for begin, _ in self.unassigned} if self.speeds else ()):
+        for end in sorted({self._window_end(begin) for begin, _ in self.unassigned} if self.speeds else ()):
             schedule = schedule._balanced(schedule.unassigned[0][0], end, sorted(self.speeds), reports)
         return schedule
 
@@ -141,7 +152,7 @@ class SampleSchedule:
             return left <= LOW_WATERMARK * reports[rank].reserved
 
         schedule, begin = self, 0
-        for end in sorted({self.epoch_end(first) for queue in self.queues.values() for first, _ in queue}):
+        for end in sorted({self._window_end(first) for queue in self.queues.values() for first, _ in queue}):
             # A rank that may have started a later epoch gets no more samples of this one.
             reserved = {rank: split(schedule.queue(rank), report.reserved)[0] for rank, report in reports.items()}
             ranks = sorted(rank for rank in reports if all(first < end for first, _ in reserved[rank]))
@@ -161,8 +172,10 @@ class SampleSchedule:
         for rank in ranks:
             (size, step_s), report = self.speeds[rank], reports.get(rank, SamplerReport())
             reserved = split(self.queue(rank), report.reserved)[0]
-            last_end = self.epoch_end(reserved[-1][0]) if reserved else 0
-            padding = -count(each for each in reserved if self.epoch_end(each[0]) == last_end) % size  # to whole steps
+            last_end = self._window_end(reserved[-1][0]) if reserved else 0
+            padding = (
+                -count(each for each in reserved if self._window_end(each[0]) == last_end) % size
+            )  # to whole steps
             reserved, rest = split(self.queue(rank), report.reserved + padding)
             before[rank] = reserved + tuple(each for each in rest if each[0] < begin)
             within[rank] = tuple(each for each in rest if begin <= each[0] < end)
@@ -176,7 +189,7 @@ class SampleSchedule:
         queues = dict(self.queues)
         for rank in ranks:
             taken, pool = split(pool, shares[rank] - count(within[rank]))
-            share = sorted(within[rank] + taken, key=lambda each: self.epoch_end(each[0]))
+            share = sorted(within[rank] + taken, key=lambda each: self._window_end(each[0]))
             queues[rank] = (*before[rank], *share, *after[rank])
         return replace(self, queues=queues, unassigned=tuple(each for each in self.unassigned if each[0] >= end))
 

@@ -17,8 +17,8 @@ from lasgd.runtime.data.fingerprint import differs
 from lasgd.runtime.data.local_loader import set_epoch
 from lasgd.runtime.data.shared_loader import SharedLoader
 
-STREAM_WINDOW_STEPS = 16
-"""A stream is divided among the ranks in windows of this many steps, which bounds how far a rank skips ahead."""
+WINDOW_STEPS = 8
+"""Streams and orders that are not plain shuffles are divided among the ranks in windows of this many steps."""
 
 REMEDY = "Resume with the original data and seed, or start a new run in another folder"
 
@@ -64,10 +64,14 @@ class SharedData:
             if (schedule := self.schedule) is not None:
                 check_datasets({"the running job": schedule.dataset, f"rank {self._counters.rank}": dataset})
             else:
-                window = STREAM_WINDOW_STEPS * sum(self._batch_sizes.values())
-                epoch = (epoch or (loader.size, 1)) if loader.size else (window, 1)
+                window = 0 if loader.is_shuffled else WINDOW_STEPS * sum(self._batch_sizes.values())
                 run_state.sample_schedule = SampleSchedule.create(
-                    dataset, epoch, run_state.budget, self._batch_sizes, self._saved_positions()
+                    dataset,
+                    epoch or (loader.size or window, 1),
+                    run_state.budget,
+                    self._batch_sizes,
+                    self._saved_positions(),
+                    window,
                 )
             self.cursor = SampleCursor(self._counters, lambda: run_state.sample_schedule)  # type: ignore[arg-type]
         if self._loader is not None and self._loader.dataset is not loader.dataset:

@@ -7,7 +7,7 @@ import functools
 import json
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence, Sized
+from collections.abc import Callable, Iterator, Sequence
 from itertools import count as count_from
 from itertools import islice
 from typing import Any
@@ -76,6 +76,14 @@ class SharedLoader:
         sampler: Any = _index_sampler(loader) if isinstance(loader, DataLoader) else None
         is_distributed = type(sampler) is DistributedSampler and world_size in (None, sampler.num_replicas)
         return cls(loader, sampler.seed) if is_distributed or isinstance(sampler, ElasticSampler) else None
+
+    @property
+    def is_shuffled(self) -> bool:
+        """Whether each pass is a uniformly random permutation, so that any part of it is as good as any other."""
+        sampler = self._sampler
+        if type(sampler) is RandomSampler:
+            return not sampler.replacement and len(sampler) == len(sampler.data_source)
+        return type(sampler) in (DistributedSampler, ElasticSampler) and sampler.shuffle
 
     @functools.cached_property
     def order_hash(self) -> int:
@@ -151,14 +159,10 @@ class SharedLoader:
 
     def _compute_order(self, number: int) -> Sequence[Any]:
         sampler, seed = self._sampler, self._seed + number
-        kind, generator = type(sampler), torch.Generator().manual_seed(seed)
-        if kind is SequentialSampler:
-            return range(len(sampler))
-        if kind in (DistributedSampler, ElasticSampler) and isinstance(self.dataset, Sized):
-            size = len(self.dataset)
-            return torch.randperm(size, generator=generator).numpy() if sampler.shuffle else range(size)  # type: ignore
-        if kind is RandomSampler and not sampler.replacement and len(sampler) == len(sampler.data_source):
-            return torch.randperm(len(sampler), generator=generator).numpy()  # type: ignore[return-value]
+        generator = torch.Generator().manual_seed(seed)
+        if self.is_shuffled or type(sampler) in (SequentialSampler, DistributedSampler, ElasticSampler):
+            size = len(sampler.dataset if isinstance(sampler, DistributedSampler) else sampler)  # type: ignore
+            return torch.randperm(size, generator=generator).numpy() if self.is_shuffled else range(size)  # type: ignore
         sampler = _with_generator(sampler, generator)
         set_epoch(sampler, number)
         with use_random_state(seeded_random_state(seed)):

@@ -33,7 +33,7 @@ class RankContext:
     def __post_init__(self) -> None:
         self.lifecycle = RunLifecycle(self.group.rank, self.run_state)
         self.step_timer = StepTimer(self.replica.counters, self.record_interval)
-        self.means = MeanCollector(self.replica.layout.size, self.replica.layout.dtype)
+        self.means = MeanCollector(self.replica.layout.size, self.replica.layout.dtype, self.replica.latest_mean)
         self.peer_stats = RankStatusHistory(self.run_state.members)
         self.scalars = ScalarReducer(self.group, self.timeout_s)
         self.interval_callbacks: list[IntervalCallback] = []
