@@ -32,7 +32,8 @@ def main() -> None:
         "model": model,
         "optimizer": torch.optim.SGD(model.parameters(), lr=0.01),
         "loss_fn": torch.nn.functional.mse_loss,
-        "loader": torch.utils.data.DataLoader(data, batch_size=32, shuffle=True),
+        "DataLoader": torch.utils.data.DataLoader,
+        "dataset": data,
     }
     exec(re.sub(r"samples=[\d_]+", "samples=100_000", loop), names)  # seconds, where README's budget takes a minute
 

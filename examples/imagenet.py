@@ -93,7 +93,8 @@ def main():
     centre = nn.Sequential(augmentation.Resize(args.size * 8 // 7, side="short"), augmentation.CenterCrop(size))
     train_data = Images(args.folder / "train", nn.Sequential(crop, augmentation.RandomHorizontalFlip(), normalise))
     val_data = Images(args.folder / "val", nn.Sequential(centre, normalise))
-    train_loader = DataLoader(train_data, args.batch_size, shuffle=True, num_workers=args.workers, drop_last=True)
+    sampler = lasgd.ElasticSampler(train_data)
+    train_loader = DataLoader(train_data, args.batch_size, sampler=sampler, num_workers=args.workers, drop_last=True)
     val_loader = DataLoader(val_data, args.batch_size, num_workers=args.workers)
 
     device = f"cuda:{os.environ.get('LOCAL_RANK', 0)}" if torch.cuda.is_available() else "cpu"

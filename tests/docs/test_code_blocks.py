@@ -43,7 +43,8 @@ def ordinary_loop(monkeypatch):
         "model": model,
         "optimizer": torch.optim.SGD(model.parameters(), lr=0.1),
         "loss_fn": torch.nn.functional.mse_loss,
-        "loader": [batch(seed) for seed in range(3)],
+        "DataLoader": torch.utils.data.DataLoader,
+        "dataset": torch.utils.data.TensorDataset(*batch(0, size=100)),
     }
 
 

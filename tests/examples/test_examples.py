@@ -14,7 +14,7 @@ from training_runs import Command, running
 
 TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
 KEEP_MODEL = str(Path(__file__).with_name("keep_model.py"))
-MAX_CHANGED_LINES = {"gpt": 4}
+MAX_CHANGED_LINES = {"gpt": 4, "imagenet": 10}  # its sampler takes two lines
 TINY_GPT = ("--steps", "30", "--batch-size", "4", "--context", "16", "--width", "16", "--layers", "1")
 
 
