@@ -107,7 +107,7 @@ def test_with_windows_the_ranks_together_follow_the_order(round_s):
     assert Counter(len(positions) for rank in ranks for _, positions in rank.batches) == {8: 800, 3: 2}
     for rank in ranks:  # all ranks together take 1,000 samples a second
         lags = [positions[0] - 1000 * step * rank.step_s for step, (_, positions) in enumerate(rank.batches)]
-        assert max(map(abs, lags)) < 400
+        assert max(map(abs, lags)) < 400 + 3000 * round_s  # speeds are unknown in the first rounds
 
 
 def test_only_one_batch_per_epoch_is_incomplete():
