@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, replace
-from typing import Any, cast
+from typing import Any, Literal, cast
 
 from torch import nn
 from torch.optim import Optimizer
@@ -32,6 +32,7 @@ from lasgd.runtime.argument_validation import (
     check_algorithm,
     check_arguments,
     check_model,
+    check_weighting,
     combine_models,
     unwrap_optimizers,
 )
@@ -62,6 +63,7 @@ def attach(
     batch_size: int,
     algorithm: str = "lasgd",
     adapt_steps: bool = True,
+    weighting: Literal["auto", "samples", "shard"] = "auto",
     timeout_s: float = 60.0,
     run: str | os.PathLike[str] | lasgd.Recorder | None = None,
     state: Mapping[str, Any] | None = None,
@@ -96,6 +98,9 @@ def attach(
         algorithm: "lasgd", or another algorithm in docs/reference/baselines.md.
         adapt_steps: If True, use the hyperparameters that you would use with DDP. The local learning rate and momentum,
             the outer momentum and the boost are derived from them. If False, ranks use your values unchanged.
+        weighting: How much each rank's data counts if ranks have their own data. With "samples", a faster rank's data
+            counts more. With "shard", all count equally, as with DDP. "auto" switches to "shard" if the ranks' first
+            batches show that their data differs (docs/how-to/different-data.md).
         timeout_s: The timeout of one averaging round.
         run: The folder for the checkpoints and the records of the run. If any rank's folder has a checkpoint, all ranks
             resume from the newest. Hosts need not share the folder. A `Recorder` records without checkpoints.
@@ -120,6 +125,7 @@ def attach(
         model, batch_size = node.module, batch_size * len(node.ranks)
     check_model(model, optimizers)
     check_trackers(trackers)
+    can_weight = check_weighting(weighting, spec, adapt_steps, optimizers)
     recorder = run if run is None or isinstance(run, lasgd.Recorder) else lasgd.Recorder(run)
     check_writable(model)
     saves = recorder is not run
@@ -149,7 +155,7 @@ def attach(
             averages_on_host=config.averages_on == "host",
         )
         schedule = {"samples": samples, "seconds": seconds} | {name: getattr(config, name) for name in _SCHEDULE}
-        settings = schedule | _shared_settings(spec, config, adapt_steps)
+        settings = schedule | _shared_settings(spec, config, adapt_steps) | {"weighting": weighting}
         run_settings = _training_settings(model, optimizers, batch_size) | settings
         if recorder is not None:
             recorder.open(group, config.lighthouse or "", run_settings)
@@ -164,10 +170,12 @@ def attach(
         node_sync = None
         if node is not None and node_transport is not None:
             node_sync = IntraNodeSync(node, node_transport, replica, run_state, timeout_s)
-        rebalances = spec.supports_elastic and node is None
+        rebalances = spec.supports_elastic and node is None and weighting != "shard"
         shared_data = SharedData(run_state, replica.counters, batch_sizes) if rebalances else None
         context = RankContext(spec, config, timeout_s, group, replica, run_state, shared_data)
         runtime = RankRuntime(context, wrapped, optimizers, node_sync, adapts)
+        if world_size > 1:
+            runtime.set_weighting(weighting, model, can_weight)
         averaging = Averaging(runtime)
         _on_error(cleanup, averaging.close)
         if recorder is not None:

@@ -79,6 +79,10 @@ class Replica:
         """The reason for the latest recovery."""
         self.on_apply: Callable[[ModelFragment], None] = lambda fragment: None
         """Called on the training thread for each fragment whose correction a merge applies to the model."""
+        self.lr_scale: Callable[[], float | None] = lambda: None
+        """Returns the factor by which weighting by shard lengthens local steps, which is no sign of divergence."""
+        self.on_mean: Callable[[FragmentViews, Tensor], None] = lambda views, mean: None
+        """Called on the communicator thread with each mean to which this rank has contributed."""
         self.node_health = NodeHealth.NONE
         """The combined health of the ranks that train this model synchronously within a node."""
         self.may_merge = True
@@ -215,6 +219,8 @@ class Replica:
             mean = outcome.values
             if not (self.sends_from_device or self.fences.is_on_host):
                 mean = self._incoming.view_like(mean, self.max_fragment_size).copy_(mean, non_blocking=True)
+            if sent.weight:
+                self.on_mean(views, mean)
             if self._latest is not None:
                 mean = self._latest.apply_boost(views, mean, outcome.shared, strength=boost, momentum=momentum)
             if boost:  # otherwise the next merge would make the training stream wait for the float64 boost kernels
@@ -267,6 +273,7 @@ class Replica:
                 self._trained_count = count
                 self._divergence.reset()
             drift, norm = self._latest.drift(entry.views), partial(self._latest.norm, entry.views)
+            drift /= max(1.0, self.lr_scale() or 1.0)
             if self._divergence.has_diverged(entry.views.fragment.index, drift, entry.sent_step, norm):
                 self._set_health(Health.DIVERGED)
 

@@ -28,6 +28,7 @@ from lasgd.core.ranges import count
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica_health import Health
 from lasgd.core.sample_schedule import SamplerReport, SampleSchedule, check_datasets
+from lasgd.core.shard_weighting import ShardWeighting
 from lasgd.core.status_header import HEADER_COLUMNS, SAMPLER_COLUMN, RankRequestFlags, RankStatusField, full_row
 from lasgd.errors import ConfigurationError
 
@@ -132,6 +133,8 @@ class SharedRunState:
         self.samples = 0
         self.sample_schedule: SampleSchedule | None = None
         """Which rank trains on which samples, if they share a dataset. It is set before the first round."""
+        self.shard_weighting: ShardWeighting | None = None
+        """The ranks' learning rate factors, if they may have different data. It is set before the first round."""
         self.resumed_samples = 0
         """The sample count of the checkpoint that the run resumed from; 0 for a new run."""
         self.elapsed_s = 0.0
@@ -207,6 +210,10 @@ class SharedRunState:
             return self.budget
         return round(self.samples / self.progress) if self.progress else 0
 
+    def lr_scale(self, rank: int) -> float | None:
+        """Returns the factor of a rank's learning rate if ranks are weighted by shard, and otherwise None."""
+        return None if self.shard_weighting is None else self.shard_weighting.scale(rank)
+
     def _used_budget(self, intervals: int) -> float:
         """Returns the used budget, measured in units of 1 / `intervals` of the whole budget."""
         if self.budget is not None:
@@ -250,6 +257,8 @@ class SharedRunState:
         self.elapsed_s = max(self.elapsed_s, float(table[:, RankStatusField.ELAPSED_S].max()))
         self.durable_checkpoint = int(table[:, RankStatusField.SAVED].min())
         self._update_schedule(table)
+        if self.shard_weighting is not None:
+            self.shard_weighting.update(self.members, table)
         if _is_requested(table, RankRequestFlags.NO_PAUSE):
             self.due_s = 0.0
         self._update_milestones()

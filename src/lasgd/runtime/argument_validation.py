@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 
 from lasgd.algorithms.registry import Algorithm
 from lasgd.config import MAX_TIMEOUT_S, AveragingConfig, check_integers, check_range
-from lasgd.errors import ConfigurationError
+from lasgd.errors import ConfigurationError, unknown_name_error
 from lasgd.rendezvous.group import RankGroup
 from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.runtime.lifecycle.optimizer_hooks import check_optimizers
@@ -48,6 +48,20 @@ def combine_models(argument: Any) -> Any:
         return nn.ModuleDict(argument)
     is_list = isinstance(argument, list | tuple) and all(isinstance(module, nn.Module) for module in argument)
     return nn.ModuleList(argument) if is_list else argument
+
+
+def check_weighting(weighting: str, algorithm: Algorithm, adapt_steps: bool, optimizers: Sequence[Optimizer]) -> bool:
+    """Returns whether ranks can be weighted by shard. Raises ConfigurationError if they must be, but cannot."""
+    if weighting not in (known := ("auto", "samples", "shard")):
+        raise unknown_name_error("weighting", weighting, known)
+    has_lr = all(group.get("lr") is not None for optimizer in optimizers for group in optimizer.param_groups)
+    can_weight = adapt_steps and algorithm.supports_outer_momentum and has_lr
+    if weighting == "shard" and not can_weight and not algorithm.is_synchronous:
+        raise ConfigurationError(
+            'weighting="shard" scales the learning rate of each rank, so it needs algorithm="lasgd", adapt_steps=True '
+            "and optimizers with a numeric learning rate"
+        )
+    return can_weight
 
 
 def unwrap_optimizers(argument: Any) -> list[Optimizer]:

@@ -366,6 +366,8 @@ class Averaging:
             raise ConfigurationError(CLOSED_MESSAGE)
         self._lifecycle.raise_failure()  # or a loop that catches errors of optimizer.step() would never end
         self._first_batch.observe(batch)
+        if self._runtime.shard_detector is not None:
+            self._runtime.shard_detector.observe(batch)
         self._ensure_started()
 
     def _before_step(self) -> None:

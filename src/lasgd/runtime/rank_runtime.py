@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 
 from lasgd.core.quantization import find_codec
 from lasgd.core.run_state import EndReason
+from lasgd.core.shard_weighting import ShardWeighting
 from lasgd.errors import ConfigurationError, InternalError, format_count
 from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.runtime.engine.averager import Averager, QuantizedAverager
@@ -22,6 +23,7 @@ from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.engine.rounds import RoundExecutor
 from lasgd.runtime.engine.step_driver import StepDriver
 from lasgd.runtime.lifecycle.component import RuntimeComponent
+from lasgd.runtime.lifecycle.drift_correction import DriftCorrection
 from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride, is_from_torch
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.runtime.membership.initial_sync import not_averaged
@@ -32,6 +34,7 @@ from lasgd.runtime.membership.trained_parameters import TrainedParameterMonitor
 from lasgd.runtime.monitoring.metrics_logger import MetricsLogger
 from lasgd.runtime.monitoring.overwrite_probe import OverwriteProbe
 from lasgd.runtime.monitoring.parent_watchdog import ParentWatchdog
+from lasgd.runtime.monitoring.shard_detector import ShardDetector
 from lasgd.runtime.monitoring.stats import TrainingStats, stats
 from lasgd.runtime.monitoring.usage_checks import WeightLoadingMonitor
 
@@ -111,8 +114,10 @@ class RankRuntime:
                 optimizers, group.world_size, algorithm.outer_momentum, algorithm.boost, is_default, local
             )
             replica.momentum_limit = self.override.outer_momentum_of
+            self.override.lr_scale = replica.lr_scale = lambda: self.loop_state.lr_scale(group.rank)
             self.components.append(self.override)
             membership.callbacks.append(self.override.set_members)
+        self.shard_detector: ShardDetector | None = None
         if config.keep_mean:
             context.means.keep()
         if group.policy.planned_world_size(group.world_size) > 1:
@@ -129,6 +134,17 @@ class RankRuntime:
             return f"{start} with your hyperparameters, and the outer momentum is {algorithm.outer_momentum:g}"
         groups = (override.describe(each, index) for each in self.optimizers for index in range(len(each.param_groups)))
         return f"{start} {'; '.join(dict.fromkeys(groups))}. Pass adapt_steps=False to use your values unchanged"
+
+    def set_weighting(self, weighting: str, model: nn.Module, can_weight: bool) -> None:
+        """Sets up the `weighting` of `attach`, before the first round. Without `can_weight`, "auto" only warns."""
+        if weighting == "shard" and self.override is not None:
+            self.context.run_state.shard_weighting = ShardWeighting(is_active=True)
+        elif weighting == "auto" and not self.context.algorithm.is_synchronous:
+            self.shard_detector = ShardDetector(self.context, model, can_weight, self._warn)
+            self.components.append(self.shard_detector)
+        # The ranks of a node must keep equal gradients, but each knows the drift of only a part of the model.
+        if can_weight and (shards := self.context.run_state.shard_weighting) and self.node_sync is None:
+            self.components.append(DriftCorrection(self.optimizers, self.context.replica, shards))
 
     def stats(self) -> TrainingStats:
         """Returns the current statistics of the run and of all ranks. Thread-safe."""

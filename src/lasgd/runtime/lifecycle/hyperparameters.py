@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import statistics
 from collections import deque
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -54,6 +54,8 @@ class HyperparameterOverride(RuntimeComponent):
         """With `limits_momentum`, a group's outer momentum may be lower. `local` parameters keep the user's values."""
         self._ranks, self._outer_momentum, self._limits_momentum = ranks, outer_momentum, limits_momentum
         self._boost: BoostStrength = boost
+        self.lr_scale: Callable[[], float | None] = lambda: None
+        """Returns the factor of this rank's learning rate if ranks are weighted by shard, and otherwise None."""
         self._bypassed_steps = 0
         self._originals: dict[Optimizer, list[dict[str, Any]]] = {}
         self._group_momenta: dict[tuple[Optimizer, int], tuple[float, int]] = {}  # with the number of parameters
@@ -126,6 +128,8 @@ class HyperparameterOverride(RuntimeComponent):
         originals = self._originals[optimizer] = []
         for index, group in enumerate(tuple(optimizer.param_groups)):
             overrides = self._local_values(optimizer, group, self._group_momentum(optimizer, index))
+            if (weight := self.lr_scale()) is not None:
+                overrides["lr"] = overrides.get("lr", group["lr"]) * weight
             if self._lr_scales and overrides and is_from_torch(optimizer):
                 by_scale: dict[float | None, list[Tensor]] = {1.0: []}
                 for parameter in group["params"]:

@@ -57,6 +57,7 @@ class NodeStatusField(IntEnum):
     APPLIED_BEGIN = auto()
     APPLIED_END = auto()
     STEPS = auto()
+    LR_SCALE = auto()
     HAS_FINAL_AVERAGE = auto()
 
 
@@ -84,6 +85,11 @@ class NodeRunState:
     checkpoint: int = 0
     durable_checkpoint: int = 0
     evaluation: int = 0
+    scale: float = 0.0
+
+    def lr_scale(self, rank: int) -> float | None:
+        """Returns the factor of the node's learning rate if nodes are weighted by shard, and otherwise None."""
+        return self.scale or None
 
     def resume_from(self, run_state: SharedRunState) -> None:
         """Copies the run's progress into this node's view of it, after a checkpoint has been loaded."""
@@ -167,11 +173,13 @@ class IntraNodeSync(RuntimeComponent):
                 NodeStatusField.APPLIED_BEGIN: self._applied_begin if self._applied_end else 0,
                 NodeStatusField.APPLIED_END: self._applied_end,
                 NodeStatusField.STEPS: self._interval.steps,
+                NodeStatusField.LR_SCALE: self._run_state.lr_scale(self.node.rank) or 0.0,
             }
         )
         self._applied_begin, self._applied_end, self._has_recovered = math.inf, 0.0, False
         leader = status[0]
         self.agreed.end = END_REASONS[int(leader[NodeStatusField.END])]
+        self.agreed.scale = float(leader[NodeStatusField.LR_SCALE])
         self.agreed.progress = float(leader[NodeStatusField.PROGRESS])
         self.agreed.checkpoint, self.agreed.evaluation = (
             int(leader[NodeStatusField.CHECKPOINT]),

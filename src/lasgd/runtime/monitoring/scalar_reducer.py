@@ -2,6 +2,7 @@
 
 In each round, a rank sends one of its scalars in the status header, as a hash of the name and the value. Names take
 turns, and changed values go first. Every rank stores the latest value that it has received from every other rank.
+The key is negated until the rank's script has called `all_reduce`.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import math
 import threading
 import warnings
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -33,18 +34,21 @@ class ScalarReducer(RuntimeComponent):
     """Holds the latest scalars of all ranks. Its lock is never held during network or device operations."""
 
     def __init__(self, group: RankGroup, timeout_s: float):
+        self.after_round: Callable[[int], None] = lambda count: None
+        """Called on the communicator thread after each round, with the number of distinct values received."""
         self._group, self._timeout_s = group, timeout_s
         self._lock = threading.Lock()
         self._values: defaultdict[int, dict[int, float]] = defaultdict(dict)  # by key, then by rank
         self._turns: dict[int, bool] = {}  # this rank's keys, least recently sent first, and whether each has changed
         self._copies: deque[tuple[int, Tensor, Any]] = deque()  # key, pinned copy of a CUDA tensor, event after it
-        self._is_used = self._has_ended = False
+        self._count = 0
+        self._is_called = self._is_used = self._has_ended = False
 
     def reduce(self, name: str, value: float | Tensor | None, op: str) -> float:
         """Publishes `value` unless it is None, and returns the reduction of all ranks' latest values."""
         if op not in OPS:
             raise unknown_name_error("op", op, OPS)
-        key = _key(name)
+        key, self._is_called = _key(name), True
         if isinstance(value, Tensor) and value.numel() != 1:
             raise ConfigurationError(f"all_reduce takes single numbers, and {name} has the shape {tuple(value.shape)}")
         if isinstance(value, Tensor) and value.is_cuda and not self._has_ended:
@@ -68,6 +72,10 @@ class ScalarReducer(RuntimeComponent):
         with self._lock:
             return dict(self._values[_key(name)])
 
+    def publish_internal(self, name: str, value: float) -> None:
+        """Publishes a scalar of the library, which needs no exchange at the end of the run."""
+        self._publish(_key(name), value)
+
     def next_entry(self) -> tuple[int, float]:
         """Returns the key and the value to send in the next round, or zeros. Called on the communicator thread."""
         with self._lock:
@@ -76,16 +84,18 @@ class ScalarReducer(RuntimeComponent):
             key = max(self._turns, key=self._turns.__getitem__)  # the first that has changed, else the first
             del self._turns[key]
             self._turns[key] = False
-            return key, self._values[key][self._group.rank]
+            return key if self._is_called else -key, self._values[key][self._group.rank]
 
     def update(self, members: Sequence[int], table: np.ndarray) -> None:
         """Stores the other ranks' scalars from the status `table` of a round. Called on the communicator thread."""
         entries = table[:, RankMetricField.SCALAR_KEY : RankMetricField.SCALAR_VALUE + 1].tolist()
-        self._is_used = any(key for key, _ in entries)  # equal on all ranks, including those that have just joined
+        self._is_used = any(key > 0 for key, _ in entries)  # equal on all ranks, also on those that have just joined
         with self._lock:
             for rank, (key, value) in zip(members, entries, strict=True):
                 if key and rank != self._group.rank:
-                    self._values[int(key)][rank] = value
+                    self._count += rank not in self._values[abs(int(key))]
+                    self._values[abs(int(key))][rank] = value
+        self.after_round(self._count)
 
     def set_members(self, members: Sequence[int]) -> None:
         """Sends all values again, because the members are new or may have missed a round."""

@@ -100,7 +100,7 @@ class DuplicateBatchDetector:
 def _hash_batch(batch: Any) -> int:
     """Returns a 48-bit hash of the tensors in `batch` that is reproducible across ranks, or 0 if there are none."""
     try:
-        samples = tuple(tuple(_subsample(tensor)) for tensor in _tensors(batch) if tensor.numel())
+        samples = tuple(tuple(_subsample(tensor)) for tensor in batch_tensors(batch) if tensor.numel())
     except Exception:  # tensors without data, as under torch.func; this check must never break training
         return 0
     return hash(samples) % 2**48 if samples else 0
@@ -110,11 +110,12 @@ def _subsample(tensor: Tensor) -> list[Any]:
     return tensor.detach().reshape(-1)[:: tensor.numel() // HASHED_ELEMENTS + 1].tolist()
 
 
-def _tensors(batch: Any) -> Iterator[Tensor]:
+def batch_tensors(batch: Any) -> Iterator[Tensor]:
+    """Yields the tensors in a nested batch."""
     if isinstance(batch, Tensor):
         yield batch
     elif isinstance(batch, Mapping):
-        yield from _tensors(list(batch.values()))
+        yield from batch_tensors(list(batch.values()))
     elif isinstance(batch, list | tuple):
         for item in batch:
-            yield from _tensors(item)
+            yield from batch_tensors(item)
