@@ -13,6 +13,7 @@ from lasgd.rendezvous.membership_service import (
     MODEL_LOST_TIMEOUT_S,
     PARTITION_BACKOFF_S,
     REJOIN_TIMEOUT_S,
+    RESUME_GRACE_S,
     MembershipService,
 )
 
@@ -408,6 +409,25 @@ def test_ranks_with_a_checkpoint_begin_the_run_anew_when_all_others_are_lost():
     assert not first.generation, "the run begins with two ranks"
     second.ask("next_generation", is_starting=True, resumes=True)
     assert len(first.members) == 2 and first.members == second.members
+
+
+def test_ranks_that_resume_at_about_the_same_time_compare_checkpoints_without_an_initial_size():
+    server = Server(initial_size=1)
+    first, second = server.rank(), server.rank()
+    first.ask("next_generation", is_starting=True, resumes=True)
+    server.pass_s(RESUME_GRACE_S - 1)
+    second.ask("next_generation", is_starting=True, resumes=True)
+    server.pass_s(RESUME_GRACE_S + 0.2)
+    assert len(first.members) == 2
+
+    for member in server.ranks:
+        member.is_alive = False
+    server.pass_s(MODEL_LOST_TIMEOUT_S + 1.0)
+    first, second = server.rank(), server.rank()
+    first.ask("next_generation", is_starting=True, resumes=True)
+    server.pass_s(INITIAL_MEMBERS_TIMEOUT_S - 1)
+    second.ask("next_generation", is_starting=True, resumes=True)
+    assert len(first.members) == 2, "a lighthouse that has seen two ranks waits for two"
 
 
 def test_newcomers_without_a_checkpoint_wait_until_those_with_one_have_begun():

@@ -36,6 +36,9 @@ REJOIN_TIMEOUT_S = 8.0
 INITIAL_MEMBERS_TIMEOUT_S = 30.0
 """How long the first generation waits for all initial members."""
 
+RESUME_GRACE_S = 3.0
+"""Without an initial size, how long ranks that resume wait for another one, which may have a newer checkpoint."""
+
 MAX_ROUND_S = 300.0
 """How long joining ranks wait for the members to finish their current round."""
 
@@ -61,7 +64,7 @@ class _RegisteredProcess:
     answer: ReplyCallback | None = None  # set while it waits for the next generation
     requested_s: float = 0.0  # when it began to wait
     is_starting: bool = False  # it does not know yet whether training has begun
-    resumes: bool = False  # it has a checkpoint
+    resumes: bool = False  # its script resumes from checkpoints
 
 
 class MembershipService:
@@ -255,7 +258,7 @@ class MembershipService:
             return
         if not with_model and self._model_seen_s is not None:
             self._restart(waiting)
-        elif (with_model or self._can_start(len(waiting), initial_size)) and not self._must_wait(waiting, reachable):
+        elif (with_model or self._can_start(waiting, initial_size)) and not self._must_wait(waiting, reachable):
             self._begin_generation(waiting)
 
     def _reject(self, reachable: list[_RegisteredProcess]) -> None:
@@ -278,10 +281,13 @@ class MembershipService:
                 _reply(process, {"is_lost": True})
         if any(process.answer is not None for process in waiting):
             self._model_seen_s, self._first_request_s, self._lost, self._is_resumed = None, now_s, set(), True
+            self._initial_size = max(self._initial_size, len(self._members))  # any may have the newest checkpoint
 
-    def _can_start(self, waiting: int, initial_size: int) -> bool:
+    def _can_start(self, waiting: list[_RegisteredProcess], initial_size: int) -> bool:
         """Returns whether all initial members have arrived, or the wait for them has timed out."""
-        return waiting >= initial_size or (
+        if self._initial_size == 1 and not self._generation and any(process.resumes for process in waiting):
+            return self._now_s() - max(process.requested_s for process in waiting) >= RESUME_GRACE_S
+        return len(waiting) >= initial_size or (
             self._first_request_s is not None and self._now_s() - self._first_request_s >= INITIAL_MEMBERS_TIMEOUT_S
         )
 
