@@ -81,6 +81,23 @@ def test_users_get_their_hyperparameters_back_after_a_step_that_failed():
     assert optimizer.param_groups[0]["momentum"] == 0.9
 
 
+@pytest.mark.parametrize("by_name", [False, True])
+def test_a_closure_sees_and_sets_the_users_learning_rate_and_the_step_adapts_it(by_name):
+    (weight, optimizer), (plain_weight, plain) = made(torch.optim.Adam, lr=0.1), made(torch.optim.Adam, lr=0.2)
+    for each in (optimizer, plain):
+        HyperparameterOverride([each], ranks=RANKS, outer_momentum=0.8)
+
+    def closure():
+        assert optimizer.param_groups[0]["lr"] == 0.1
+        optimizer.param_groups[0]["lr"], weight.grad = 0.2, plain_weight.grad
+
+    plain_weight.grad = torch.ones_like(weight)
+    plain.step()
+    _ = optimizer.step(closure=closure) if by_name else optimizer.step(closure)
+    assert torch.equal(weight, plain_weight)
+    assert optimizer.param_groups[0]["lr"] == 0.2
+
+
 def test_a_learning_rate_in_a_tensor_is_the_users_again_after_the_step():
     rate = torch.tensor(0.1)
     weight, optimizer = made(torch.optim.AdamW, lr=rate, foreach=False, capturable=False)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import statistics
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Sequence
@@ -67,7 +68,7 @@ class HyperparameterOverride(RuntimeComponent):
             for index in range(len(optimizer.param_groups)):
                 self._group_momentum(optimizer, index)
             # A compiled step would otherwise trace the hooks, and recompile for every learning rate.
-            before: Any = torch.compiler.disable(self._override)
+            before: Any = torch.compiler.disable(self._before_step)
             after: Any = torch.compiler.disable(self._after_step)
             self._handles += [optimizer.register_step_pre_hook(before), optimizer.register_step_post_hook(after)]
             self._handles.append(optimizer.register_state_dict_pre_hook(self._restore))
@@ -122,7 +123,23 @@ class HyperparameterOverride(RuntimeComponent):
             self._momenta.update({key: momentum for p in group["params"] for key in (id(p), memory_key(p))})
         return momentum
 
-    def _override(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any]:
+        """Overrides the values, except within a closure, in which Lightning runs the user's whole training step."""
+
+        def with_originals(closure: Callable[[], Any]) -> Any:
+            self._restore(optimizer)
+            loss = closure()
+            self._override(optimizer)
+            return loss
+
+        self._override(optimizer)
+        if callable(kwargs.get("closure")):
+            kwargs = kwargs | {"closure": functools.partial(with_originals, kwargs["closure"])}
+        elif len(args) > 1 and callable(args[1]):
+            args = (args[0], functools.partial(with_originals, args[1]), *args[2:])
+        return args, kwargs
+
+    def _override(self, optimizer: Optimizer) -> None:
         self._bypassed_steps = 0
         self._restore(optimizer)
         originals = self._originals[optimizer] = []
