@@ -71,6 +71,7 @@ class Regression(L.LightningModule):
         torch.manual_seed(0)
         self.backbone, self.head = nn.Linear(4, width), nn.Linear(width, 1)
         self.schedule, self.seen, self.steps, self.validations = schedule, [], [], []
+        self.rates = {}
 
     def loss(self, batch: Any) -> torch.Tensor:
         return (self.head(self.backbone(batch[1])) - batch[2]).square().mean()
@@ -78,6 +79,7 @@ class Regression(L.LightningModule):
     def training_step(self, batch: Any, batch_idx: int) -> Any:
         self.seen += batch[0].tolist()
         self.steps.append(self.global_step)
+        self.rates[self.global_step] = self.trainer.optimizers[0].param_groups[0]["lr"]
         self.log("loss", loss := self.loss(batch))
         return loss
 
@@ -173,6 +175,7 @@ def epochs(run: Run) -> dict[str, Any]:
     logged = {name: logger.steps.get(name) for name in ("val_loss", "lr-SGD")}
     values = {"seen": module.seen, "before": before, "logged": logged, "rates": logger.values.get("lr-SGD")}
     values |= {"sevenths": sorted(sevenths), "last_batches": set(last_batches) == {23}}
+    values["first_rate"] = module.rates[0]
     values["is_logged_once"] = (steps := logger.steps.get("loss", [])) == sorted({*steps} & {*range(4, 72, 5)})
     return module.result() | values | {"is_monotonic": module.steps == sorted(module.steps)}
 
@@ -379,6 +382,7 @@ def unequal_batches(run: Run) -> dict[str, Any]:
     module = Regression()
     trainer_for(run, max_epochs=1).fit(module, Data())
     values = coverage(module)
+    # With DDP, each rank shards a random order of its own.
     return values | {"seen": values["seen"] if run.is_lasgd else list(range(2 * run.rank, SAMPLES, 4))}
 
 
@@ -497,7 +501,7 @@ def time_limit(run: Run) -> dict[str, Any]:
     module, trainer = Regression(), trainer_for(run, max_time=timedelta(seconds=1), callbacks=[saver])
     trainer.fit(module, loader())
     values = {"files": len(files("saved")), "exists": os.path.exists(saver.best_model_path)}
-    return values | {"weights": weights(module), "max_epochs": trainer.max_epochs, "step": trainer.global_step > 0}
+    return values | {"weights": weights(module), "max_epochs": trainer.max_epochs, "step": trainer.global_step}
 
 
 @scenario(

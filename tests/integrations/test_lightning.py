@@ -124,3 +124,8 @@ def test_a_checkpoint_made_without_lasgd_leaves_the_epochs_that_it_has_not_done(
 def test_a_loader_without_a_batch_size_gets_an_error_that_says_what_to_do(fit):
     with pytest.raises(ConfigurationError, match=r"LasgdStrategy\(batch_size=...\)"):
         fit(max_epochs=1, data=loader(batch_size=None), use_distributed_sampler=False)
+
+
+def test_an_epoch_that_drops_its_last_samples_repeats_none(fit):
+    seen = fit(max_epochs=3, data=DataLoader(loader().dataset, 24, drop_last=True)).seen
+    assert [len(set(seen[first : first + 48])) for first in range(0, len(seen), 48)] == [48] * 3

@@ -56,9 +56,10 @@ class LasgdStrategy(DDPStrategy):
         """The current run during training, otherwise None. `run.averaging` is the handle returned by `lasgd.attach`."""
         self.loader: Any = None
         """The training data that the run iterates over."""
+        self.plan: TrainingPlan | None = None
+        """The length of the current or latest training."""
         self._options = options
         self._ranks: Ranks | None = None
-        self._plan: TrainingPlan | None = None
         self._validation_context = ExitStack()
 
     # Ranks and collectives
@@ -100,7 +101,7 @@ class LasgdStrategy(DDPStrategy):
             os.environ["RANK"], os.environ["WORLD_SIZE"] = str(self.global_rank), str(self.world_size)
             self._ranks = self._ranks if self._ranks and self._ranks.group.is_open else Ranks.connect(self._options)
         vars(rank_zero_only)["rank"] = self.global_rank
-        trainer, self._plan = self._trainer, None
+        trainer, self.plan = self._trainer, None
         lightning_loops.install(trainer)
         trainer._checkpoint_connector.__class__ = CheckpointConnector
         trainer._checkpoint_connector.prepare(self._ranks)
@@ -177,7 +178,7 @@ class LasgdStrategy(DDPStrategy):
     def plan_training(self) -> None:
         """Agrees on the length of the training, once its loaders and its checkpoint are known. Collective."""
         trainer, loop, ranks, options = self._trainer, self._trainer.fit_loop, self._ranks, self._options
-        if self._plan is not None or not self._checkpoints.is_restored or loop._combined_loader is None:
+        if self.plan is not None or not self._checkpoints.is_restored or loop._combined_loader is None:
             return
         assert ranks is not None
         accumulation, batches, saved = trainer.accumulate_grad_batches, loop.max_batches, self._checkpoints.position
@@ -199,20 +200,27 @@ class LasgdStrategy(DDPStrategy):
         is_automatic = trainer.lightning_module.automatic_optimization  # otherwise max_steps counts every optimizer
         limits = {"epochs": max(0, trainer.max_epochs), "max_steps": is_automatic * max(0, trainer.max_steps)}
         limits["samples"] = options.get("samples", UNLIMITED_SAMPLES)
-        self._plan = plan = wait_plan(ranks, size, samples, accumulation=accumulation, saved=saved, **limits)
+        self.plan = plan = wait_plan(ranks, size, samples, accumulation=accumulation, saved=saved, **limits)
         self.loader = lightning_data.training_data(*data, plan.seed)[0]
+        if is_shared:  # a shortened epoch is the beginning of a permutation of its own
+            self.loader.size = min(self.loader.size, plan.epoch_samples)
         if batches < math.inf and math.ceil(batches / accumulation) != plan.epoch_steps:  # unequal or changed batches
             loop.max_batches = math.ceil(plan.epoch_samples * accumulation / plan.step_samples)
             if isinstance(interval := trainer.val_check_interval, float) and trainer.val_check_batch:
                 trainer.val_check_batch = max(1, int(loop.max_batches * interval))
 
-    def start_run(self) -> tuple[FrameworkAdapter, int]:
-        """Attaches the model. Returns the run and the global steps that the Trainer's state has completed."""
-        trainer, plan, ranks, saved = self._trainer, self._plan, self._ranks, self._checkpoints.position
-        assert plan is not None and ranks is not None
+    def wait_first_step(self) -> int:
+        """Returns the global steps that the state of the Trainer has completed. Collective."""
+        trainer, saved = self._trainer, self._checkpoints.position
+        assert self.plan is not None
         if trainer.num_training_batches == math.inf and "samples" not in self._options:
             _check_without_epochs(trainer)
-        step = saved["global_step"] if saved else ranks.wait_broadcast(_steps_before(trainer, plan))
+        return saved["global_step"] if saved else self.broadcast(_steps_before(trainer, self.plan))
+
+    def start_run(self, step: int) -> FrameworkAdapter:
+        """Attaches the model, for a training that continues after `step` global steps. Collective."""
+        trainer, plan, ranks, saved = self._trainer, self.plan, self._ranks, self._checkpoints.position
+        assert plan is not None and ranks is not None
         self._checkpoints.start_training()
         options = self._options | {"batch_size": self._batch_size * trainer.accumulate_grad_batches}
         module = trainer.lightning_module
@@ -224,12 +232,12 @@ class LasgdStrategy(DDPStrategy):
             passes, rest = divmod(step, plan.epoch_steps)
             estimate = [{"passes": passes, "batches": rest * trainer.accumulate_grad_batches}]
             run.averaging.load_loader_state(self._checkpoints.loader_state or estimate)
-        return run, min(step, run.global_step) if run.averaging.has_joined else step
+        return run
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
         """Makes this rank take over the logging if all lower ranks are lost."""
-        if self.is_global_zero and vars(rank_zero_only)["rank"]:
-            vars(rank_zero_only)["rank"] = 0
+        if vars(rank_zero_only)["rank"] != self.global_rank:
+            vars(rank_zero_only)["rank"] = self.global_rank
             for callback in self._trainer.callbacks:
                 if isinstance(callback, callbacks.ThroughputMonitor):
                     callback.on_train_start(self._trainer)
@@ -251,13 +259,14 @@ class LasgdStrategy(DDPStrategy):
         """Restores this rank's local weights after validation."""
         self._validation_context.close()
 
-    def finish_run(self) -> None:
-        """Waits for the final average, and gives all ranks on one disk the same checkpoint paths. Collective."""
-        assert self.run is not None
+    def finish_run(self, counters: list[int]) -> list[int]:
+        """Waits for the final average. Returns the largest `counters` of any rank, which differ after an early stop."""
+        assert self.run is not None and self._ranks is not None
         self.run.finish()
         self._update_position()
         self.run = self.loader = None
         self._checkpoints.end_training(is_agreed=True)
+        return max(self._ranks.wait_gather(counters))
 
     def on_train_end(self) -> None:
         """Gives all ranks the same weights, if callbacks have replaced the final average with an average over time."""
@@ -275,7 +284,7 @@ class LasgdStrategy(DDPStrategy):
         self._validation_context.close()
         if self.run is not None:
             self.run.close(reason)
-        if self._plan is not None:
+        if self.plan is not None:
             self._checkpoints.end_training(is_agreed=False)
         self.run = self.loader = None
 

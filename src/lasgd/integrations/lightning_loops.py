@@ -22,7 +22,6 @@ from lightning.pytorch.loops.fetchers import _DataFetcher
 from lightning.pytorch.loops.fit_loop import RestartStage
 from lightning.pytorch.trainer.connectors.logger_connector import _LoggerConnector
 from lightning.pytorch.trainer.connectors.logger_connector.result import _ResultCollection
-from lightning.pytorch.utilities.model_helpers import is_overridden
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from lasgd.errors import ConfigurationError
@@ -63,12 +62,21 @@ class FitLoop(_FitLoop):
         """Ignores the state of the loaders, which is that of one rank."""
 
     def reset(self) -> None:
-        """Attaches the model, and sets the epoch from the step at which this rank starts."""
+        """Replaces Lightning's restart logic: the completed steps determine where the training continues."""
         torch.set_grad_enabled(True)
-        run, step = self.trainer.strategy.start_run()
-        self.epoch_loop.start(run, step)
         _Loop.restarting.fset(self, False)  # pyright: ignore[reportOptionalCall]
-        epoch, rest = divmod(step, run.plan.epoch_steps)
+        self._seek(self.trainer.strategy.wait_first_step())
+
+    def on_run_start(self) -> None:
+        """Attaches the model after the `on_train_start` hooks, in which collectives therefore work."""
+        super().on_run_start()
+        run = self.trainer.strategy.start_run(self.epoch_loop.step)
+        self._seek(min(self.epoch_loop.step, run.global_step) if run.averaging.has_joined else self.epoch_loop.step)
+        self.epoch_loop.start(run)
+
+    def _seek(self, step: int) -> None:
+        epoch, rest = divmod(step, self.trainer.strategy.plan.epoch_steps)
+        self.epoch_loop.step, self._restart_stage = step, RestartStage.NONE
         self.epoch_progress.reset()
         self.epoch_progress.increment_by(epoch)
         if rest:
@@ -92,7 +100,9 @@ class FitLoop(_FitLoop):
     def on_run_end(self) -> None:
         """Waits for the final average, from which the `on_train_end` hooks may then derive other weights."""
         self.epoch_loop.finish()
-        self.trainer.strategy.finish_run()
+        counters = self.trainer.strategy.finish_run([self.trainer.current_epoch, self.trainer.global_step])
+        self.epoch_progress.increment_by(counters[0] - self.trainer.current_epoch)
+        self.epoch_loop.set_global_step(counters[1])
         super().on_run_end()
 
 
@@ -100,20 +110,22 @@ class EpochLoop(_TrainingEpochLoop):
     """Trains on this rank's batches of one epoch, and completes each of the epoch's global steps exactly once."""
 
     trainer: Any
+    step = 0
+    """The completed global steps. With manual optimization, `global_step` counts their optimizer steps instead."""
     is_repeating = False
     """Whether this rank has trained on the current step before."""
     is_updating = True
     """Whether the optimizers may change the model."""
     _in_batch = False
 
-    def start(self, run: FrameworkAdapter, step: int) -> None:
-        """Prepares a training that has completed `step` global steps."""
-        self._run, self.step, self._batch = run, step, []
+    def start(self, run: FrameworkAdapter) -> None:
+        """Prepares a training that continues after `step`."""
+        self._run, self._batch, self._samples_before = run, [], run.averaging.counters.samples
         self._joined_step = run.global_step if run.averaging.has_joined else -1
         self._end_step: float = run.plan.steps
         self._is_manual = not self.trainer.lightning_module.automatic_optimization
         self._updates_per_step: float = len(self.trainer.optimizers)
-        self._batches_that_stepped = step
+        self._batches_that_stepped = self.step
         schedulers = [config.scheduler for config in self.trainer.lr_scheduler_configs if self._is_manual]
         self._schedules = [_ManualSchedule(scheduler, self) for scheduler in schedulers]
         self.num_batches = 0
@@ -240,9 +252,10 @@ class EpochLoop(_TrainingEpochLoop):
             self._check_triggers(min(self.batch_progress.current.ready, self._index_after(self.step + 1) - 1))
 
     def _repeat_batch(self) -> None:
-        """Runs an earlier batch without an update, if the module's hook expects outputs from an epoch that had none."""
+        """Runs an earlier batch without an update in an epoch that had none, if the end of the epoch may need one."""
         module = self.trainer.lightning_module
-        if is_overridden("on_train_epoch_end", module):
+        origins = [type(each).on_train_epoch_end.__module__ for each in (module, *self.trainer.callbacks)]
+        if not self.num_batches or self._schedules or not all(name.startswith("lightning.") for name in origins):
             self._batch = self._batch or [next(iter(self.trainer.fit_loop._combined_loader))[0]]
             buffers, self.is_updating = [(buffer, buffer.clone()) for buffer in module.buffers()], False
             self._train(is_last=True)
@@ -259,9 +272,9 @@ class EpochLoop(_TrainingEpochLoop):
             self._accumulated = 0
             self._updates += self.global_step - self._updates_so_far
             self._updates_per_step = self._updates / self._batches if self._is_manual else 1
-            self._set_global_step(self._updates_so_far)
+            self.set_global_step(self._updates_so_far)
             if self._is_manual and self.is_updating:  # a batch counts even if no optimizer has stepped
-                self._run.averaging.step_boundary()
+                self._run.averaging.step_boundary(may_accumulate=True)
             # After the last batch of the run, this waits for the final average, which checkpoints then hold.
             upcoming = list(islice(self._iterator, self._is_last))
             self._iterator = chain(upcoming, self._iterator) if upcoming else self._iterator
@@ -274,8 +287,8 @@ class EpochLoop(_TrainingEpochLoop):
         """Advances the counters and the schedulers by one global step."""
         self.step += 1
         self._seek(self._index_after(self.step), self._in_batch and self.batch_progress.is_last_batch)
-        updates = self._updates_before + int((self.step - self._step_before) * self._updates_per_step + 1e-6)
-        self._set_global_step(max(updates, self.global_step))
+        updates = self._updates_before + round((self.step - self._step_before) * self._updates_per_step)
+        self.set_global_step(max(updates, self.global_step))
         self._update_learning_rates("step", update_plateau_schedulers=False)
         if self._num_ready_batches_reached():
             self._update_learning_rates("epoch", update_plateau_schedulers=False)
@@ -314,7 +327,8 @@ class EpochLoop(_TrainingEpochLoop):
     def _seek(self, index: int, is_last: bool = False) -> None:
         self.batch_progress.increment_by(index - self.batch_progress.current.ready, is_last)
 
-    def _set_global_step(self, value: int) -> None:
+    def set_global_step(self, value: int) -> None:
+        """Sets Lightning's counter of optimizer steps."""
         automatic = self.automatic_optimization.optim_progress.optimizer.step
         (self.manual_optimization.optim_step_progress if self._is_manual else automatic).increment_by(
             value - self.global_step

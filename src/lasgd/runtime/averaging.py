@@ -316,14 +316,15 @@ class Averaging:
         self._skip_evaluations()
         self.counters.start_clock(time.monotonic())
 
-    def step_boundary(self) -> None:
+    def step_boundary(self, *, may_accumulate: bool = False) -> None:
         """Marks the end of a training iteration, which counts as one batch. Call it after every iteration or never.
 
         It is needed if an optimizer steps several times on a batch that does not come from `batches`, and for steps
-        that run no hooks, such as CUDA graph replays, which also need `adapt_steps=False`.
+        that run no hooks, such as CUDA graph replays, which also need `adapt_steps=False`. With `may_accumulate`, an
+        iteration without an optimizer step has only accumulated gradients.
         """
         is_manual = self._lifecycle.phase is not LifecyclePhase.CLOSED and self._hooks.boundary()
-        if is_manual and self._runtime.override is not None:
+        if is_manual and not may_accumulate and self._runtime.override is not None:
             self._runtime.override.count_manual_step()
 
     def stop(self, *, final_average: bool = False) -> None:
