@@ -184,3 +184,28 @@ def test_a_folder_is_sent_only_to_ranks_that_lack_an_identical_copy(tmp_path):
     paths = raise_any(wait_all([lambda r=r: rank(r) for r in range(5)]))
     assert [(path / "inner" / "state").read_text() + (path / "empty").read_text() for path in paths] == ["new"] * 5
     assert [path.parent.name.startswith(".received-") for path in paths] == [True, False, False, True, True]
+
+
+def test_a_script_that_adds_a_parameter_group_during_the_run_resumes(tmp_path, caplog):
+    def launch_unfreezing(stops: bool) -> list[torch.Tensor]:
+        network, models = ScriptedNetwork(2, deliver_at_once=True), [small_model() for _ in range(2)]
+
+        def rank(r: int) -> torch.Tensor:
+            model = models[r]
+            optimizer = torch.optim.AdamW(model[2].parameters(), lr=0.01)
+            arguments = {"samples": 10**9, "batch_size": 1, "run": tmp_path / str(r), "group": network.group(r)}
+            with lasgd.attach(model, optimizer, **arguments) as averaging:
+                assert bool(optimizer.state) != stops
+                optimizer.add_param_group({"params": model[0].parameters()})
+                last_round = averaging.run_state.round + 10
+                for seed in averaging.batches([r]):
+                    train_step(model, optimizer, seed)
+                    if averaging.run_state.round >= last_round:
+                        averaging.stop(final_average=not stops)
+            return values(model)
+
+        return raise_any(wait_all([lambda: rank(0), lambda: rank(1)]))
+
+    launch_unfreezing(stops=True)
+    assert torch.equal(*launch_unfreezing(stops=False))
+    assert "optimizer had more parameter groups in the checkpoint" in caplog.text

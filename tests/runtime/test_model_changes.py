@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import threading
 
 import pytest
 import torch
@@ -17,6 +18,13 @@ from lasgd.core.flat_layout import FlatLayout
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.errors import ConfigurationError
+from lasgd.network.secret import Secret
+from lasgd.network.store_server import StoreServer
+from lasgd.rendezvous.group import RankGroup
+from lasgd.rendezvous.lighthouse_client import LighthouseRendezvous
+from lasgd.rendezvous.membership_policy import MembershipPolicy
+from lasgd.rendezvous.membership_service import MembershipService
+from lasgd.transport.gloo_transport import GlooTransport
 from lasgd.transport.scripted import ScriptedNetwork
 
 HEAD = 14
@@ -85,6 +93,37 @@ def test_a_layer_that_ranks_unfreeze_at_different_steps_is_averaged_from_then_on
     if wire == "int8":  # differences from the latest mean are sent, so that it must be the same everywhere
         assert averagings[0].run_state.wire == "int8"
         assert torch.equal(*(averaging._runtime.averager.state()["latest_mean"] for averaging in averagings))
+
+
+def test_a_rank_joins_and_another_is_lost_after_unfreezing():
+    secret, models = Secret.generate(), [with_frozen_body(seed) for seed in range(3)]
+    extended, joined = threading.Event(), threading.Event()
+
+    def rank(r, address):
+        assert r < 2 or extended.wait(LIMIT_S)
+        group = RankGroup(LighthouseRendezvous(address, secret, GlooTransport, r), MembershipPolicy.CONTINUE, LIMIT_S)
+        model, optimizer = models[r], adamw(models[r])
+        averaging = lasgd.attach(
+            model, optimizer, group=group, **attach_arguments(samples=10**9, batch_size=1, wire="int8")
+        )
+        if r == 2:
+            joined.set()
+        model[0].requires_grad_(r < 2)  # the new rank receives the averages even so
+        for seed in averaging.batches([r]):
+            train_step(model, optimizer, seed)
+            if averaging.replica.layout.added:
+                extended.set()
+            if r == 1 and joined.is_set():
+                return averaging.close("killed")
+            if r == 2 and averaging.world_size == 2 and averaging.run_state.wire == "int8":
+                averaging.stop(final_average=True)
+        averaging.finish()
+        return averaging._runtime.averager.state()["latest_mean"]
+
+    with StoreServer("127.0.0.1", 0, secret, [MembershipService(2, is_new=True)]) as server:
+        means = raise_any(wait_all([lambda r=r: rank(r, server.address) for r in range(3)]))
+    assert torch.equal(values(models[0]), values(models[2]))
+    assert torch.equal(means[0], means[2])
 
 
 def test_an_extension_keeps_the_pending_corrections():

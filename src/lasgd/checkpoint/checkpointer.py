@@ -265,13 +265,28 @@ class Checkpointer:
                     "do so before the first step"
                 )
             try:
-                self._objects[name].load_state_dict(shard[name])
+                self._objects[name].load_state_dict(self._without_later_groups(name, shard[name]))
             except (KeyError, RuntimeError, ValueError) as error:
                 detail = f"{type(error).__name__}: {error}".splitlines()[-1].strip("\t .")
                 raise ConfigurationError(
                     f"the checkpoint in {self._folder} does not fit {name}: {detail}. Resume with the original script, "
                     "or start a new run in another folder"
                 ) from error
+
+    def _without_later_groups(self, name: str, state: Any) -> Any:
+        """Returns an optimizer's `state` without the parameter groups that the script adds only during the run."""
+        target = self._objects[name]
+        if not isinstance(target, Optimizer) or len(state["param_groups"]) <= len(target.param_groups):
+            return state
+        groups = state["param_groups"][: len(target.param_groups)]
+        self._warn(
+            f"{name} had more parameter groups in the checkpoint. The script must add them again, with new state"
+        )
+        ids = {index for group in groups for index in group["params"]}
+        return {
+            "param_groups": groups,
+            "state": {index: each for index, each in state["state"].items() if index in ids},
+        }
 
 
 class AutomaticCheckpoints(RuntimeComponent):

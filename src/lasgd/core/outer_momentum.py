@@ -144,6 +144,18 @@ def sparse_lr_scale(probability: float, ranks: int) -> float:
     return ((1 - (1 - probability) ** ranks) / probability) ** (1 - ADAM_LR_EXPONENT)
 
 
+def sparse_hyperparameters(group: Hyperparameters, local: Hyperparameters, scale: float) -> dict[str, Any]:
+    """Returns the `local` values of `group` for a parameter whose `sparse_lr_scale` is `scale`.
+
+    One of its local steps stands for n / k steps of DDP, so beta1^(n/k) keeps the time span of the first moment.
+    """
+    values = {**local, "lr": local["lr"] * scale}
+    if "betas" in local:
+        beta1 = group["betas"][0] ** (scale ** (1 / (1 - ADAM_LR_EXPONENT)))
+        values["betas"] = (max(beta1, local["betas"][0]), *local["betas"][1:])
+    return values
+
+
 def _sgd_momentum(group: Hyperparameters) -> float:
     """Returns a parameter group's SGD momentum, or 0 for optimizers such as Muon whose momentum amplifies no step."""
     return group["momentum"] if "dampening" in group else 0.0

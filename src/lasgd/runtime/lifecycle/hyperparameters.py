@@ -20,6 +20,7 @@ from lasgd.core.outer_momentum import (
     is_normalized,
     local_hyperparameters,
     max_outer_momentum,
+    sparse_hyperparameters,
     sparse_lr_scale,
 )
 from lasgd.errors import ConfigurationError
@@ -153,7 +154,7 @@ class HyperparameterOverride(RuntimeComponent):
                     by_scale.setdefault(self._lr_scales.get(id(parameter), 1.0), []).append(parameter)
                 overrides["params"] = by_scale.pop(1.0)
                 for scale, parameters in by_scale.items():
-                    scaled = {} if scale is None else overrides | {"lr": overrides["lr"] * scale}
+                    scaled = {} if scale is None else sparse_hyperparameters(group, overrides, scale)
                     optimizer.param_groups.append(group | scaled | {"params": parameters, TEMPORARY: True})
             originals.append({name: group[name] for name in overrides})
             group.update(overrides)
@@ -164,21 +165,23 @@ class HyperparameterOverride(RuntimeComponent):
             return
         for group in filter(is_normalized, optimizer.param_groups):
             for parameter in group["params"]:
-                if parameter.grad is not None:
-                    if id(parameter) in self._intervals:
-                        self._end_interval(id(parameter))
-                elif parameter.requires_grad:
-                    self._intervals.setdefault(id(parameter), deque([1], RECENT_GRADIENTS))[-1] += 1
+                if parameter.grad is None and parameter.requires_grad:
+                    intervals = self._intervals.setdefault(id(parameter), deque([1], RECENT_GRADIENTS))
+                    intervals[-1] += 1
+                    if len(intervals) == 1:  # the estimate for its next gradient, which may be the first
+                        self._update_scale(id(parameter))
+                elif parameter.grad is not None and id(parameter) in self._intervals:
+                    self._update_scale(id(parameter))
+                    self._intervals[id(parameter)].append(1)
 
-    def _end_interval(self, key: int) -> None:
-        """Adapts the learning rate of a parameter that has just had a gradient, but does not always have one."""
+    def _update_scale(self, key: int) -> None:
+        """Adapts the learning rate of a parameter that does not always have a gradient."""
         intervals = self._intervals[key]
         # Equal intervals are a schedule that all ranks follow, so that they all have a gradient or none has under DDP.
         median = statistics.median_low(intervals) if len(set(intervals)) > 1 or len(intervals) == 1 else 1
         if self._lr_scales.get(key, 1.0) is not None:
             probability = 1 - 0.5 ** (1 / median) if median > 1 else 1.0
             self._lr_scales[key] = round(sparse_lr_scale(probability, self._ranks), 1)
-        intervals.append(1)
 
     def _restore(self, optimizer: Optimizer) -> None:
         """Restores the user's groups if necessary. Also called before a step, as a failed step runs no post hook."""
