@@ -261,7 +261,7 @@ class TrainingLoader(_PreparedLoader):
             state._remove_dataloader(self)
 
     def __len__(self) -> int:
-        ranks = self._accelerator.ranks.world_size
+        ranks = 1 if self._accelerator.options.get("weighting") == "shard" else self._accelerator.ranks.world_size
         return len(self._whole) // ranks if self._whole._drop_last else math.ceil(len(self._whole) / ranks)
 
     @property
