@@ -347,9 +347,12 @@ def early_stopping(run: Run):
     models = [weights(accelerator.unwrap_model(model))]
     accelerator.clear()
     model, optimizer, loader = prepared(accelerator)
-    for _ in range(3):
+    for epoch in range(4):
         for batch in loader:
             train_step(accelerator, model, optimizer, batch)
+            while run.is_lasgd and run.rank == 1 and epoch == 3 and not accelerator.averaging.finished:
+                time.sleep(0.01)  # the stop reaches it within its loop, and the other rank has passed the barrier
+    accelerator.wait_for_everyone()
     accelerator.end_training()
     return result(accelerator, model) | {"weights": [*models, weights(model)]}
 

@@ -89,7 +89,7 @@ class TrainingLoop:
         for schedule in self._schedules:
             schedule.catch_up()
         if run.finished:
-            self.finish()
+            self.finish(is_in_loop=True)
 
     def _placeholder(self, run: FrameworkAdapter) -> Iterator[Any]:
         """Yields one batch that changes nothing, for an epoch without any, because scripts use the loss afterwards."""
@@ -192,7 +192,7 @@ class TrainingLoop:
         if self.has_broken_out:
             self.finish()
 
-    def finish(self) -> None:
+    def finish(self, is_in_loop: bool = False) -> None:
         """Waits for the final average. If the script has ended between two epochs, all ranks stop. Idempotent."""
         run = self.run
         if run is None or self.has_finished:
@@ -212,8 +212,10 @@ class TrainingLoop:
             )
         for schedule in self._schedules:
             schedule.catch_up()
-        is_last = self.epoch >= run.plan.epochs and self._accelerator.steps is None  # with or without a break
-        places = run.ranks.wait_gather([self.epoch, self.has_broken_out and not is_last, self._is_stale])
+        # The ranks' next collectives match only if all have finished at the same place of the script.
+        is_last = self.has_broken_out and self.epoch >= run.plan.epochs and self._accelerator.steps is None
+        place = "loop" if is_in_loop or is_last else "break" if self.has_broken_out else "end"
+        places = run.ranks.wait_gather([self.epoch, place, self._is_stale])
         self._accelerator.update_state(is_aligned=places.count(places[0]) == len(places))
         if self.has_skipped and run.progress < 1 and self.saved and self.saved["steps"] > self.saved["global_step"]:
             raise ConfigurationError(
