@@ -1,0 +1,69 @@
+"""Fine-tunes SmolLM2-135M-Instruct with LoRA and TRL to describe the functions of Python's standard library.
+
+torchrun --nproc-per-node 2 finetune_lora.py --steps 10    takes a minute on CPUs; saves the adapter to smollm-lora/
+python finetune_lora.py --batch-size 4                     one rank of an elastic run, with LASGD_LIGHTHOUSE set
+
+Repeat the same command to resume. See docs/how-to/fine-tuning.md.
+"""
+
+import argparse
+import importlib
+import inspect
+
+import torch
+from datasets import Dataset
+from peft import LoraConfig
+from trl import SFTConfig, SFTTrainer
+
+from lasgd.integrations.transformers import Trainer
+
+MODULES = (
+    "ast calendar codecs difflib heapq inspect itertools math operator os os.path random re shutil statistics time"
+)
+
+
+class LasgdSFTTrainer(Trainer, SFTTrainer):
+    """TRL's SFTTrainer, with LASGD instead of DistributedDataParallel."""
+
+
+def conversations():
+    """Yields a question about each documented function, and the first line of its docstring as the answer."""
+    for module in MODULES.split():
+        for name, function in inspect.getmembers(importlib.import_module(module), inspect.isroutine):
+            if not name.startswith("_") and (docstring := inspect.getdoc(function)):
+                yield {
+                    "prompt": [{"role": "user", "content": f"What does {module}.{name} do?"}],
+                    "completion": [{"role": "assistant", "content": docstring.splitlines()[0]}],
+                }
+
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
+parser.add_argument("--batch-size", type=int, default=4, help="of this rank; it may differ between ranks")
+parser.add_argument("--steps", type=int, default=-1, help="default: two epochs")
+options = parser.parse_args()
+
+data = Dataset.from_list(list(conversations())).train_test_split(test_size=16, seed=0)  # the same on all ranks
+trainer = LasgdSFTTrainer(
+    model=options.model,
+    peft_config=LoraConfig(r=8, target_modules="all-linear", task_type="CAUSAL_LM"),
+    args=SFTConfig(
+        "smollm-lora",
+        num_train_epochs=2,
+        max_steps=options.steps,
+        per_device_train_batch_size=options.batch_size,
+        learning_rate=1e-3,
+        eval_strategy="epoch",
+        eval_on_start=True,
+        logging_steps=5,
+        save_steps=20,
+        save_total_limit=2,
+        use_cpu=not torch.cuda.is_available(),
+        bf16=torch.cuda.is_available() and torch.cuda.is_bf16_supported(),
+        report_to="none",
+    ),
+    train_dataset=data["train"],
+    eval_dataset=data["test"],
+)
+trainer.train(resume_from_checkpoint=True)  # starts from the beginning if no machine has a checkpoint yet
+trainer.save_model()
