@@ -66,7 +66,6 @@ def attach(
     weighting: Literal["auto", "samples", "shard"] = "auto",
     timeout_s: float = 60.0,
     run: str | os.PathLike[str] | lasgd.Recorder | None = None,
-    state: Mapping[str, Any] | None = None,
     trackers: Sequence[str | Tracker] = (),
     config: AveragingConfig | None = None,
     group: RankGroup | Transport | None = None,
@@ -103,8 +102,8 @@ def attach(
             batches show that their data differs (docs/how-to/different-data.md).
         timeout_s: The timeout of one averaging round.
         run: The folder for the checkpoints and the records of the run. If any rank's folder has a checkpoint, all ranks
-            resume from the newest. Hosts need not share the folder. A `Recorder` records without checkpoints.
-        state: Further objects for the checkpoints by name, such as {"scheduler": scheduler}. See `register_state`.
+            resume from the newest. Hosts need not share the folder. `Averaging.register_state` adds further
+            objects to the checkpoints. A `Recorder` instead of a path records the run without checkpoints.
         trackers: Where to log metrics: "tensorboard", "wandb", or objects with `log(numbers, samples)` and `close()`.
         config: All other options.
         group: The result of `connect`, or a connected transport. The averaging takes ownership of it.
@@ -187,7 +186,7 @@ def attach(
         if group.is_joining:
             averaging.wait_joined(config.start_timeout_s)
         if saves and recorder is not None:
-            _wait_resumed(runtime, averaging, recorder, model, state or {})
+            _wait_resumed(runtime, averaging, recorder, model)
         return averaging
 
 
@@ -211,9 +210,7 @@ def connect(config: AveragingConfig | None = None, *, resumes: bool = False) -> 
     return RankGroup(rendezvous, config.policy, config.start_timeout_s)
 
 
-def _wait_resumed(
-    runtime: RankRuntime, averaging: Averaging, recorder: lasgd.Recorder, model: nn.Module, state: Mapping[str, Any]
-) -> None:
+def _wait_resumed(runtime: RankRuntime, averaging: Averaging, recorder: lasgd.Recorder, model: nn.Module) -> None:
     """Makes the run save checkpoints in its folder, and resumes from the newest one of any rank. Collective."""
     warn = recorder.warnings.add
     if is_sharded(model):
@@ -229,7 +226,6 @@ def _wait_resumed(
         averaging.checkpointer = checkpointer
         # It precedes the recorder, so that the checkpoint of a stopped run is complete when run.json says so.
         runtime.components.insert(runtime.components.index(recorder), AutomaticCheckpoints(checkpointer, averaging))
-        checkpointer.register(state)
         if checkpointer.resume() and recorder.is_leader():
             logging.getLogger("lasgd").warning(f"{recorder.folder}: resuming at {averaging.progress:.1%} of the budget")
 

@@ -42,11 +42,9 @@ def launch(folders: list[Path], stop_at: int | None = None, make_model=small_mod
         optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
         loader = DataLoader(DATA[r::n], 8) if own_data else DataLoader(DATA, 8, sampler=lasgd.ElasticSampler(DATA))
         arguments = attach_arguments(samples=N, batch_size=8, timeout_s=LIMIT_S, checkpoint_every_s=1e5, **options)
-        with lasgd.attach(
-            model, optimizer, run=folders[r], state={"stats": stats}, group=network.group(r), **arguments
-        ) as averaging:
+        with lasgd.attach(model, optimizer, run=folders[r], group=network.group(r), **arguments) as averaging:
             scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 0.1, total_iters=1000)
-            averaging.register_state(scheduler=scheduler)
+            averaging.register_state(scheduler=scheduler, stats=stats)
             assert scheduler.last_epoch == stats["steps"] == int(optimizer.state[model[0].bias].get("step", 0))
             assert optimizer.param_groups[0]["lr"] == pytest.approx(0.001 + 0.009 * stats["steps"] / 1000)
             result = Result(averaging.run_state.samples, values(model), stats["steps"])

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import pickle
+import sys
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import chain, count
 from typing import Any
 
@@ -63,15 +63,16 @@ class StreamReader:
         with use_random_state(self._random):
             for position in range(self._position, max(wanted) + 1):
                 (samples if position in samples else self._skipped)[position] = sample = next(self._samples)
-                self._position, self._capacity = position + 1, self._capacity or _capacity(sample)
+                self._position = position + 1
+                self._capacity = self._capacity or 1 + MAX_BUFFER_BYTES // max(1024, _size_bytes(sample))
                 while self._skipped and (len(self._skipped) > self._capacity or next(iter(self._skipped)) < oldest):
                     self._skipped.popitem(last=False)
         return list(samples.values())
 
 
-def _capacity(sample: Any) -> int:
-    """Returns how many samples like this one fit into the buffer."""
-    try:
-        return 1 + MAX_BUFFER_BYTES // max(1024, len(pickle.dumps(sample)))
-    except (pickle.PicklingError, TypeError, AttributeError):
-        return 1024
+def _size_bytes(sample: Any) -> int:
+    """Estimates the memory of a nested sample. An object of unknown size, such as an image, counts as 256 KiB."""
+    if isinstance(sample, Mapping | list | tuple):
+        return 64 + sum(map(_size_bytes, sample.values() if isinstance(sample, Mapping) else sample))
+    is_plain = sample is None or isinstance(sample, int | float | str | bytes)
+    return sys.getsizeof(sample) + (0 if is_plain else getattr(sample, "nbytes", 2**18))
