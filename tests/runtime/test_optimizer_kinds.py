@@ -166,9 +166,7 @@ def last_step_sizes(uses: list[bool], local: bool = False) -> list[float]:
 def test_only_a_parameter_that_is_used_irregularly_takes_longer_steps_and_a_local_one_takes_the_users():
     usual = 2**0.375 * 0.35
     irregular = [step in (20, 50, 95, 99) for step in range(100)]
-    assert last_step_sizes(irregular) == pytest.approx(
-        [usual, 1.5 * usual],
-    )
+    assert last_step_sizes(irregular) == pytest.approx([usual, 1.53 * usual])
     assert last_step_sizes([step % 10 == 9 for step in range(100)]) == pytest.approx([usual, usual], rel=0.01)
     assert last_step_sizes(irregular, local=True) == pytest.approx([usual, 1.0])
 

@@ -181,7 +181,7 @@ class HyperparameterOverride(RuntimeComponent):
         median = statistics.median_low(intervals) if len(set(intervals)) > 1 or len(intervals) == 1 else 1
         if self._lr_scales.get(key, 1.0) is not None:
             probability = 1 - 0.5 ** (1 / median) if median > 1 else 1.0
-            self._lr_scales[key] = round(sparse_lr_scale(probability, self._ranks), 1)
+            self._lr_scales[key] = round(sparse_lr_scale(probability, self._ranks), 2)
 
     def _restore(self, optimizer: Optimizer) -> None:
         """Restores the user's groups if necessary. Also called before a step, as a failed step runs no post hook."""
