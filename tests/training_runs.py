@@ -177,20 +177,20 @@ def finished(out: Path) -> RunRecord:
     return record
 
 
-def positions(folder: Path, rank: int) -> list[int]:
-    """Returns the data position of each batch of a rank, as logged by `record_positions`."""
+def positions(folder: Path, rank: int) -> list[list[int]]:
+    """Returns the image indices of each batch of a rank, as logged by `record_positions`."""
     return [json.loads(line) for line in (folder / f"positions-{rank}.txt").read_text().splitlines()]
 
 
 def record_positions(rank: int) -> None:
-    """Patches the trainer in a rank process to log the data position of every batch."""
+    """Patches the trainer in a rank process to log the image indices of every batch."""
     from lasgd.recipe.loop import TrainingLoop
 
     step = TrainingLoop._local_step
 
     def recording_step(self: TrainingLoop, batch: Any) -> Any:
         with open(f"positions-{rank}.txt", "a") as file:
-            file.write(f"{batch.position}\n")
+            file.write(f"{list(batch.indices)}\n")
         return step(self, batch)
 
     TrainingLoop._local_step = recording_step  # type: ignore[method-assign]

@@ -133,7 +133,7 @@ class PeerRun:
             seed=self.settings.seed,
             rank=self.rank,
             batch_size=self.settings.batch_size,
-            position=0,
+            ranks=self.world_size,
             workers=self.settings.workers,
         )
         with contextlib.closing(source):

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from lasgd.rendezvous.membership_policy import MembershipPolicy
     from lasgd.runtime.averaging import Averaging
     from lasgd.runtime.data.sampler import ElasticSampler
+    from lasgd.runtime.data.shared_loader import SharedLoader
 
 __version__ = "0.1.0"
 
@@ -36,6 +37,7 @@ __all__ = [
     "PeerError",
     "RankGroup",
     "Recorder",
+    "SharedLoader",
     "__version__",
     "attach",
     "connect",
@@ -50,6 +52,7 @@ _LAZY_MODULES = {
     "MeanSnapshot": "core.mean_collector",
     "MembershipPolicy": "rendezvous.membership_policy",
     "Recorder": "recording.recorder",
+    "SharedLoader": "runtime.data.shared_loader",
     "attach": "api",
     "connect": "api",
 }

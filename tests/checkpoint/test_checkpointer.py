@@ -68,7 +68,7 @@ def folder(tmp_path, start):
     """Checkpoints 1 to 3 of two ranks, of which rank 1 saved a round later."""
     for index, rank in enumerate(start()):
         for number in (1, 2, 3):
-            rank.recipe.position = rank.averaging.counters.samples = 100 * number + index
+            rank.averaging.counters.samples = 100 * number + index
             run_state = rank.averaging.run_state
             run_state.round = run_state.elapsed_s = 10 * number + index
             run_state.evaluation, run_state.samples = number, 200 * number + 1
@@ -204,10 +204,9 @@ def test_fewer_ranks_also_skip_unhealthy_and_damaged_checkpoints(start, folder):
     assert "rank-1-of-2.pt cannot be read: truncated" in ranks[0].warnings[1]
 
 
-def test_added_ranks_continue_from_the_largest_data_position(start, folder):
+def test_added_ranks_resume_from_the_same_checkpoint(start, folder):
     ranks = start(4)
     assert resume(ranks) == [3] * 4
-    assert [rank.recipe.position for rank in ranks] == [300, 301, 301, 301]
     assert ranks[0].warnings == ["checkpoint 3 was saved by 2 ranks"]
 
 

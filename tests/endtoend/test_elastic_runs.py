@@ -43,6 +43,4 @@ def test_a_run_that_loses_rank_0_ends_with_its_model_and_the_record_of_all(tmp_p
     assert "rank 0 was killed by SIGKILL; rank 2 replaces it" in run.out
     assert "status" in run.out
     latest = torch.load(max((out / "checkpoints").glob("*/rank-0-of-1.pt")), weights_only=True)
-    assert latest["recipe"]["position"] >= latest["averaging"]["samples"], (
-        "a resumed run would repeat some of another rank's"
-    )
+    assert latest["averaging"]["position"]["trained"]

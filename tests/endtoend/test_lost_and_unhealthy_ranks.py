@@ -83,12 +83,12 @@ def test_ranks_whose_torchrun_is_killed_end_by_themselves_and_say_why(tmp_path):
 
 
 def lose_a_worker(rank: int) -> None:
-    """In a rank: rank 1 kills the process that reads its images before its second local step."""
+    """In a rank: rank 1 kills the process that reads its images before its third local step."""
     record_positions(rank)
     step = TrainingLoop._local_step
 
     def losing(self: TrainingLoop, batch: Batch) -> Any:
-        if rank == 1 and batch.position == 64:
+        if rank == 1 and self._averaging.counters.local_steps == 2:
             (worker,) = multiprocessing.active_children()
             worker.kill()
         return step(self, batch)
@@ -97,13 +97,13 @@ def lose_a_worker(rank: int) -> None:
 
 
 def lose_all_workers(rank: int) -> None:
-    """In a rank: from its tenth batch on, whoever reads images for rank 1 is killed."""
+    """In a rank: whoever reads a batch of the second epoch for rank 1 is killed."""
     read = TrainingBatchDataset.__getitem__
 
-    def dying(self: TrainingBatchDataset, position: int) -> Any:
-        if rank == 1 and position >= 9 * 32:
+    def dying(self: TrainingBatchDataset, key: Any) -> Any:
+        if rank == 1 and key is not None and key[0] >= 1:
             os.kill(os.getpid(), signal.SIGKILL)
-        return read(self, position)
+        return read(self, key)
 
     TrainingBatchDataset.__getitem__ = dying  # type: ignore[method-assign]
 
@@ -115,8 +115,8 @@ def test_a_worker_that_is_killed_costs_no_sample_and_is_noted(tmp_path):
     with running(Ranks(*WITH_WORKERS, cwd=tmp_path, before=f"{__name__}:lose_a_worker")) as ranks:
         assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     record = finished(tmp_path / "run")
-    for rank in record.ranks:
-        assert positions(tmp_path, rank.rank) == list(range(0, rank.samples, 32))
+    drawn = [index for rank in range(2) for batch in positions(tmp_path, rank) for index in batch]
+    assert record.samples == 2000 <= len(drawn) and set(drawn) == set(range(1438))
     assert record.notes == [
         "rank 1: a data loader worker was killed by SIGKILL; it was restarted and no sample was lost"
     ]

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+from collections import Counter
+from itertools import chain
 
 import pytest
 import torch
@@ -25,7 +27,7 @@ from wide_model import WIDE
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 
-BATCH = 64
+BATCH, IMAGES = 64, 1438
 # Steps of 40 ms, so that a test has the time to kill; checkpoints every 500 samples, some 4 steps of two ranks.
 SLOW = (*WIDE, "--samples", "10000", "--lr", "0.1", "--checkpoints", "20", "--condition", "step=40ms")
 SLOW += ("--evaluations", "4", "--batch-size", str(BATCH))
@@ -69,7 +71,7 @@ def equal_states(left, right) -> bool:
     return left == right
 
 
-def test_a_killed_run_resumes_with_the_next_batch_and_the_state_of_the_newest_common_checkpoint(tmp_path):
+def test_a_killed_run_resumes_with_the_remaining_samples_and_the_state_of_the_newest_common_checkpoint(tmp_path):
     out = tmp_path / "run"
     with running(Ranks(*SLOW, "--workers", "1", "--out", "run", cwd=tmp_path, before=HOOK)) as ranks:
         wait_checkpoint(out, 2, 8)
@@ -83,14 +85,12 @@ def test_a_killed_run_resumes_with_the_next_batch_and_the_state_of_the_newest_co
     unfinished.touch()
     number = max(complete_checkpoint_numbers(out, 2))
     shards = [load_shard(out, number, rank) for rank in range(2)]
+    before = []
     for rank in range(2):
         # With one fragment and fp32 a step boundary leaves nothing in the residual: put something there.
         shards[rank]["averaging"]["residual"] += 1e-4 * (1 - 2 * rank)
         torch.save(shards[rank], out / "checkpoints" / f"{number:06d}" / f"rank-{rank}-of-2.pt")
-        drawn = positions(tmp_path, rank)
-        assert drawn == list(range(0, BATCH * len(drawn), BATCH))
-        averaging = shards[rank]["averaging"]
-        assert shards[rank]["recipe"]["position"] == averaging["samples"] == BATCH * averaging["local_steps"]
+        before += chain(*positions(tmp_path, rank)[: shards[rank]["averaging"]["local_steps"]])
         os.rename(tmp_path / f"positions-{rank}.txt", tmp_path / f"positions-{rank}.before.txt")
 
     with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path, before=HOOK)) as ranks:
@@ -106,17 +106,11 @@ def test_a_killed_run_resumes_with_the_next_batch_and_the_state_of_the_newest_co
         for key in ("residual", "local_steps", "samples"):
             assert equal_states(start["averaging"][key], stored["averaging"][key])
         assert equal_states(start["rng"], stored["rng"]["cpu"]["torch"])
-        # ... and it draws exactly the batches that come next.
-        drawn = positions(tmp_path, rank)
-        assert drawn == list(
-            range(stored["recipe"]["position"], stored["recipe"]["position"] + BATCH * len(drawn), BATCH)
-        )
-        assert record.ranks[rank].samples == BATCH * record.ranks[rank].local_steps == drawn[-1] + BATCH
-
-    assert record.resumed_from_samples == sum(stored["averaging"]["samples"] for stored in shards)
-    # The end is agreed in the first round that finds the budget reached: late by no more than two rounds' steps.
-    per_round = record.samples / record.ranks[0].rounds
-    assert 10_000 <= record.samples <= 10_000 + 3 * max(per_round, 2 * BATCH)
+    # ... and the two attempts together see every image once per epoch, the last of which is cut short.
+    seen = Counter(before + [index for rank in range(2) for batch in positions(tmp_path, rank) for index in batch])
+    assert len(seen) == IMAGES and min(seen.values()) == 10_000 // IMAGES
+    assert record.samples == 10_000 <= seen.total() <= 10_200  # a sample that moves to another rank can be repeated
+    assert record.resumed_from_samples == pytest.approx(len(before), abs=BATCH)
     assert not unfinished.exists()
     metrics = read_metrics(out / "metrics.jsonl")
     assert [line["samples"] for line in metrics] == sorted({line["samples"] for line in metrics})
@@ -152,7 +146,7 @@ def test_ranks_die_with_the_command_and_the_run_resumes_where_it_was(tmp_path):
     assert "Traceback" not in command.out + command.err
     # The interruption saved one more checkpoint, where the ranks agreed to stop.
     newest = max(complete_checkpoint_numbers(out, 2))
-    drawn = sum(load_shard(out, newest, rank)["recipe"]["position"] for rank in range(2))
+    drawn = sum(load_shard(out, newest, rank)["averaging"]["samples"] for rank in range(2))
     assert record.samples <= drawn
 
     shutil.copytree(out, tmp_path / "copy")
@@ -160,8 +154,7 @@ def test_ranks_die_with_the_command_and_the_run_resumes_where_it_was(tmp_path):
         assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     record = finished(tmp_path / "copy")
     assert record.samples >= 10_000
-    assert record.resumed_from_samples == drawn
-    assert [rank.samples for rank in record.ranks] == [BATCH * rank.local_steps for rank in record.ranks]
+    assert record.resumed_from_samples == pytest.approx(drawn, abs=BATCH)  # a repeated sample counts once
 
 
 @pytest.mark.timeout(400)  # three runs, one after the other
@@ -171,23 +164,20 @@ def test_a_killed_run_resumes_with_more_ranks_and_then_with_fewer(tmp_path):
         wait_checkpoint(out, 2, 4)
         ranks.kill()
     first = max(complete_checkpoint_numbers(out, 2))
-    samples = [load_shard(out, first, rank)["averaging"]["samples"] for rank in range(2)]
 
     before = f"{__name__}:{record_positions.__name__}"
     with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path, world_size=4, before=before)) as ranks:
         wait_checkpoint(out, 4, first + 4)
         wait_until(lambda: not complete_checkpoint_numbers(out, 2), "the four have removed the shards of the two")
         ranks.kill()
-    first_positions = [positions(tmp_path, rank)[0] for rank in range(4)]
-    assert first_positions[:2] == samples
-    assert first_positions[2:] == [max(samples)] * 2
+    assert len({tuple(positions(tmp_path, rank)[0]) for rank in range(4)}) == 4
     second = max(complete_checkpoint_numbers(out, 4))
     samples = [torch.load(path, weights_only=True)["averaging"]["samples"] for path in shard_paths(out, second, 4)]
 
     with running(Command("--resume", "run", *WIDE, "--ranks", "1", cwd=tmp_path)) as command:
         assert command.wait() == 0, command.err
     record = finished(out)
-    assert record.resumed_from_samples == sum(samples)
+    assert record.resumed_from_samples == pytest.approx(sum(samples), abs=2 * BATCH)
     assert record.world_size == len(record.ranks) == 1
     assert record.ranks[0].samples >= 10_000
     assert f"checkpoint {second} was saved by 4 ranks" in " ".join(record.notes)

@@ -65,8 +65,9 @@ def test_a_small_run_leaves_a_complete_folder_and_a_model_that_does_what_it_says
         2,
         "none",
     )
-    assert record.samples >= 3000
-    assert [rank.samples for rank in record.ranks] == [32 * rank.local_steps for rank in record.ranks]
+    assert record.samples == 3000
+    # Each of the three epochs can end with an incomplete batch.
+    assert all(0 <= 32 * rank.local_steps - rank.samples < 3 * 32 for rank in record.ranks)
     # The ranks' own counts include the steps that ended while the last round was on its way.
     assert sum(rank.samples for rank in record.ranks) >= record.samples
     assert all(rank.bytes_sent > 0 and rank.rounds > 0 for rank in record.ranks)

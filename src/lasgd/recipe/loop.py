@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -13,7 +13,6 @@ from lasgd.lab.emulation.slow_steps import SlowStepEmulator
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import Batch
 from lasgd.recipe.moving_average import MovingAverage
-from lasgd.recipe.resume import RecipeCheckpointState
 from lasgd.recipe.settings import TrainSettings
 from lasgd.recording.rank_reports import WarningLog
 
@@ -26,42 +25,34 @@ class TrainingLoop:
         settings: TrainSettings,
         model: nn.Module,
         optimizer: torch.optim.Optimizer,
-        batches: Iterator[Batch],
+        batches: Iterable[Batch],
         averaging: Averaging,
         *,
         padding: SlowStepEmulator,
         checkpointer: Checkpointer,
         notes: WarningLog,
-        state: RecipeCheckpointState,
         moving_average: MovingAverage | None = None,
         at_boundary: Sequence[Callable[[], None]] = (),
     ):
         """Prepares the training loop. The callbacks in `at_boundary` run after every local step."""
         self._settings, self._model, self._optimizer, self._batches = settings, model, optimizer, batches
         self._averaging, self._padding, self._checkpointer, self._notes = averaging, padding, checkpointer, notes
-        self._at_boundary, self._moving_average, self._state = at_boundary, moving_average, state
+        self._at_boundary, self._moving_average = at_boundary, moving_average
         self._forward: Any = torch.compile(averaging.model) if settings.compile else averaging.model
         self._device = next(model.parameters()).device
-        self._first_batch: Batch | None = None
         averaging.on_bucket(self._wait_bucket)
         if moving_average is not None:
             averaging.on_recovery(moving_average.reset_to_model)
 
     def run(self) -> None:
-        """Trains until `averaging.finished`, and saves the checkpoints that become due."""
-        while not self._averaging.finished:
-            batch, self._first_batch = self._first_batch or next(self._batches), None
+        """Trains until the final average is in the model, and saves the checkpoints that become due."""
+        for batch in self._averaging.batches(self._batches):
             self._averaging.log(loss=self._local_step(batch))
             if self._moving_average is not None:
                 self._moving_average.update()
             for callback in self._at_boundary:
                 callback()
             self._checkpointer.save_if_due()
-        self._checkpointer.save_if_due()  # stopping or leaving makes one more checkpoint due
-
-    def fetch(self) -> None:
-        """Loads the first batch in advance, so that starting the data workers does not count as training time."""
-        self._first_batch = next(self._batches)
 
     def _local_step(self, batch: Batch) -> Tensor:
         self._notes.add_skipped(batch.skipped)
@@ -70,7 +61,6 @@ class TrainingLoop:
         loss = local_step.compute_gradients(self._forward, images, labels, self._settings)
         self._wait_device()
         self._padding.wait_step_end()
-        self._state.position = batch.position + len(batch.labels)
         local_step.step_optimizer(self._optimizer, self._settings, self._averaging.progress)
         return loss
 

@@ -29,7 +29,7 @@ from lasgd.processes.rank_process import INTERRUPTED, SUPERVISOR_PID_VARIABLE
 from lasgd.processes.safe_output import fail_safe_output
 from lasgd.processes.signals import STOP_SIGNALS, graceful_stop
 from lasgd.recipe import intra_node_ddp, setup
-from lasgd.recipe.data.batches import training_batches
+from lasgd.recipe.data.batches import TrainingLoader
 from lasgd.recipe.display.live import ProgressDisplay, format_health_event, print_summary
 from lasgd.recipe.eval_snapshots import EvalSnapshotSaver
 from lasgd.recipe.evaluation import ResultWriter, recorded_settings
@@ -165,16 +165,8 @@ class RankTrainingRun:
             waited_s=lambda: averaging.ddp_waited_s,
         )
         self.recorder.report_hook = self._extend_report
-        batches = training_batches(
-            self.data,
-            seed=settings.seed,
-            rank=averaging.rank,
-            batch_size=settings.batch_size,
-            position=self.state.position,
-            workers=settings.workers,
-            note=self.warn,
-            pin_memory=self.device.type == "cuda",
-        )
+        pins = self.device.type == "cuda"
+        batches = TrainingLoader(self.data, settings.seed, settings.batch_size, settings.workers, pins, self.warn)
         with closing(batches):
             trainer = TrainingLoop(
                 settings,
@@ -185,13 +177,12 @@ class RankTrainingRun:
                 padding=self.padding,
                 checkpointer=self.checkpointer,
                 notes=self.recorder.warnings,
-                state=self.state,
                 moving_average=self.moving_average,
                 at_boundary=self._register_callbacks(),
             )
-            trainer.fetch()
+            batches.wait_ready()
             if not averaging.has_joined:
-                # Start the clock when every rank has a batch, so that a slow data loader start is not a straggler.
+                # Start the clock when every rank can load, so that a slow data loader start is not a straggler.
                 try:
                     self.group.wait_exchange("ready", b"", settings.start_timeout_s)
                 except PeerError as error:
@@ -199,7 +190,6 @@ class RankTrainingRun:
                 averaging.start()
             self.display.status("")
             trainer.run()
-            averaging.wait_end()
         self.checkpointer.close()
         if not self.snapshots.writer.wait_written(WRITE_TIMEOUT_S):
             self.warn(f"an evaluation snapshot was not written within {WRITE_TIMEOUT_S:g} s")

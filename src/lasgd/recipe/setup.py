@@ -180,6 +180,7 @@ def wait_attached(
         batch_size=settings.batch_size,
         algorithm=settings.algorithm,
         adapt_steps=settings.supports_outer_momentum,
+        weighting="samples",
         timeout_s=settings.timeout_s,
         run=recorder,
         trackers=trackers,

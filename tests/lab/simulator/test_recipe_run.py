@@ -65,7 +65,7 @@ def test_one_rank_is_torch_sgd_on_its_own_batches_bit_for_bit(tmp_path):
     optimizer = make_optimizer(chosen, model)
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
-    batches = training_batches(data, seed=0, rank=0, batch_size=8, position=0, workers=0)
+    batches = training_batches(data, seed=0, rank=0, batch_size=8, workers=0)
     for step in range(steps):
         batch = next(batches)
         local_step.compute_gradients(model, *batch.on("cpu"), chosen)
@@ -225,14 +225,21 @@ def test_memory_that_is_free_is_counted():
 @pytest.mark.parametrize("workers", [0, 1, 2])
 def test_ranks_that_share_workers_draw_what_they_would_draw_alone_in_any_order(workers):
     data = open_data("digits")
-    alone = [training_batches(data, seed=5, rank=rank, batch_size=4, position=0, workers=0) for rank in range(3)]
-    shared = MultiRankBatchLoader(data, seed=5, ranks=3, batch_size=4, workers=workers)
+    alone = [training_batches(data, seed=5, rank=rank, ranks=3, batch_size=4, workers=0) for rank in range(3)]
+    shared = MultiRankBatchLoader(data, seed=5, ranks=3, batch_size=4, workers=workers, fixed_shards=True)
     for rank in [0, 1, 2, 2, 2, 2, 0, 1, 1, 0, 2, 0, 0, 0]:
         ours, theirs = shared.take(rank), next(alone[rank])
         assert torch.equal(ours.pixels, theirs.pixels) and torch.equal(ours.labels, theirs.labels)
-        assert ours.position == theirs.position
+        assert ours.indices == theirs.indices
     shared.close()
     shared.close()
+
+
+def test_without_fixed_shards_each_request_gets_the_next_batch_of_one_order():
+    data = open_data("digits")
+    order = training_batches(data, seed=5, batch_size=4, workers=0)
+    shared = MultiRankBatchLoader(data, seed=5, ranks=3, batch_size=4, workers=0, fixed_shards=False)
+    assert all(shared.take(rank).indices == next(order).indices for rank in [0, 1, 2, 2, 2, 2, 0, 1, 1, 0])
 
 
 # Settings

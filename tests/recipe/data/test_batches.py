@@ -13,9 +13,10 @@ from PIL import Image
 from lasgd.errors import DataError
 from lasgd.recipe.data import augment, dataset
 from lasgd.recipe.data import batches as data_module
-from lasgd.recipe.data.batches import Batch, ValidationLoader, training_batches
+from lasgd.recipe.data.batches import Batch, TrainingLoader, ValidationLoader, training_batches
 from lasgd.recipe.data.dataset import ImageSplits, open_data
 from lasgd.recipe.data.images import FolderImageFiles, ImageDecoder, list_images
+from lasgd.runtime.data.shared_loader import SharedLoader
 
 EXAMPLES = Path(os.environ.get("LASGD_TEST_DATA", Path(__file__).parents[4] / "shared" / "data"))
 
@@ -43,16 +44,14 @@ def folder(tmp_path):
     return make_folder(tmp_path / "pets")
 
 
-def batches(data: ImageSplits, count: int, *, position=0, seed=0, rank=0, batch_size=4, workers=0) -> list[Batch]:
-    with training_batches(
-        data, seed=seed, rank=rank, batch_size=batch_size, position=position, workers=workers
-    ) as endless:
+def batches(data: ImageSplits, count: int, *, seed=0, rank=0, ranks=1, batch_size=4, workers=0) -> list[Batch]:
+    with training_batches(data, seed=seed, rank=rank, ranks=ranks, batch_size=batch_size, workers=workers) as endless:
         return list(itertools.islice(endless, count))
 
 
 def same(left: list[Batch], right: list[Batch]) -> bool:
     return len(left) == len(right) and all(
-        torch.equal(a.pixels, b.pixels) and torch.equal(a.labels, b.labels) and a.position == b.position
+        torch.equal(a.pixels, b.pixels) and torch.equal(a.labels, b.labels) and a.indices == b.indices
         for a, b in zip(left, right, strict=True)
     )
 
@@ -314,23 +313,35 @@ def test_the_number_of_workers_changes_no_bit(tmp_path, kind):
     )
 
 
-def test_beginning_at_a_position_gives_the_batches_that_a_run_from_the_start_sees(folder):
+@pytest.mark.processes
+@pytest.mark.parametrize("workers", [0, 2])
+def test_the_training_loader_gives_a_fixed_shard_the_same_batches_after_an_abandoned_pass_and_a_skip(folder, workers):
     data = open_data(str(folder))
-    assert same(batches(data, 3, position=16), batches(data, 7)[4:])
+    loader = TrainingLoader(data, seed=0, batch_size=2, workers=workers)
+    shared = SharedLoader(loader)
+    shared.shard = (1, 2)
+    loader.wait_ready()
+    next(iter(shared))
+    drawn, shared.skip = [], 1
+    for epoch in range(2):
+        shared.set_epoch(epoch)
+        loader.dataset.set_epoch(epoch)
+        drawn += shared
+    loader.close()
+    assert same(drawn, batches(data, 6, rank=1, ranks=2, batch_size=2)[1:])
 
 
 def test_seed_and_rank_change_order_and_augmentation(folder):
     data = open_data(str(folder))
-    runs = [batches(data, 3, seed=seed, rank=rank) for seed in (0, 1) for rank in (0, 1)]
+    runs = [batches(data, 3, seed=seed, rank=rank, ranks=2) for seed in (0, 1) for rank in (0, 1)]
     assert not any(same(left, right) for left, right in itertools.combinations(runs, 2))
 
 
-def test_batches_straddle_the_epochs_and_know_their_position(folder):
-    drawn = batches(open_data(str(folder)), 6, batch_size=5)
-    assert [batch.position for batch in drawn] == [0, 5, 10, 15, 20, 25]
-    assert all(batch.pixels.shape == (5, 3, 16, 16) and batch.labels.dtype == torch.int64 for batch in drawn)
-    labels = torch.cat([batch.labels for batch in drawn])
-    assert labels[:12].sum() == labels[12:24].sum() == 6  # each pass of 12 shows 6 dogs
+def test_the_ranks_together_see_every_image_once_per_epoch(folder):
+    shards = [batches(open_data(str(folder)), 4, rank=rank, ranks=2, batch_size=3) for rank in range(2)]
+    first, second = ([i for shard in shards for batch in shard[at : at + 2] for i in batch.indices] for at in (0, 2))
+    assert sorted(first) == sorted(second) == list(range(12)) and first != second
+    assert all(batch.pixels.shape == (3, 3, 16, 16) and batch.labels.dtype == torch.int64 for batch in shards[0])
 
 
 def test_making_batches_leaves_the_training_thread_s_random_numbers_alone(folder):

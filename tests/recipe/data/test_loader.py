@@ -3,6 +3,7 @@ import os
 import select
 import signal
 import threading
+from contextlib import closing
 from itertools import count
 from types import SimpleNamespace
 
@@ -11,7 +12,7 @@ import torch
 
 from lasgd.errors import DataError
 from lasgd.recipe.data import loader
-from lasgd.recipe.data.batches import Batch, training_batches
+from lasgd.recipe.data.batches import Batch, TrainingLoader
 from lasgd.recipe.data.dataset import RGB, open_data
 from lasgd.recipe.data.loader import RestartingDataLoader
 
@@ -107,11 +108,11 @@ def fake_accelerator(monkeypatch):
 def test_batches_are_pinned_before_they_are_requested(fake_accelerator, monkeypatch):
     pinned = threading.Semaphore(0)
     monkeypatch.setattr(torch.Tensor, "pin_memory", lambda tensor: pinned.release() or tensor.clone())
-    data, options = open_data("digits"), {"seed": 0, "rank": 0, "batch_size": 4, "position": 0}
-    with training_batches(data, workers=1, pin_memory=True, **options) as batches:
-        assert all(pinned.acquire(timeout=30) for _ in range(4))  # pixels and labels of two batches
-        batch, expected = next(batches), next(training_batches(data, workers=0, **options))
-        thread = batches._iterator._pin_memory_thread
+    data, options = open_data("digits"), {"seed": 0, "batch_size": 4}
+    with closing(TrainingLoader(data, workers=1, pin_memory=True, **options)) as loader:
+        batch, expected = next(iter(loader)), next(iter(TrainingLoader(data, **options)))
+        assert all(pinned.acquire(timeout=30) for _ in range(6))  # pixels and labels of two more batches
+        thread = loader.pool.loader._iterator._pin_memory_thread
     assert torch.equal(batch.pixels, expected.pixels) and torch.equal(batch.labels, expected.labels)
     assert not thread.is_alive() and not workers_alive()
 

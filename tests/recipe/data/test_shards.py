@@ -61,7 +61,7 @@ def test_they_give_the_same_batches_as_class_folders(folder, tmp_path):
     found = []
     for data in (open_image(folder), open_image(tmp_path / "folders")):
         assert data.classes == ("0", "1") and (len(data.train), len(data.val)) == (16, 8)
-        with training_batches(data, seed=3, rank=0, batch_size=5, position=0, workers=0) as batches:
+        with training_batches(data, seed=3, rank=0, batch_size=5, workers=0) as batches:
             found.append([next(batches) for _ in range(5)])
     for ours, theirs in zip(*found, strict=True):
         assert torch.equal(ours.pixels, theirs.pixels) and torch.equal(ours.labels, theirs.labels)

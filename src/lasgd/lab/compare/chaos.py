@@ -122,13 +122,14 @@ def _max_cpu_wait_s(steps: Mapping[int, Sequence[StepRecord]], begin_s: float, e
 def _check_samples(run: Mapping[str, Any], steps: Mapping[int, Sequence[StepRecord]]) -> ChaosCheck:
     """Checks the run's sample count against the step logs of the ranks.
 
-    Each rank's count must appear in its log, and only steps after its last averaging round may be uncounted.
+    Each rank's count must appear in its log, and only steps after its last averaging round may be uncounted. Their
+    sum may exceed the run's count, in which a sample that is repeated after a fault counts once.
     """
     counts = {int(rank): samples for rank, samples in run["counted"].items()}
     wrong = [rank for rank, samples in counts.items() if not _matches_log(samples, steps.get(rank, ()))]
-    holds = sum(counts.values()) == run["samples"] and not wrong
+    holds = sum(counts.values()) >= run["samples"] and not wrong
     detail = f"{sum(counts.values()):,}" + (f"; wrong for ranks {wrong}" if wrong else "")
-    return ChaosCheck("samples by the ranks' own logs", detail, f"{run['samples']:,}", holds)
+    return ChaosCheck("samples by the ranks' own logs", detail, f">= {run['samples']:,}", holds)
 
 
 def _matches_log(samples: int, log: Sequence[StepRecord]) -> bool:

@@ -72,9 +72,11 @@ class SimulatedRecipeTrainer:
         self._rng_state = torch.Generator().manual_seed(rank_seed(settings, rank)).get_state()
 
     def begin(self) -> None:
-        """Submits the next forward and backward pass to the thread pool, if there is one."""
+        """Takes the next batch, and submits its forward and backward pass to the thread pool, if there is one."""
+        self._batch = self._batches.take(self._rank)
+        self._notes.add_skipped(self._batch.skipped)
         if self._pool is not None:
-            self._pending_loss = self._pool.submit(self._compute, self._next_batch())
+            self._pending_loss = self._pool.submit(self._compute, self._batch)
 
     def gradient(self) -> None:
         """Computes the gradient on the rank's next batch, or waits for the pool to finish it."""
@@ -82,17 +84,12 @@ class SimulatedRecipeTrainer:
             self.loss = self._pending_loss.result(GRADIENT_TIMEOUT_S)
             return
         torch.set_rng_state(self._rng_state)
-        self.loss = self._compute(self._next_batch())
+        self.loss = self._compute(self._batch)
         self._rng_state = torch.get_rng_state()
 
     def update(self, progress: float) -> None:
         """Takes an optimizer step at the learning rate that the schedule gives for `progress`."""
         local_step.step_optimizer(self.optimizer, self._settings, progress)
-
-    def _next_batch(self) -> Batch:
-        batch = self._batches.take(self._rank)
-        self._notes.add_skipped(batch.skipped)
-        return batch
 
     def _compute(self, batch: Batch) -> Tensor:
         return local_step.compute_gradients(self.model, *batch.on(self._device), self._settings)
@@ -161,6 +158,7 @@ class SimulatedRun:
             ranks=self.ranks,
             batch_size=settings.batch_size,
             workers=settings.workers,
+            fixed_shards=not self.simulation.algorithm.supports_elastic,
             note=self.notes.add,
         )
         threads = min(usable_cores(), self.ranks) if may_compute_ahead(model, data) else 1

@@ -21,7 +21,7 @@ from lasgd.lab.cluster.spec_syntax import SIZE, OptionTermParser
 from lasgd.lab.simulator.simulation import SimulationConfig
 from lasgd.lab.simulator.size_only_replica import ModelSize
 from lasgd.recipe import local_step
-from lasgd.recipe.data.batches import TrainingBatchDataset
+from lasgd.recipe.data.batches import ShardBatchDataset
 from lasgd.recipe.data.dataset import ImageSplits
 from lasgd.recipe.settings import SimulationSettings
 from lasgd.recipe.setup import budget, make_algorithm, make_model, make_optimizer, open_dataset, pick_device
@@ -118,7 +118,7 @@ def _measure_step_s(settings: SimulationSettings, model: nn.Module, data: ImageS
     """Returns the median duration of a training step on this machine, measured on a copy of `model`."""
     model = copy.deepcopy(model)
     optimizer = make_optimizer(settings, model)
-    batch = TrainingBatchDataset(data, settings.seed, rank=0, batch_size=settings.batch_size)[0]
+    batch = ShardBatchDataset(data, settings.seed, settings.batch_size, shards=1)[0, 0]
     if isinstance(batch, Exception):
         raise batch
     device = next(model.parameters()).device

@@ -1,11 +1,11 @@
-"""Training and validation batches. A training batch depends only on the seed, the rank and the sample position."""
+"""Training and validation batches. A training batch depends only on the seed, the epoch and its sample indices."""
 
 from __future__ import annotations
 
 import shutil
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
 from itertools import count
@@ -14,8 +14,9 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import Dataset
+from torch.utils.data import DataLoader, Dataset
 
+from lasgd import ElasticSampler, SharedLoader
 from lasgd.errors import DataError
 from lasgd.processes.safe_output import escape_controls
 from lasgd.recipe.data import augment, sample_order
@@ -27,6 +28,9 @@ MAX_CONSECUTIVE_UNREADABLE = 100
 MAX_PIPED_BYTES = 2**20  # larger batches are sent from the worker in shared memory
 MAX_PREFETCH_BYTES = 64 * 2**20  # per worker, approximately
 
+BatchKey = tuple[int, Sequence[int]]
+"""The epoch and the image indices of a training batch."""
+
 
 @dataclass(frozen=True)
 class Batch:
@@ -34,7 +38,7 @@ class Batch:
 
     pixels: Tensor  # (B, C, H, W) uint8
     labels: Tensor  # (B,) int64
-    position: int  # number of samples that the rank drew before this batch
+    indices: tuple[int, ...]  # of the requested images in the dataset
     skipped: tuple[str, ...]  # names of unreadable files, each with the reason
     normalization: ImageNormalization
 
@@ -48,7 +52,7 @@ class Batch:
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickles a small batch by value, which is faster, and a large one as shared memory if /dev/shm has space."""
-        fields = (self.labels.numpy(), self.position, self.skipped, self.normalization)
+        fields = (self.labels.numpy(), self.indices, self.skipped, self.normalization)
         if self.pixels.nbytes <= MAX_PIPED_BYTES:
             return _rebuild_batch, (self.pixels.numpy(), None, *fields)
         with suppress(OSError, RuntimeError):  # other workers compete for the space
@@ -64,55 +68,127 @@ def _rebuild_batch(array: Any, stride: tuple[int, ...] | None, labels: np.ndarra
     return Batch(pixels, torch.from_numpy(labels), *fields)
 
 
-def training_batches(
-    data: ImageSplits,
-    *,
-    seed: int,
-    rank: int,
-    batch_size: int,
-    position: int,
-    workers: int,
-    pin_memory: bool = False,
-    note: Callable[[str], None] = lambda message: None,
-) -> RestartingDataLoader[Batch]:
-    """Returns an endless iterator over the batches of `rank`, starting after `position` samples. Close it after use.
+class TrainingLoader(DataLoader[Any]):
+    """A DataLoader of training batches with an ElasticSampler, for `Averaging.batches`. Close it after use.
 
-    An unreadable image is replaced by the next readable one and listed in `Batch.skipped`. `note` receives a message
-    when a worker is restarted. The iterator raises DataError after 100 consecutive unreadable images.
+    Its workers persist between epochs, and `note` receives a message when one is restarted. An unreadable image is
+    replaced by the next readable one and listed in `Batch.skipped`. Raises DataError after 100 in a row.
     """
-    dataset = TrainingBatchDataset(data, seed, rank, batch_size)
-    prefetch = _prefetch_factor(data, batch_size)
-    return RestartingDataLoader(dataset, count(position, batch_size), workers, prefetch, pin_memory, note)
+
+    def __init__(
+        self,
+        data: ImageSplits,
+        seed: int,
+        batch_size: int,
+        workers: int = 0,
+        pin_memory: bool = False,
+        note: Callable[[str], None] = lambda message: None,
+    ):
+        self._images = images = _TrainingImages(data.train)
+        super().__init__(images, batch_size, sampler=ElasticSampler(images, seed=seed))
+        prefetch = _prefetch_factor(data, batch_size)
+        self.pool = _WorkerPool(TrainingBatchDataset(data, seed), workers, prefetch, pin_memory, note)
+
+    def __iter__(self) -> Any:
+        return self.pool.load((self._images.epoch, indices) for indices in self.batch_sampler or ())
+
+    def wait_ready(self) -> None:
+        """Loads a batch and discards it, so that starting the workers does not count as training time."""
+        list(self.pool.load(iter([(0, [0])])))
+
+    def close(self) -> None:
+        """Stops the workers. Safe to call more than once."""
+        self.pool.loader.close()
 
 
 @dataclass
-class TrainingBatchDataset(Dataset[Batch | DataError]):
-    """A map-style dataset of one rank's augmented training batches, indexed by the position of their first sample."""
+class _TrainingImages(Dataset[tuple[Pixels, Label]]):
+    """The images without augmentation, by which a checkpoint recognizes its dataset."""
+
+    images: Images
+    epoch: int = 0
+
+    def __len__(self) -> int:
+        return len(self.images)
+
+    def __getitem__(self, index: int) -> tuple[Pixels, Label]:
+        return _next_readable(self.images, index, [])
+
+    def set_epoch(self, number: int) -> None:
+        self.epoch = number
+
+
+@dataclass
+class TrainingBatchDataset(Dataset[Any]):
+    """Maps a BatchKey to its augmented batch, or to a DataError. The key None, for idle workers, maps to None."""
 
     data: ImageSplits
     seed: int
-    rank: int
-    batch_size: int
 
     def __post_init__(self) -> None:
         augment.build_transform(self.data.augmentation, self.data.image_size)  # imports kornia before workers fork
 
-    def __getitem__(self, index: int) -> Batch | DataError:
-        skipped: list[str] = []
-        indices = sample_order.sample_indices(len(self.data.train), self.seed, self.rank, index, self.batch_size)
+    def __getitem__(self, index: BatchKey | None) -> Batch | DataError | None:
+        if index is None:
+            return None
+        (epoch, indices), skipped = index, []
         try:
             examples = [_next_readable(self.data.train, image_index, skipped) for image_index in indices]
         except DataError as error:
             return error
         transform = augment.build_transform(self.data.augmentation, self.data.image_size)
-        with augment.seeded_rng(sample_order.derive_seed(sample_order.AUGMENTATION, self.seed, self.rank, index)):
-            return _collate(self.data, examples, transform, index, skipped)
+        with augment.seeded_rng(sample_order.derive_seed(sample_order.AUGMENTATION, self.seed, epoch, indices[0])):
+            return _collate(self.data, examples, transform, indices, skipped)
+
+
+class _WorkerPool:
+    """Loads the batches of one sequence of keys after another with the same worker processes."""
+
+    def __init__(self, dataset: TrainingBatchDataset, *options: Any):
+        self._keys: Iterator[BatchKey] = iter(())
+        self._is_wanted: deque[bool] = deque()  # for each key that the loader has taken and not answered
+        self._has_keys = False
+        self.loader = RestartingDataLoader(dataset, (self._next_key() for _ in count()), *options)
+
+    def load(self, keys: Iterator[BatchKey]) -> Iterator[Batch]:
+        """Yields the batches of `keys`, and discards those that were prefetched for an earlier call."""
+        self._keys, self._has_keys, self._is_wanted = keys, True, deque([False] * len(self._is_wanted))
+        while self._has_keys or any(self._is_wanted):
+            batch = next(self.loader)
+            if self._is_wanted.popleft():
+                yield batch
+
+    def _next_key(self) -> BatchKey | None:
+        key = next(self._keys, None)
+        self._has_keys = key is not None
+        self._is_wanted.append(self._has_keys)
+        return key
+
+
+class ShardBatchDataset(Dataset[Any]):
+    """Maps (shard, step) to the batch that `Averaging.batches` gives to a rank with a fixed shard."""
+
+    def __init__(self, data: ImageSplits, seed: int, batch_size: int, shards: int):
+        self._order, self._shards = SharedLoader(TrainingLoader(data, seed, batch_size), seed), shards
+        self._batches = TrainingBatchDataset(data, seed)
+
+    def __getitem__(self, index: tuple[int, int] | None) -> Any:
+        return None if index is None else self._batches[self._order.shard_batch((index[0], self._shards), index[1])]
+
+
+def training_batches(
+    data: ImageSplits, *, seed: int, batch_size: int, workers: int, rank: int = 0, ranks: int = 1
+) -> RestartingDataLoader[Batch]:
+    """Returns an endless iterator over the fixed shard of `rank`, for loops without averaging. Close it after use."""
+    dataset, indices = ShardBatchDataset(data, seed, batch_size, ranks), ((rank, step) for step in count())
+    return RestartingDataLoader(dataset, indices, workers, _prefetch_factor(data, batch_size))
 
 
 class MultiRankBatchLoader:
     """Loads the training batches of all simulated ranks with one shared pool of workers. Not thread-safe.
 
-    Each rank gets the same batches as in a real run. One batch per rank is prefetched, in the order of requests.
+    With `fixed_shards`, each rank gets the same batches as in a real run. Otherwise whichever rank asks gets the next
+    batch of the epoch's permutation, which real ranks divide by speed. One batch per rank is prefetched.
     """
 
     def __init__(
@@ -123,43 +199,37 @@ class MultiRankBatchLoader:
         ranks: int,
         batch_size: int,
         workers: int,
+        fixed_shards: bool,
         note: Callable[[str], None] = lambda message: None,
     ):
-        self._batch_size = batch_size
-        self._positions = [0] * ranks
-        self._requests = deque((rank, 0) for rank in range(ranks))  # (rank, position), not yet sent to a worker
-        self._loaded: dict[tuple[int, int], Batch] = {}
-        dataset = _MultiRankDataset([TrainingBatchDataset(data, seed, rank, batch_size) for rank in range(ranks)])
-        indices = (self._requests.popleft() if self._requests else None for _ in count())
+        shards = ranks if fixed_shards else 1
+        self._steps, self._ahead = [0] * shards, ranks // shards
+        self._requests = deque((shard, step) for shard in range(shards) for step in range(self._ahead))
+        self._sent: deque[tuple[int, int] | None] = deque()
+        self._loaded: dict[tuple[int, int] | None, Batch] = {}
         workers = min(workers, ranks)
         prefetch = min(_prefetch_factor(data, batch_size), ranks // max(1, workers))
-        self._loader = RestartingDataLoader(dataset, indices, workers, prefetch, note=note)
+        dataset = ShardBatchDataset(data, seed, batch_size, shards)
+        self._loader = RestartingDataLoader(dataset, (self._send() for _ in count()), workers, prefetch, note=note)
 
     def take(self, rank: int) -> Batch:
         """Returns the next batch of `rank`. Raises DataError if the images cannot be read."""
-        index = rank, self._positions[rank]
-        self._positions[rank] += self._batch_size
-        self._requests.append((rank, self._positions[rank]))
+        shard = rank % len(self._steps)
+        index = shard, self._steps[shard]
+        self._steps[shard] += 1
+        self._requests.append((shard, index[1] + self._ahead))
         while index not in self._loaded:
-            self._loaded.update(next(self._loader))
+            batch = next(self._loader)
+            self._loaded[self._sent.popleft()] = batch
         return self._loaded.pop(index)
 
     def close(self) -> None:
         """Stops the workers. Safe to call more than once."""
         self._loader.close()
 
-
-@dataclass
-class _MultiRankDataset(Dataset[Any]):
-    """Maps an index (rank, position) to {index: batch}. The index None, sent when no batch is needed, maps to {}."""
-
-    datasets: list[TrainingBatchDataset]
-
-    def __getitem__(self, index: tuple[int, int] | None) -> Any:
-        if index is None:
-            return {}
-        batch = self.datasets[index[0]][index[1]]
-        return batch if isinstance(batch, DataError) else {index: batch}
+    def _send(self) -> tuple[int, int] | None:
+        self._sent.append(self._requests.popleft() if self._requests else None)
+        return self._sent[-1]
 
 
 class ValidationLoader(AbstractContextManager["ValidationLoader"]):
@@ -193,12 +263,12 @@ class _ValidationBatchDataset(Dataset[Batch]):
 
     def __getitem__(self, index: int) -> Batch:
         examples, skipped = [], []
-        for image_index in range(index, min(index + self.batch_size, len(self.data.val))):
+        for image_index in (indices := range(index, min(index + self.batch_size, len(self.data.val)))):
             try:
                 examples.append(self.data.val[image_index])
             except DataError as error:
                 skipped.append(str(error))
-        return _collate(self.data, examples, augment.stack_images, index, skipped)
+        return _collate(self.data, examples, augment.stack_images, indices, skipped)
 
 
 def _prefetch_factor(data: ImageSplits, batch_size: int) -> int:
@@ -210,12 +280,12 @@ def _collate(
     data: ImageSplits,
     examples: list[tuple[Pixels, Label]],
     transform: augment.Transform,
-    start: int,
+    indices: Sequence[int],
     skipped: list[str],
 ) -> Batch:
     pixels = transform([image for image, _ in examples]) if examples else torch.empty(0, dtype=torch.uint8)
     labels = torch.tensor([label for _, label in examples], dtype=torch.int64)
-    return Batch(pixels, labels, start, tuple(map(escape_controls, skipped)), data.normalization)
+    return Batch(pixels, labels, tuple(indices), tuple(map(escape_controls, skipped)), data.normalization)
 
 
 def _next_readable(images: Images, index: int, skipped: list[str]) -> tuple[Pixels, Label]:

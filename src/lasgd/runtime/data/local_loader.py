@@ -89,6 +89,9 @@ class LocalLoaderCycle:
         if "loader" in saved and hasattr(loader, "load_state_dict"):
             loader.load_state_dict(saved["loader"])
             return _start(loader)
+        if hasattr(loader, "shard_batch"):  # a SharedLoader
+            loader.skip = self._batches
+            return _start(loader)
         for generator, state in zip(_generators(loader), (self._random or {}).get("generators", ()), strict=False):
             generator.set_state(state)
         with use_random_state(dict(self._random)) if self._random else contextlib.nullcontext():

@@ -47,6 +47,8 @@ class SharedLoader:
         self.loader, self.dataset, self._seed = loader, loader.dataset, seed
         self.shard: tuple[int, int] = (0, 1)
         """The index and the number of the fixed shards, for algorithms that cannot rebalance samples."""
+        self.skip = 0
+        """How many batches the next `__iter__` omits without loading them."""
         self._pass = 0
         self._order = functools.lru_cache(maxsize=2)(self._compute_order)  # a batch may span two passes
         self._stream = StreamReader(loader, seed) if isinstance(loader.dataset, IterableDataset) else None
@@ -138,11 +140,21 @@ class SharedLoader:
 
     def __iter__(self) -> Iterator[Any]:
         """Yields this rank's fixed shard of one pass, in as many batches as every other rank. A stream never ends."""
-        (index, shards), size, start = self.shard, self.batch_size, self._pass * self.size
-        steps = -(-self.size // (size * shards)) or None
-        begins = islice(count_from(start + index * size, size * shards), steps)
-        ranges = (((begin, begin + size),) for begin in begins)
+        skip, self.skip, steps = self.skip, 0, self._shard_steps(self.shard[1]) or None
+        ranges = (self._shard_ranges(self.shard, self._pass, step) for step in islice(count_from(), skip, steps))
         return (batch for batch, _ in self.batches(lambda _: next(ranges, ()), lambda: 2**62))
+
+    def shard_batch(self, shard: tuple[int, int], step: int) -> tuple[int, Any]:
+        """Returns the pass and the indices of a fixed shard's batch number `step`, counted over all passes."""
+        number, step = divmod(step, self._shard_steps(shard[1]))
+        return number, self._index(self._shard_ranges(shard, number, step))
+
+    def _shard_steps(self, shards: int) -> int:
+        return -(-self.size // (self.batch_size * shards))
+
+    def _shard_ranges(self, shard: tuple[int, int], number: int, step: int) -> Ranges:
+        begin = number * self.size + (step * shard[1] + shard[0]) * self.batch_size
+        return ((begin, begin + self.batch_size),)
 
     def _index(self, ranges: Ranges) -> Any:
         """Returns the index or the list of indices with which the DataLoader loads the positions in `ranges`."""
