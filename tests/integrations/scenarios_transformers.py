@@ -64,6 +64,11 @@ class Stream(torch.utils.data.IterableDataset):
         return iter(rows(self.size))
 
 
+class SizedStream(Stream):
+    def __len__(self):
+        return self.size
+
+
 class Events(TrainerCallback):
     """Records the event, the step and the epoch of each call of the callbacks that follow the global steps."""
 
@@ -232,7 +237,7 @@ def several_trainings(run: Run):
         "`dataloader_num_workers`": "",
         "overriding `get_train_dataloader`": "It must return a torch `DataLoader`, prepared or not.",
     },
-    summed=["torch", "datasets", "sequential", "grouped", "workers", "prepared", "distributed"],
+    summed=["torch", "sized", "passes", "datasets", "sequential", "grouped", "workers", "prepared", "distributed"],
 )
 def data_loading(run: Run):
     class Prepared(transformers.Trainer):
@@ -256,6 +261,8 @@ def data_loading(run: Run):
     unequal = {"per_device_train_batch_size": (6, 2)[run.rank] if run.is_lasgd else 4}
     return {
         "torch": seen(Stream(200), max_steps=12),
+        "sized": seen(SizedStream(96)),
+        "passes": seen(Stream(48), max_steps=12),
         "datasets": seen(datasets.Dataset.from_list(rows(96)).to_iterable_dataset(4).shuffle(0), max_steps=12),
         "sequential": seen(rows(200), max_steps=12, train_sampling_strategy="sequential"),
         "grouped": seen(texts, train_sampling_strategy="group_by_length", data_collator=collate, **unequal),

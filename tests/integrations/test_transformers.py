@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 
 import pytest
@@ -94,6 +95,16 @@ def test_a_checkpoint_of_another_training_is_reported_and_kept(trainer, tmp_path
     assert files(tmp_path) == before
 
 
+def test_a_checkpoint_of_another_model_is_reported_if_it_was_saved_without_lasgd(trainer):
+    import transformers
+
+    trainer(kind=transformers.Trainer, max_steps=1).train()
+    other = trainer(max_steps=3)
+    other.model.transformer.h = torch.nn.ModuleDict({"renamed": other.model.transformer.h[0]})
+    with pytest.raises(ConfigurationError, match="another model"):
+        other.train(resume_from_checkpoint=True)
+
+
 def test_ignore_data_skip_resumes_with_another_dataset(trainer):
     trainer(max_steps=3).train()
     other = trainer(max_steps=6, data=samples(72), ignore_data_skip=True)
@@ -134,19 +145,41 @@ def test_a_callback_cannot_skip_the_rest_of_an_epoch_silently(trainer):
         skipping.train()
 
 
+def test_a_batch_size_that_is_found_after_errors_is_the_one_that_counts(trainer):
+    finding = trainer(num_train_epochs=2, per_device_train_batch_size=16, auto_find_batch_size=True)
+    forward, counted = finding.model.forward, []
+
+    @functools.wraps(forward)
+    def forward_of_few(*arguments, **named):
+        if len(named["input_ids"]) > 14:
+            raise RuntimeError("CUDA out of memory.")
+        counted.append(finding._run.averaging.counters.batch_size)
+        return forward(*arguments, **named)
+
+    finding.model.forward = forward_of_few
+    assert finding.train().global_step == 10
+    assert set(counted) == {14}
+
+
 def test_an_evaluation_that_waits_for_the_first_epoch_comes_when_that_has_ended(trainer):
     waiting = trainer(num_train_epochs=2, eval_strategy="epoch", eval_delay=1)
     waiting.train()
     assert len([line for line in waiting.state.log_history if "eval_loss" in line]) == 2
 
 
-def test_one_rank_with_gradient_accumulation_trains_exactly_like_the_original_trainer(trainer):
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"gradient_accumulation_steps": 3, "warmup_steps": 2},
+        {"optim": "schedule_free_adamw", "lr_scheduler_type": "constant", "eval_strategy": "steps", "eval_steps": 3},
+    ],
+)
+def test_one_rank_trains_exactly_like_the_original_trainer(trainer, settings):
     import transformers
 
     weights = []
     for kind in ({}, {"kind": transformers.Trainer}):
         torch.manual_seed(0)
-        settings = {"gradient_accumulation_steps": 3, "warmup_steps": 2}
         each = trainer(num_train_epochs=2, learning_rate=0.01, **settings, **kind)
         for module in each.model.modules():
             module.p = 0.0  # lasgd seeds dropout differently

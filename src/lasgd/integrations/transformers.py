@@ -66,7 +66,7 @@ class Trainer(transformers.Trainer):
         self._run: Any = None  # the FrameworkAdapter, during a training
         self._saved: dict[str, Any] | None = None  # its state in the checkpoint being resumed
         self._received = contextlib.ExitStack()  # deletes a checkpoint that another rank has sent
-        self._ranks, self._is_alone = Ranks.connect(self._options), False
+        self._ranks, self._is_alone, self._holds_mean = Ranks.connect(self._options), False, False
         super().__init__(*args, **kwargs)
 
     def create_accelerator_and_postprocess(self) -> None:
@@ -127,8 +127,8 @@ class Trainer(transformers.Trainer):
             with self._alone():
                 return super().train(folder and str(folder), *args, **kwargs)
         except BaseException as error:
-            reason = f"{type(error).__name__}: {error}"
-            ranks.group.leave(reason) if self._run is None else self._run.close(reason)
+            leave = ranks.group.leave if self._run is None else self._run.close
+            leave(f"{type(error).__name__}: {error}")
             raise
         finally:
             self._run = self._saved = None
@@ -139,8 +139,15 @@ class Trainer(transformers.Trainer):
         self._saved = None if self.args.ignore_data_skip else saved
         super()._load_from_checkpoint(resume_from_checkpoint, *args, **kwargs)
 
+    def _issue_warnings_after_load(self, load_result: Any) -> None:
+        if names := load_result.unexpected_keys if load_result.missing_keys else ():
+            raise ConfigurationError(f"the checkpoint holds {names[0]} of another model. Use another output_dir")
+        super()._issue_warnings_after_load(load_result)
+
     def set_initial_training_values(self, args: Any, dataloader: Any) -> tuple[Any, ...]:
         """Agrees with the other ranks on DDP's numbers of epochs and steps, and on the samples that they take."""
+        if self._run is not None:
+            self._run.close("auto_find_batch_size is trying a smaller batch")
         loader: Any = getattr(dataloader, "unprepared", dataloader)
         sampler, batch_size = getattr(loader, "sampler", None), getattr(loader, "batch_size", None)
         is_shared = loader is not dataloader or isinstance(sampler, DistributedSampler)  # else DDP would not shard it
@@ -225,7 +232,7 @@ class Trainer(transformers.Trainer):
         """Runs one optimizer step as an epoch of the base class, without anything that belongs to a global step."""
         handler, state = self.callback_handler, self.state
         counters = state.global_step, state.epoch
-        paused = self.lr_scheduler if self._follows_metric else ProgressScheduler(self.lr_scheduler, 0, float)
+        paused = self.lr_scheduler if self._follows_metric else ProgressScheduler(self.lr_scheduler, 0, lambda: 0.0)
         one_step = {"train_dataloader": batches, "steps_in_epoch": len(batches), "num_update_steps_per_epoch": 1}
 
         def keep_grad_norm(_: Any, grad_norm: Any, *args: Any, **kwargs: Any) -> None:
@@ -285,12 +292,11 @@ class Trainer(transformers.Trainer):
                 self.init_hf_repo()
             for callback in handler.callbacks:
                 if type(callback).__module__.startswith("transformers."):
-                    vars(callback).update({"_initialized": False} if hasattr(callback, "_initialized") else {})
+                    callback._initialized = False  # loggers set it on other ranks too, without connecting
                     with _replaced(handler, callbacks=[callback]):
                         handler.call_event("on_train_begin", self.args, state, self.control)
-        for index, group in enumerate(
-            self.optimizer.param_groups if self._follows_metric and ranks.is_training else ()
-        ):
+        groups = self.optimizer.param_groups if self._follows_metric and ranks.is_training else ()
+        for index, group in enumerate(groups):
             lr = self._run.averaging.all_reduce(f"trainer/lr/{index}", group["lr"] if ranks.is_main else None)
             group["lr"] = group["lr"] if math.isnan(lr) else lr
 
@@ -300,14 +306,14 @@ class Trainer(transformers.Trainer):
             self._metrics_of_ranks.update_totals()
             self._tr_loss.fill_(self._metrics_of_ranks.loss() * (self.state.global_step - self._globalstep_last_logged))
         arguments = [loop[name] for name in ("model", "trial", "epoch", "ignore_keys_for_eval", "start_time")]
-        self._maybe_log_save_evaluate(self._tr_loss, self._grad_norm, *arguments, learning_rate=learning_rate)
+        with self._use_mean() if self.control.should_evaluate or self.control.should_save else contextlib.nullcontext():
+            self._maybe_log_save_evaluate(self._tr_loss, self._grad_norm, *arguments, learning_rate=learning_rate)
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
         self._run.finish()
         self._metrics_of_ranks.update_totals()
-        self._total_loss_scalar = self._metrics_of_ranks.mean_loss() * (
-            self.state.global_step - self._initial_global_step
-        )
+        steps = self.state.global_step - self._initial_global_step
+        self._total_loss_scalar = self._metrics_of_ranks.mean_loss() * steps
         self._tr_loss.zero_()
         self._run = None
         trainer_checkpoints.wait_best_model(self._ranks, self)
@@ -316,14 +322,23 @@ class Trainer(transformers.Trainer):
 
     # Evaluation
 
+    @contextlib.contextmanager
+    def _use_mean(self) -> Iterator[None]:
+        if self._run is None or not self._ranks.is_training or self._holds_mean:
+            yield
+            return
+        with self._run.use_mean_weights(), _replaced(self, _holds_mean=True):
+            yield
+            self.optimizer.train()  # a schedule-free optimizer has changed the weights for the evaluation
+
     def evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
         """Evaluates the mean of all replicas, which the callbacks see too."""
-        with contextlib.nullcontext() if self._run is None else self._run.use_mean_weights():
+        with self._use_mean():
             return super().evaluate(*args, **kwargs)
 
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
         """Runs the mean of all replicas on the whole dataset, without communicating."""
-        with self._alone(), contextlib.nullcontext() if self._run is None else self._run.use_mean_weights():
+        with self._alone(), self._use_mean():
             return super().evaluation_loop(*args, **kwargs)
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
@@ -357,11 +372,10 @@ class Trainer(transformers.Trainer):
 
     def _save(self, output_dir: str | None = None, state_dict: dict[str, Any] | None = None) -> None:
         if self._ranks.is_main or self._ranks.is_writer(self._output_dir):
-            if state_dict is None and self._ranks.is_training:
-                state_dict = self._run.mean()
             args = copy.copy(self.args)
             vars(args).pop("main_process_first", None)  # so that training_args.bin can be read without lasgd
-            with _replaced(self, args=args), _replaced(args.distributed_state, process_index=0, local_process_index=0):
+            as_main = _replaced(args.distributed_state, process_index=0, local_process_index=0)
+            with as_main, _replaced(self, args=args), self._use_mean():
                 super()._save(output_dir, state_dict)
 
 
@@ -373,7 +387,7 @@ def _refuse_unsupported(args: Any, ranks: Ranks) -> None:
             "each rank needs the whole model. Remove fsdp, deepspeed and parallelism_config",
         ),
         (
-            args.auto_find_batch_size,
+            args.auto_find_batch_size and (ranks.world_size > 1 or ranks.is_elastic),
             "one rank cannot restart alone with auto_find_batch_size. Set per_device_train_batch_size on each machine; "
             "the values may differ",
         ),
