@@ -29,7 +29,7 @@ class Classifier(L.LightningModule):
     def validation_step(self, batch, batch_idx):
         images, labels = batch
         correct = self.layers(images).argmax(1) == labels
-        self.log("accuracy", correct.float().mean(), prog_bar=True)
+        self.log("accuracy", correct.float().mean(), prog_bar=True, sync_dist=True)
 
     def configure_optimizers(self):
         optimizer = torch.optim.SGD(self.parameters(), lr=0.1, momentum=0.9)

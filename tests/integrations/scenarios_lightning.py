@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import time
 from datetime import timedelta
 from pathlib import Path
@@ -216,7 +217,7 @@ def steps(run: Run) -> dict[str, Any]:
         "`EarlyStopping`, `should_stop`, `min_epochs`, `min_steps`": "If one rank stops, all ranks stop.",
         "`ModelCheckpoint(monitor=..., save_top_k=..., every_n_epochs=..., save_last='link')`": "",
         "`ReduceLROnPlateau`": "Each rank decides from its own evaluation of the mean model.",
-        "`validate`, `test`, `ckpt_path='best'`, `limit_test_batches`": "Every rank evaluates the whole dataset.",
+        "`validate`, `test`, `ckpt_path='best'`, `limit_test_batches`": "If elastic, every rank evaluates all data.",
         "`predict`, `BasePredictionWriter`": "",
         "`save_checkpoint`": "",
         "`strategy.broadcast`, `strategy.barrier`, `strategy.reduce`, `all_gather` before and after training": (
@@ -399,6 +400,28 @@ def several_loaders(run: Run) -> dict[str, Any]:
     return coverage(module)
 
 
+@scenario(
+    {
+        "`on_train_epoch_end`": "A rank that has had no batch in the epoch first runs one that changes nothing.",
+        "the default logger and `ModelCheckpoint`, a different seed on each rank": "",
+    },
+    identical=["weights"],
+    slow_rank=0,
+)
+def short_epochs(run: Run) -> dict[str, Any]:
+    class Module(Regression):
+        def on_train_epoch_end(self) -> None:
+            ends.append([self.current_epoch, self.global_step, bool(self.seen)])
+            self.seen = []
+
+    module, ends = Module(), []
+    L.seed_everything(run.rank)
+    trainer = trainer_for(run, max_epochs=10, logger=True, enable_checkpointing=True)
+    trainer.fit(module, loader(8))
+    best = os.path.relpath(trainer.checkpoint_callback.best_model_path)
+    return {"ends": ends, "weights": weights(module), "best": best, "files": list(map(str, Path().rglob("*.ckpt")))}
+
+
 class Crash(callbacks.Callback):
     """Kills every rank of the first launch in the step after the one in which a checkpoint has reached `step`."""
 
@@ -453,7 +476,8 @@ def own_stream(run: Run) -> dict[str, Any]:
     class Stream(IterableDataset[Any]):
         def __iter__(self):
             data = dataset(2000)
-            return (data[index] for index in range(trainer.global_rank, len(data), trainer.world_size))
+            rank = trainer.global_rank if run.mode == "elastic" else torch.distributed.get_rank()
+            return (data[index] for index in range(rank, len(data), trainer.world_size))
 
     saver = callbacks.ModelCheckpoint("saved", every_n_train_steps=20, save_last=True)
     module, trainer = Regression(), trainer_for(run, max_steps=20 * (run.launch + 1), callbacks=[saver])
@@ -520,20 +544,20 @@ def several_fits(run: Run) -> dict[str, Any]:
 
 
 @scenario(
-    {"`OnExceptionCheckpoint`, `ModelCheckpoint(save_on_exception=True)`": "Nothing is saved before the first step."},
+    {"`OnExceptionCheckpoint`, `ModelCheckpoint(save_on_exception=True)`, SIGTERM": "Not before the first step."},
     launches=(2, 2),
     slow_rank=None,
 )
 def exceptions(run: Run) -> dict[str, Any]:
     def fail(trainer: Any, *_: Any) -> None:
-        if not run.launch and trainer.global_step >= 10:
-            raise ZeroDivisionError
+        if not run.launch and trainer.global_step >= 10 and (run.rank == 1 or run.mode != "static"):
+            os.kill(os.getpid(), signal.SIGTERM)
 
     saver = callbacks.ModelCheckpoint("saved", save_on_exception=True)
     failure = callbacks.LambdaCallback(on_train_epoch_start=fail)
     trainer = trainer_for(run, max_epochs=2, callbacks=[callbacks.OnExceptionCheckpoint("failed"), saver, failure])
     had_checkpoint, module = files("failed"), Regression()
-    with contextlib.suppress(*() if run.launch else (Exception,)):
+    with contextlib.suppress(*() if run.launch else (Exception, SystemExit)):
         trainer.fit(module, loader())
     # DDP leaves out most of the interrupted epoch.
     is_complete = trainer.global_step == 48 or not run.is_lasgd

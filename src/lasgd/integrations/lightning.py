@@ -1,8 +1,8 @@
 """A PyTorch Lightning strategy that trains with lasgd: `Trainer(strategy=LasgdStrategy())`.
 
-Lightning launches ranks as for DistributedDataParallel (DDP), but no default process group is created. Collectives are
-real before and after training, and never wait during it. Every rank evaluates the mean of all replicas on the whole
-validation set. Checkpoints hold that mean, and one rank per disk writes them.
+Lightning launches ranks as for DistributedDataParallel (DDP). The strategy's collectives are real before and after
+training, and never wait during it. Meanwhile every rank evaluates the mean of all replicas on the whole validation set.
+Checkpoints hold that mean, and one rank per disk writes them.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from __future__ import annotations
 import math
 import os
 import warnings
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
@@ -29,6 +29,7 @@ try:
     from lightning.pytorch.strategies import DDPStrategy, ParallelStrategy
     from lightning.pytorch.utilities import rank_zero_only
     from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
+    from torchmetrics import Metric
 
     from lasgd.integrations import lightning_data, lightning_loops
     from lasgd.integrations.lightning_checkpoints import CheckpointConnector
@@ -59,8 +60,9 @@ class LasgdStrategy(DDPStrategy):
         self.plan: TrainingPlan | None = None
         """The length of the current or latest training."""
         self._options = options
+        self._is_elastic = bool(attach_arguments(**options)["config"].lighthouse)
         self._ranks: Ranks | None = None
-        self._validation_context = ExitStack()
+        self._validation_context, self._fit_context = ExitStack(), ExitStack()
 
     # Ranks and collectives
 
@@ -83,18 +85,15 @@ class LasgdStrategy(DDPStrategy):
         """Sets the rank. An elastic run connects when the Trainer is created, unless Lightning launches more ranks."""
         cluster: Any = self.cluster_environment
         is_launched = self.num_processes == 1 or cluster.creates_processes_externally
-        if is_launched and attach_arguments(**self._options)["config"].lighthouse:
+        if is_launched and self._is_elastic:
             self._ranks = self._ranks or Ranks.connect(self._options)
         super().set_world_ranks()
 
     def setup_distributed(self) -> None:
-        """Connects to the other ranks, without creating a process group."""
-        if torch.distributed.is_initialized():
-            raise ConfigurationError(
-                "torch.distributed has a process group, in which Lightning makes ranks wait for each other. Leave out "
-                "init_process_group"
-            )
+        """Connects to the other ranks. A static run also gets the default process group, for the script's own use."""
         self.set_world_ranks()
+        if self.world_size > 1 and not self._is_elastic:
+            super().setup_distributed()
         cluster: Any = self.cluster_environment
         os.environ["MASTER_ADDR"], os.environ["MASTER_PORT"] = cluster.main_address, str(cluster.main_port)
         for _ in range(2):  # a static run connects by these variables, and an elastic one learns them by connecting
@@ -107,6 +106,7 @@ class LasgdStrategy(DDPStrategy):
         trainer._checkpoint_connector.prepare(self._ranks)
         if trainer.state.fn == "fit":
             _check_trainer(trainer)
+            self._fit_context.enter_context(_local_torchmetrics())
         self.barrier()
 
     def barrier(self, *args: Any, **kwargs: Any) -> None:
@@ -127,14 +127,14 @@ class LasgdStrategy(DDPStrategy):
                     "batch, and log numbers with self.log(..., sync_dist=True)"
                 )
             warnings.warn("between epochs, all_gather returns only the values of this rank's batches", stacklevel=2)
-        if self._ranks is None or self.run is not None or self._is_evaluating:
+        if self._ranks is None or self.run is not None or self._evaluates_all:
             return tensor.unsqueeze(0)
         return torch.stack(self._ranks.wait_gather(tensor.detach())).to(tensor.device)
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """Reduces over all ranks. During training, a sum is extrapolated from this rank's share of the samples."""
         op = str(getattr(reduce_op, "name", reduce_op or "sum")).lower().replace("avg", "mean")
-        if not isinstance(tensor, Tensor) or self._ranks is None or (op == "sum" and self._is_evaluating):
+        if not isinstance(tensor, Tensor) or self._ranks is None or (op == "sum" and self._evaluates_all):
             return tensor
         if self.run is not None:
             return tensor * self._trainer.fit_loop.epoch_loop.sum_factor() if op == "sum" else tensor
@@ -148,8 +148,8 @@ class LasgdStrategy(DDPStrategy):
         return (min if all else max)(self._ranks.wait_gather(bool(decision))) if self._ranks else decision
 
     def process_dataloader(self, dataloader: Any) -> Any:
-        """Gives every rank the whole validation and test set, so that their metrics need no reduction."""
-        return lightning_data.unsharded(dataloader, self.world_size) if self._is_evaluating else dataloader
+        """Gives every rank the whole evaluation set where metrics cannot be reduced."""
+        return lightning_data.unsharded(dataloader, self.world_size) if self._evaluates_all else dataloader
 
     def _setup_model(self, model: nn.Module) -> Any:
         return model  # DDPStrategy would wrap it in DDP
@@ -164,8 +164,11 @@ class LasgdStrategy(DDPStrategy):
         return self._trainer._checkpoint_connector
 
     @property
-    def _is_evaluating(self) -> bool:
-        return self._trainer.evaluating or self._trainer.sanity_checking
+    def _evaluates_all(self) -> bool:
+        """Whether every rank evaluates the whole dataset. Sharding needs a process group and ranks that may wait."""
+        trainer = self._trainer
+        is_sharded = trainer.state.fn != "fit" and torch.distributed.is_initialized()
+        return (trainer.evaluating or trainer.sanity_checking) and not is_sharded
 
     # Training
 
@@ -278,7 +281,7 @@ class LasgdStrategy(DDPStrategy):
         reason = f"{type(exception).__name__}: {exception}"
         if "Default process group has not been initialized" in reason:
             exception.add_note(
-                "LasgdStrategy creates no process group. Use trainer.global_rank, trainer.world_size and the methods "
+                "An elastic run has no process group. Use trainer.global_rank, trainer.world_size and the methods "
                 "of trainer.strategy, and lasgd.ElasticSampler instead of DistributedSampler"
             )
         self._validation_context.close()
@@ -287,6 +290,11 @@ class LasgdStrategy(DDPStrategy):
         if self.plan is not None:
             self._checkpoints.end_training(is_agreed=False)
         self.run = self.loader = None
+
+    def teardown(self) -> None:
+        """Ends a call of the Trainer."""
+        self._fit_context.close()
+        super().teardown()
 
     def _has_callback(self, kind: Any) -> bool:
         return any(isinstance(callback, kind) for callback in self._trainer.callbacks)
@@ -333,6 +341,17 @@ class LasgdStrategy(DDPStrategy):
             counts = {"global_step": self._trainer.fit_loop.epoch_loop.step, "world_size": self.world_size}
             self._checkpoints.position = self.run.state_dict() | counts
             self._checkpoints.loader_state = self.run.averaging.loader_state()
+
+
+@contextmanager
+def _local_torchmetrics() -> Iterator[None]:
+    """Context manager in which torchmetrics does not synchronize, as if there were no process group."""
+    metric: Any = Metric
+    sync, metric.sync = metric.sync, lambda *args, **kwargs: None
+    try:
+        yield
+    finally:
+        metric.sync = sync
 
 
 def _check_trainer(trainer: Any) -> None:

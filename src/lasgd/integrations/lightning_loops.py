@@ -22,6 +22,7 @@ from lightning.pytorch.loops.fetchers import _DataFetcher
 from lightning.pytorch.loops.fit_loop import RestartStage
 from lightning.pytorch.trainer.connectors.logger_connector import _LoggerConnector
 from lightning.pytorch.trainer.connectors.logger_connector.result import _ResultCollection
+from lightning.pytorch.trainer.connectors.signal_connector import _SignalConnector
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from lasgd.errors import ConfigurationError
@@ -36,7 +37,7 @@ def install(trainer: Any) -> None:
     """Replaces the behavior of the Trainer's loops in place, which keeps their limits and counters."""
     trainer.fit_loop.__class__, trainer.fit_loop.epoch_loop.__class__ = FitLoop, EpochLoop
     trainer.fit_loop.epoch_loop._results.__class__ = _TrainingResults
-    trainer._logger_connector.__class__ = _Logging
+    trainer._logger_connector.__class__, trainer._signal_connector.__class__ = _Logging, _Signals
 
 
 class FitLoop(_FitLoop):
@@ -123,6 +124,7 @@ class EpochLoop(_TrainingEpochLoop):
         self._run, self._batch, self._samples_before = run, [], run.averaging.counters.samples
         self._joined_step = run.global_step if run.averaging.has_joined else -1
         self._end_step: float = run.plan.steps
+        self._is_stopped = False  # by another rank, before the limits
         self._is_manual = not self.trainer.lightning_module.automatic_optimization
         self._updates_per_step: float = len(self.trainer.optimizers)
         self._batches_that_stepped = self.step
@@ -188,6 +190,9 @@ class EpochLoop(_TrainingEpochLoop):
         if run.finished and run.global_step < run.plan.steps and not self.done:  # another rank has stopped the run
             stop_step = run.averaging.all_reduce(STOP_STEP)
             self._end_step = run.global_step if math.isnan(stop_step) else stop_step
+            self._is_stopped = self._end_step < run.plan.steps and not (self._is_manual and self.max_steps > 0)
+            if self._is_stopped and self._batches:  # at least one more step, after which it validates
+                self._end_step = max(self._end_step, min(self.step + 1, self._last))
         if not self._batches and not self.done and self._last > self._joined_step:
             self._repeat_batch()
         self._skip_to(self._last)
@@ -295,6 +300,7 @@ class EpochLoop(_TrainingEpochLoop):
         for schedule in self._schedules:
             schedule.catch_up(self.step)
         if self.has_reached_end:
+            self.trainer.should_stop |= self._is_stopped
             self.finish()
 
     def _skip_to(self, step: int) -> None:
@@ -333,6 +339,9 @@ class EpochLoop(_TrainingEpochLoop):
         (self.manual_optimization.optim_step_progress if self._is_manual else automatic).increment_by(
             value - self.global_step
         )
+
+    def _broadcast_sigterm_tensor(self) -> None:
+        pass  # a rank that is terminated leaves the run, which tells the others
 
     def _should_accumulate(self) -> bool:
         return not self._ends_step if self._in_batch else super()._should_accumulate()
@@ -390,6 +399,14 @@ class _Logging(_LoggerConnector):
     def should_update_logs(self) -> bool:
         loop: Any = self.trainer.fit_loop.epoch_loop
         return super().should_update_logs and not (self.trainer.training and loop.is_repeating)
+
+
+class _Signals(_SignalConnector):
+    def _sigterm_notifier_fn(self, signum: Any, _: Any) -> None:
+        """Notes the signal without Lightning's broadcast, which no other rank would match."""
+        if not self.received_sigterm and (launcher := self.trainer.strategy.launcher) is not None:
+            launcher.kill(signum)
+        self.received_sigterm = True
 
 
 class _TrainingResults(_ResultCollection):
