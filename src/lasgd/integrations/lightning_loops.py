@@ -187,9 +187,9 @@ class EpochLoop(_TrainingEpochLoop):
             self._train(is_last=item[1])
             if not self._accumulated:
                 self._skip_to(min(run.global_step, self._last - 1))
-        if run.finished and run.global_step < run.plan.steps and not self.done:  # another rank has stopped the run
+        if run.finished and run.samples_done < run.plan.samples and not self.done:  # another rank has stopped the run
             stop_step = run.averaging.all_reduce(STOP_STEP)
-            self._end_step = run.global_step if math.isnan(stop_step) else stop_step
+            self._end_step = run.plan.step_at(run.samples_done) if math.isnan(stop_step) else stop_step
             self._is_stopped = self._end_step < run.plan.steps and not (self._is_manual and self.max_steps > 0)
             if self._is_stopped and self._batches:  # at least one more step, after which it validates
                 self._end_step = max(self._end_step, min(self.step + 1, self._last))
