@@ -43,7 +43,7 @@ parser.add_argument("--batch-size", type=int, default=4, help="of this rank; it 
 parser.add_argument("--steps", type=int, default=-1, help="default: two epochs")
 options = parser.parse_args()
 
-data = Dataset.from_list(list(conversations())).train_test_split(test_size=16, seed=0)  # the same on all ranks
+data = Dataset.from_list(list(conversations())).train_test_split(test_size=8, seed=0)  # the same on all ranks
 trainer = LasgdSFTTrainer(
     model=options.model,
     peft_config=LoraConfig(r=8, target_modules="all-linear", task_type="CAUSAL_LM"),
@@ -53,7 +53,8 @@ trainer = LasgdSFTTrainer(
         max_steps=options.steps,
         per_device_train_batch_size=options.batch_size,
         learning_rate=1e-3,
-        eval_strategy="epoch",
+        eval_strategy="steps",
+        eval_steps=20,
         eval_on_start=True,
         logging_steps=5,
         save_steps=20,
