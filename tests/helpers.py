@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import threading
+from collections import Counter
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import torch
 from torch import nn
 
 import lasgd
+from lasgd.checkpoint.storage import list_shards
 from lasgd.config import attach_arguments
 from lasgd.transport.scripted import ScriptedNetwork
 
@@ -101,3 +104,9 @@ def until_finished(r: int, model: nn.Module, averaging: lasgd.Averaging, optimiz
 def values(model: nn.Module) -> torch.Tensor:
     """All parameters, one after the other."""
     return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
+
+
+def complete_checkpoints(folder: Path) -> list[tuple[int, int]]:
+    """Returns (number, shard count) of every checkpoint in `folder` whose shards all exist, oldest first."""
+    counts = Counter((file.number, file.num_shards) for file in list_shards(folder))
+    return sorted(key for key, count in counts.items() if count == key[1])

@@ -13,13 +13,12 @@ import pytest
 import torch
 
 import lasgd
-from helpers import LIMIT_S, alone, batch, raise_any, small_model, train_step, values, wait_all
+from helpers import LIMIT_S, alone, batch, complete_checkpoints, raise_any, small_model, train_step, values, wait_all
 from lasgd.checkpoint.stateful import RngState
 from lasgd.checkpoint.storage import ShardStorage
 from lasgd.config import attach_arguments
 from lasgd.recipe.resume import RecipeCheckpointState
 from lasgd.recipe.settings import TrainSettings
-from lasgd.run_folder.file_utils import complete_checkpoints
 from lasgd.transport.scripted import ScriptedNetwork
 
 

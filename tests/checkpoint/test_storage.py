@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 import torch
 
+from helpers import complete_checkpoints
 from lasgd.checkpoint.storage import ShardStorage, list_shards
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.run_folder.file_utils import complete_checkpoints
 from lasgd.run_folder.records import has_checkpoint, is_safe_to_overwrite
 from lasgd.runtime.checkpoint_resharding import is_healthy
 
@@ -209,11 +209,7 @@ def available(storage: ShardStorage) -> list[tuple[int, int]]:
     return [(file.number, file.num_shards) for file in list_shards(storage.folder) if file.index == storage.index]
 
 
-def test_only_a_full_set_of_shards_counts_as_a_checkpoint(tmp_path):
-    assert not has_checkpoint(tmp_path)
-    ShardStorage(tmp_path / "checkpoints", 0, 2).save(1, {})
-    ShardStorage(tmp_path / "checkpoints", 1, 2).save(2, {})
-    ShardStorage(tmp_path / "checkpoints", 1, 3).save(1, {})
+def test_any_shard_counts_as_a_checkpoint(tmp_path):
     assert not has_checkpoint(tmp_path)
     ShardStorage(tmp_path / "checkpoints", 1, 2).save(1, {})
     assert has_checkpoint(tmp_path)

@@ -188,8 +188,9 @@ def test_a_run_folder_cannot_choose_the_code_that_resuming_imports(launched, cap
 def test_resuming_otherwise_or_from_nothing_is_refused(launched, capsys, tmp_path):
     started_run(tmp_path / "run", TrainSettings(ranks=3))
     assert "--lr: 0.2 differs from the resumed run's 0.1" in refused(capsys, "--resume", "run", "--lr", "0.2")
-    (tmp_path / "run" / "checkpoints" / "000001" / "rank-2-of-3.pt").unlink()
-    assert "holds no checkpoint of all its ranks" in refused(capsys, "--resume", "run")
+    for shard in tmp_path.glob("run/checkpoints/*/*.pt"):
+        shard.unlink()
+    assert "holds no checkpoint to continue from" in refused(capsys, "--resume", "run")
     assert launched.calls == []
 
 

@@ -151,7 +151,7 @@ def _run_one_rank(
 
 
 def _resume_hint(options: str, out: Path, is_multi_host: bool) -> str:
-    if is_multi_host and has_checkpoint(out, is_multi_host):
+    if is_multi_host and has_checkpoint(out):
         return f"interrupted; resume with the same command on each host, but {options} instead of --out"
     if has_checkpoint(out):
         return f"interrupted; resume with: lasgd train {options}"

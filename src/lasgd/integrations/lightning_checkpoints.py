@@ -6,6 +6,7 @@ import os
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
+from pickle import UnpicklingError
 from types import SimpleNamespace
 from typing import Any
 
@@ -49,12 +50,12 @@ class CheckpointConnector(_CheckpointConnector):
         checkpoint = self._load(path if exists or (path and not is_local(path)) else None, weights_only)
         self.loader_state = None
         if exists and os.path.exists(own_path := self._loader_path(path)):
-            self.loader_state = strategy.checkpoint_io.load_checkpoint(own_path, weights_only=weights_only)["loaders"]
+            self.loader_state = strategy.checkpoint_io.load_checkpoint(own_path, weights_only=True)["loaders"]
         age = checkpoint["lasgd"]["samples"] if "lasgd" in checkpoint else checkpoint.get("global_step", 0)
         with tempfile.TemporaryDirectory() as scratch:
             newest = self._ranks.wait_newest((age, Path(path)) if exists else None, scratch)
             if newest is not None and not (exists and newest.samefile(path)):
-                checkpoint = self._load(str(newest), weights_only)
+                checkpoint = self._load_received(newest)
                 for saver in self._savers:
                     _move_paths(checkpoint.get("callbacks", {}).get(saver.state_key, {}), saver.dirpath)
         if path and not checkpoint and not self._ranks.is_joining:
@@ -110,6 +111,16 @@ class CheckpointConnector(_CheckpointConnector):
                 "of any other rank, or pass an earlier one"
             ) from error
         return self._loaded_checkpoint
+
+    def _load_received(self, path: Path) -> dict[str, Any]:
+        """Loads another rank's checkpoint without running code from it, whatever `weights_only` the script asks for."""
+        try:
+            return self._load(str(path), weights_only=True)
+        except UnpicklingError as error:
+            raise ConfigurationError(
+                "the newest checkpoint comes from another rank and holds objects that cannot be loaded safely. Allow "
+                "their classes with torch.serialization.add_safe_globals, or copy the file to this machine"
+            ) from error
 
     def _loader_path(self, path: Any) -> Path:
         path = Path(path).resolve()  # last.ckpt may be a link

@@ -9,6 +9,7 @@ it and writes the results.
 from __future__ import annotations
 
 import argparse
+import logging
 import os
 import signal
 import sys
@@ -93,6 +94,7 @@ class RankTrainingRun:
         )
         self.warn, self.recorder.progress_hook = self.recorder.warnings.add, self._show_progress
         self.recorder.warnings.emit = self._print_warning
+        logging.getLogger("lasgd.hyperparameters").filters = [_print_hyperparameters]
         self.averaging = setup.wait_attached(
             self.settings, samples, self.group, self.model, self.optimizer, self.recorder, trackers
         )
@@ -247,6 +249,12 @@ class RankTrainingRun:
         report.record.samples //= self.settings.world_size // self.settings.replicas  # it counts the whole node's
         if self.stdout is not None and self.stdout.lost:
             report.notes.append(f"standard output could not be written ({self.stdout.lost}); training continued")
+
+
+def _print_hyperparameters(record: logging.LogRecord) -> bool:
+    """Prints the local hyperparameters as ordinary output, without the advice for scripts, instead of logging them."""
+    print(record.getMessage().partition(". Pass ")[0], flush=True)
+    return False
 
 
 def _describe(error: BaseException | None) -> str | None:

@@ -1,4 +1,4 @@
-"""Atomic and background file writes and checkpoint discovery. Imports neither torch nor pydantic."""
+"""Atomic and background file writes. Imports neither torch nor pydantic."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import errno
 import os
 import queue
 import threading
-from collections import defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -46,20 +45,6 @@ def _sync_folder(path: Path) -> None:
             raise
     finally:
         os.close(folder)
-
-
-def complete_checkpoints(folder: Path) -> list[tuple[int, int]]:
-    """Returns (number, shard count) of every checkpoint in `folder` whose shards all exist, oldest first."""
-    files: dict[tuple[int, int], set[str]] = defaultdict(set)
-    for path in folder.glob("*/rank-*-of-*.pt"):
-        number, count = path.parent.name, path.stem.rpartition("-")[2]
-        if number.isdigit() and count.isdigit():
-            files[int(number), int(count)].add(path.name)
-    return sorted(
-        (number, count)
-        for (number, count), names in files.items()
-        if all(f"rank-{rank}-of-{count}.pt" in names for rank in range(count))
-    )
 
 
 class BackgroundWriter:

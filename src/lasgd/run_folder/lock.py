@@ -71,10 +71,8 @@ def prepare_run_folder(out: Path, resume: Path | None, multi_host: bool = False)
             f"--resume: the run in {resume} is finished, there is nothing to continue. Its model is "
             f"{resume / 'model.safetensors'}. To train longer, start a new run with a larger --samples or --epochs."
         )
-    if resume is not None and not has_checkpoint(resume, multi_host):
-        raise ConfigurationError(
-            f"--resume: {resume} holds no checkpoint of all its ranks to continue from. Start a new run."
-        )
+    if resume is not None and not (multi_host or has_checkpoint(resume)):  # another host may send one
+        raise ConfigurationError(f"--resume: {resume} holds no checkpoint to continue from. Start a new run.")
     resumes_in_place = resume is not None and out.exists() and out.samefile(resume)
     with contextlib.ExitStack() as stack:
         try:

@@ -27,7 +27,7 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel, BeforeValidator, ConfigDict, ValidationError
 
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.run_folder.file_utils import atomic_write, complete_checkpoints
+from lasgd.run_folder.file_utils import atomic_write
 
 Status = Literal["finished", "failed", "interrupted"]
 LinkEmulation = Literal["none", "namespaces", "user space", "virtual"]
@@ -159,13 +159,9 @@ class RunRecord(_JsonRecord):
     """The number of samples at which this run continued from a checkpoint."""
 
 
-def has_checkpoint(out: Path, multi_host: bool = False) -> bool:
-    """Returns whether the run folder contains a checkpoint with the shards of all ranks.
-
-    With `multi_host`, one shard is enough, because the others may be on other hosts' disks.
-    """
-    folder = out / "checkpoints"
-    return bool(complete_checkpoints(folder)) or (multi_host and any(folder.glob("*/rank-*-of-*.pt")))
+def has_checkpoint(out: Path) -> bool:
+    """Returns whether the run folder contains a shard of a checkpoint, which is enough to resume from."""
+    return any(out.glob("checkpoints/*/rank-*-of-*.pt"))
 
 
 def is_safe_to_overwrite(out: Path) -> bool:

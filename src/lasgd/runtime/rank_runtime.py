@@ -125,7 +125,7 @@ class RankRuntime:
                 others = [optimizer for optimizer in optimizers if not is_from_torch(optimizer)]
                 self.components += [OverwriteProbe(optimizer, replica, context.lifecycle) for optimizer in others]
             if group.rank == group.members[0] and (node_sync is None or node_sync.node.local_rank == 0):
-                logging.getLogger("lasgd").warning(self._describe_hyperparameters())
+                logging.getLogger("lasgd.hyperparameters").warning(self._describe_hyperparameters())
 
     def _describe_hyperparameters(self) -> str:
         algorithm, override = self.context.algorithm, self.override
