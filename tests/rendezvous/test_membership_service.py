@@ -14,6 +14,7 @@ from lasgd.rendezvous.membership_service import (
     PARTITION_BACKOFF_S,
     REJOIN_TIMEOUT_S,
     RESUME_GRACE_S,
+    STARTUP_HEARTBEAT_TIMEOUT_S,
     MembershipService,
 )
 
@@ -104,6 +105,17 @@ def test_a_script_starts_its_next_run_with_the_members_of_the_one_that_has_ended
     second.ask("next_generation", is_starting=True, run_number=1)
     assert first.members == second.members == (0, 1)
     assert earlier[1].beat() == {"has_ended": True, "is_change_requested": False, "has_failed": False}
+
+
+def test_a_rank_that_is_busy_before_training_is_evicted_only_after_a_longer_silence():
+    server = Server(initial_size=2)
+    for _ in range(2):
+        server.rank().ask("next_generation", is_starting=True)
+    for silence_s, present in ((2 * HEARTBEAT_TIMEOUT_S, (0, 1)), (STARTUP_HEARTBEAT_TIMEOUT_S, (0,))):
+        server.now_s += silence_s
+        server.ranks[0].ask("heartbeat", has_model=False)
+        server.service.tick(server.now_s)
+        assert server.service.present == present
 
 
 def test_the_first_generation_waits_for_its_founders():

@@ -30,6 +30,9 @@ from lasgd.network.key_value_service import ReplyCallback, RequestRejected
 HEARTBEAT_TIMEOUT_S = 1.2
 """A rank is evicted after this long without a heartbeat."""
 
+STARTUP_HEARTBEAT_TIMEOUT_S = 10.0
+"""The same between connecting and training, when loading models and data can block a rank's other threads."""
+
 REJOIN_TIMEOUT_S = 8.0
 """How long a new generation waits for a live member. It exceeds the members' timeout for connecting."""
 
@@ -148,9 +151,10 @@ class MembershipService:
 
     def tick(self, now_s: float) -> None:
         """Evicts ranks that have missed their heartbeats and starts the next generation (member set) if it is ready."""
-        reachable = self._reachable()
+        reachable, is_training = self._reachable(), any(process.has_model for process in self._processes.values())
+        timeout_s = HEARTBEAT_TIMEOUT_S if is_training or not self._generation else STARTUP_HEARTBEAT_TIMEOUT_S
         for name, process in list(self._processes.items()):
-            if now_s - process.last_seen_s > HEARTBEAT_TIMEOUT_S:
+            if now_s - process.last_seen_s > timeout_s:
                 self._evict(name)
                 self._has_failed |= (
                     bool(process.generation) and process.generation == self._generation and process in reachable
