@@ -185,6 +185,8 @@ class Trainer(transformers.Trainer):
         self._run = FrameworkAdapter(
             self._ranks, self._plan, model, self.optimizer, self._saved, state.global_step, **options
         )
+        optimizer = getattr(self.lr_scheduler, "optimizer", self.optimizer)
+        optimizer._opt_called = True  # or torch warns if a global step precedes this rank's first step
         while self._run.averaging.has_joined and state.global_step < self._run.global_step:
             self._count_step()
         if state.global_step and not isinstance(self._loader, SharedLoader) and not self.args.ignore_data_skip:
