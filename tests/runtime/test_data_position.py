@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import json
 import random
@@ -20,6 +21,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 from torchdata.stateful_dataloader import StatefulDataLoader
+from tqdm import tqdm
 
 import lasgd
 from helpers import LIMIT_S, alone, raise_any, small_model, train_step, wait_all
@@ -27,6 +29,7 @@ from lasgd.config import attach_arguments
 from lasgd.errors import ConfigurationError, DataError
 from lasgd.runtime.data import stream_reader
 from lasgd.runtime.data.shared_loader import SharedLoader
+from lasgd.runtime.monitoring.usage_checks import LocalScheduleCheck
 from lasgd.transport.scripted import ScriptedNetwork
 
 N = 400
@@ -276,3 +279,43 @@ def test_a_sampler_that_a_wrapper_hides_is_refused_instead_of_giving_fixed_shard
 
     with pytest.raises(ConfigurationError, match="cannot reach the ElasticSampler"):
         train_alone(Wrapper())
+
+
+def test_a_progress_bar_around_the_loader_hides_nothing():
+    bar = tqdm(elastic(), file=io.StringIO())
+    seen, state = train_alone(bar, samples=N)
+    assert bar.n == len(seen) == N // 8 and state["position"]["trained"] == [[0, N]]
+
+
+def test_outside_of_batches_every_pass_has_another_order():
+    sampler = lasgd.ElasticSampler(DATA)
+    assert list(sampler) != list(sampler)
+
+
+def test_a_loop_that_would_get_no_batch_is_reported():
+    model = small_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+
+    def train(averaging, loader):
+        for _ in averaging.batches(loader):
+            train_step(model, optimizer, seed=0)
+
+    with alone(model, optimizer, samples=16, batch_size=8) as averaging:
+        train(averaging, elastic())
+        with pytest.warns(UserWarning, match=r"averaging.epochs\(n\)"):
+            train(averaging, elastic())
+    averaging = alone(model, optimizer, samples=64, batch_size=8)
+    with pytest.raises(ConfigurationError, match="concatenate them"), averaging:
+        for _ in averaging.epochs(2):
+            train(averaging, elastic())
+            train(averaging, elastic(data=DATA[:40]))
+
+
+@pytest.mark.parametrize("lag, warns", [(0.99, False), (0.25, True)])
+def test_a_schedule_that_runs_ahead_of_the_other_ranks_is_reported(lag, warns):
+    optimizer = torch.optim.SGD(small_model().parameters(), lr=1.0)
+    check = LocalScheduleCheck(optimizer, lambda _, lr: (lr + 1 - lag * (1 - lr)) / 2)
+    with pytest.warns(UserWarning, match="runs ahead on fast ranks") if warns else contextlib.nullcontext():
+        for step in range(100):
+            optimizer.param_groups[0]["lr"] = 1 - step / 100
+            check.step_done()

@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import tempfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -159,7 +160,7 @@ class Accelerator(accelerate.Accelerator):
                 "skip_first_batches cannot tell which samples ranks of unequal speed have trained on. Resume with "
                 "accelerator.save_state and load_state, which store that"
             )
-        self.loop.has_skipped = True
+        self.loop.skip(num_batches, len(dataloader))
         return dataloader
 
     # Training
@@ -268,6 +269,8 @@ class Accelerator(accelerate.Accelerator):
             if self.loop.run is None:
                 newest, named = (_position(each) or {} for each in (folder, offer[1] if offer else folder))
                 self.loop.resume(newest or None, is_stale=newest.get("epoch") != named.get("epoch"))
+                numbers = re.findall(r"\d+", offer[1].name) if offer else []
+                self.loop.named_step = int(numbers[-1]) if numbers else None
         return True
 
 

@@ -37,6 +37,8 @@ class TrainingLoop:
         """The position in the checkpoint that the training resumes from."""
         self.steps_before = 0
         """The steps of a checkpoint that was written without lasgd."""
+        self.named_step: int | None = None
+        """The number in the name of the checkpoint that the script has loaded."""
         self.epoch = 0
         """The epoch that the script is in, or between epochs the next one."""
         self.has_broken_out = self.has_finished = self.is_placeholder = self.has_skipped = self.is_triggered = False
@@ -180,6 +182,17 @@ class TrainingLoop:
             scheduled = [getattr(each.scheduler, "last_epoch", 0) for each in accelerator._schedulers]
             self.steps_before = max(steps, default=0) or max(scheduled, default=0) // self._scheduler_steps
 
+    def skip(self, batches: int, epoch_batches: int) -> None:
+        """Follows a script that derives its epoch and the `batches` to skip from the step in a checkpoint's name.
+
+        A local step count, or another number of ranks, can put it into a later epoch than the checkpoint's. Its first
+        epoch then includes the untrained samples of the earlier ones.
+        """
+        self.has_skipped = True
+        if self.named_step is not None and self.saved and self.run is None and epoch_batches:
+            epoch, rest = divmod(self.named_step * self._accelerator.gradient_accumulation_steps, epoch_batches)
+            self.epoch = max(self.epoch, epoch) if rest == batches else self.epoch
+
     @property
     def _scheduler_steps(self) -> int:
         """How often Accelerate steps a prepared scheduler for each optimizer step."""
@@ -215,9 +228,13 @@ class TrainingLoop:
         # The ranks' next collectives match only if all have finished at the same place of the script.
         is_last = self.has_broken_out and self.epoch >= run.plan.epochs and self._accelerator.steps is None
         place = "loop" if is_in_loop or is_last else "break" if self.has_broken_out else "end"
-        places = run.ranks.wait_gather([self.epoch, place, self._is_stale])
+        is_ahead = self.has_skipped and self.saved is not None and self.saved["steps"] > self.saved["global_step"]
+        is_cut_short = is_ahead and run.progress < 1 and not self.is_triggered
+        places, cut_short = zip(
+            *run.ranks.wait_gather([[self.epoch, place, self._is_stale], is_cut_short]), strict=True
+        )
         self._accelerator.update_state(is_aligned=places.count(places[0]) == len(places))
-        if self.has_skipped and run.progress < 1 and self.saved and self.saved["steps"] > self.saved["global_step"]:
+        if any(cut_short):
             raise ConfigurationError(
                 f"the resumed script has ended after {run.global_step} of {run.plan.steps} steps, because it counts "
                 "the steps of a fast rank. Name checkpoints after accelerator.global_step, and use that as the limit"

@@ -110,7 +110,7 @@ def read_progress(folder: Path, model: nn.Module) -> dict[str, Any] | None:
         return None
     if progress.pop("model") != _structure_hash(model):
         raise ConfigurationError(
-            f"{folder} is a checkpoint of another model: the names or shapes of its parameters differ from those of "
+            f"{folder} is a checkpoint of another model: its parameters or its base model differ from those of "
             f"this {type(model).__name__}. Create the same model and adapters, or train in another output_dir"
         )
     return progress
@@ -136,4 +136,8 @@ def _loader_folder(output_dir: Path) -> Path:
 
 def _structure_hash(model: nn.Module) -> str:
     shapes = [(name.replace("_orig_mod.", ""), *parameter.shape) for name, parameter in model.named_parameters()]
-    return hashlib.sha256(json.dumps(shapes).encode()).hexdigest()
+    # An adapter's checkpoint omits the base model, so some of its values are included. They do not depend on the dtype.
+    is_adapter = hasattr(model, "peft_config")
+    frozen = [p for n, p in model.named_parameters() if is_adapter and n.endswith("base_layer.weight")]
+    values = [p.detach().flatten()[:64].bfloat16().tolist() for p in frozen[:4] if p.is_floating_point()]
+    return hashlib.sha256(json.dumps([shapes, values]).encode()).hexdigest()

@@ -32,7 +32,7 @@ from lasgd.runtime.mean_model import MeanModelProvider
 from lasgd.runtime.membership.intra_node_sync import NodeRunState
 from lasgd.runtime.monitoring.collective_guard import CollectiveGuard
 from lasgd.runtime.monitoring.stats import TrainingStats
-from lasgd.runtime.monitoring.usage_checks import DuplicateBatchDetector
+from lasgd.runtime.monitoring.usage_checks import DuplicateBatchDetector, LocalScheduleCheck
 from lasgd.runtime.rank_runtime import RankRuntime
 from lasgd.runtime.seeding import reseed_after_resume, restore_common_seed, seed_per_rank
 from lasgd.runtime.state_dict import AveragingStateSaver
@@ -86,6 +86,7 @@ class Averaging:
         self._replica_callback: Callable[[MeanSnapshot], None] | None = None
         self._hooks = OptimizerHooks(optimizers, self._before_step, self._after_step, self.algorithm.averages_gradients)
         self._first_batch = DuplicateBatchDetector(model, self.counters, self._ensure_started)
+        self._schedule_check = LocalScheduleCheck(optimizers[0], functools.partial(context.scalars.reduce, op="mean"))
         index = self.group.members.index(self.rank)
         self._reshard = functools.partial(
             reshard, rank=index, world_size=self.world_size, model=model, layout=self.replica.initial_layout
@@ -272,6 +273,7 @@ class Averaging:
 
     def epoch_batches(self, loader: Iterable[Batch], epoch: int, epoch_samples: int) -> Iterator[Batch]:
         """Like `batches` within `epochs`, for a caller that counts epochs of `epoch_samples` samples of all ranks."""
+        self._schedule_check.is_enabled = False  # such a caller drives its schedulers by the progress of all ranks
         with self._loop.within_epoch(epoch, epoch_samples, 1, self.run_state.budget):
             yield from self.batches(loader)
 
@@ -386,6 +388,7 @@ class Averaging:
         if self._loop.shared is not None:
             self._loop.shared.step_done(skipped)
         self._mean.undo_late_step()
+        self._schedule_check.step_done()
         self._first_batch.compare(self._context.peer_stats.latest)
         if self._replica_callback is not None and self.run_state.evaluation > self._replicas_delivered:
             self._replicas_delivered = self.run_state.evaluation

@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from typing import Any, TypeVar
 
 from lasgd.core.rank_counters import RankCounters
-from lasgd.core.run_state import SharedRunState
+from lasgd.core.run_state import EndReason, SharedRunState
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.data.local_loader import LocalLoaderCycle
 from lasgd.runtime.data.shared_data import SharedData
@@ -59,6 +59,7 @@ class BatchIterator:
         self._epoch_ends_at = self._epoch_end = math.inf  # as a fraction of the budget, and as a position
         self._cycles: list[LocalLoaderCycle] = []  # one for each loader that is iterated at the same time
         self._active: list[Any] = []  # the datasets of these loaders
+        self._exhausted: list[Any] = []  # the dataset whose loop has ended the current epoch, or the run
         self._wrapped: dict[int, tuple[Any, SharedLoader | None]] = {}
 
     def close(self) -> None:
@@ -105,26 +106,32 @@ class BatchIterator:
     def within_epoch(self, number: int, samples: int, epochs: int, budget: int | None) -> Iterator[None]:
         """Context manager in which `batches` ends with epoch `number`, where `epochs` epochs have `samples` samples."""
         fraction = (number + 1) * samples / (epochs * (budget or 1))
-        self._epoch = (samples, epochs) if budget else None
+        self._epoch, self._exhausted = (samples, epochs) if budget else None, []
         # The last epoch ends with the run, so that its evaluation sees the final average.
         if fraction < 1:
             self._epoch_ends_at, self._epoch_end = fraction, (number + 1) * samples // epochs if budget else math.inf
         try:
             yield
         finally:
-            self._epoch, self._epoch_ends_at, self._epoch_end = None, math.inf, math.inf
+            self._epoch, self._epoch_ends_at, self._epoch_end, self._exhausted = None, math.inf, math.inf, []
 
     def batches(self, loader: Iterable[Batch]) -> Generator[Batch, None, None]:
         """Yields batches from `loader`, restarting it as needed, until the current epoch or the run ends."""
+        bar: Any = loader if hasattr(loader, "iterable") and hasattr(loader, "update") else None  # tqdm(loader)
+        loader = loader if bar is None else bar.iterable
         dataset, self.is_used = getattr(loader, "dataset", loader), True
         # An iterator over the same dataset has been abandoned rather than being used at the same time.
         slot = next((i for i, other in enumerate(self._active) if other is dataset), len(self._active))
+        if not slot and self._exhausted:
+            self._report_exhausted(is_other_data=self._exhausted[0] is not dataset)
         self._active[slot : slot + 1] = [dataset]
         without_step, steps = 0, self._counters.local_steps
         try:
             with contextlib.closing(self._source(loader, slot)) as source:
                 for batch in source:
                     yield batch
+                    if bar is not None:
+                        bar.update()
                     without_step = without_step + 1 if self._counters.local_steps == steps else 0
                     steps = self._counters.local_steps
                     for callback in () if without_step or slot else self.step_callbacks:
@@ -136,6 +143,7 @@ class BatchIterator:
                             "over later needs an attach and a budget of its own",
                             stacklevel=2,
                         )
+            self._exhausted = [dataset]
             for callback in self.end_callbacks if self._is_over else ():
                 callback()
         finally:
@@ -150,6 +158,18 @@ class BatchIterator:
         if self.shared is None or self.shared.cursor is None:
             return self._is_epoch_over
         return self._is_over or not self.shared.has_batch(self._epoch_end)
+
+    def _report_exhausted(self, is_other_data: bool) -> None:
+        """Reports a loop that gets no batch. It is only a warning once the model is trained, which must not be lost."""
+        message = (
+            "this loop over averaging.batches gets no batch, because the previous one has used all samples of the "
+            "epoch or the run. Write the outer loop as `for epoch in averaging.epochs(n)`, with one loop over batches "
+            "in each epoch. To train on several datasets, concatenate them or zip their averaging.batches"
+        )
+        if is_other_data and not self._is_over:
+            raise ConfigurationError(message)
+        if self._run_state.end not in (EndReason.STOP, EndReason.DEPARTED):
+            warnings.warn(message, stacklevel=5)
 
     def _source(self, loader: Any, slot: int) -> Any:
         """Returns a generator of batches. Only the first of several simultaneous loaders (`slot` 0) can be shared."""

@@ -50,6 +50,8 @@ class ElasticSampler(DistributedSampler):
         if is_local_pass.get():
             raise ConfigurationError(
                 "averaging.batches cannot reach the ElasticSampler of this loader. Pass the DataLoader itself, with "
-                "sampler=ElasticSampler(...), and wrap the result instead, as in tqdm(averaging.batches(loader))"
+                "sampler=ElasticSampler(...), and put any wrapper around averaging.batches(loader) instead"
             )
-        return super().__iter__()
+        indices = super().__iter__()
+        self.epoch += 1
+        return indices

@@ -1,4 +1,4 @@
-"""Detects mistakes in a training script: weights loaded mid-run, and unsharded data."""
+"""Detects mistakes in a training script: weights loaded mid-run, local schedules, and unsharded data."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
@@ -42,6 +43,37 @@ class WeightLoadingMonitor(RuntimeComponent):
             "`with averaging.other_weights():`. To roll back, close this averaging, load them, and attach again",
             stacklevel=4,
         )
+
+
+class LocalScheduleCheck:
+    """Warns once if the learning rate changes in every local step and stays different from that of the other ranks."""
+
+    MIN_STEPS = 10
+    MAX_DIFFERENCE = 0.05  # from the mean of all ranks, relative to the largest learning rate so far
+
+    def __init__(self, optimizer: Optimizer, mean_of_ranks: Callable[[str, float], float]):
+        self.is_enabled = True
+        self._optimizer, self._mean_of_ranks = optimizer, mean_of_ranks
+        self._lr = self._max_lr = 0.0
+        self._changes = self._differences = 0  # in consecutive steps
+
+    def step_done(self) -> None:
+        """Observes the learning rate of a step."""
+        lr = self._optimizer.param_groups[0].get("lr")
+        if not self.is_enabled or not isinstance(lr, float):
+            return
+        self._changes = 0 if lr == self._lr else self._changes + 1
+        self._lr, self._max_lr = lr, max(lr, self._max_lr)
+        mean = self._mean_of_ranks("lasgd/lr", lr) if self._changes >= self.MIN_STEPS else lr
+        self._differences = self._differences + 1 if abs(lr - mean) > self.MAX_DIFFERENCE * self._max_lr else 0
+        if self._differences == 2 * self.MIN_STEPS:
+            self.is_enabled = False
+            warnings.warn(
+                f"the learning rate is {lr:.3g} on this rank and {mean:.3g} on average. A scheduler that is stepped "
+                "after every local step runs ahead on fast ranks. Follow the progress of all ranks instead: `while "
+                "scheduler.last_epoch < total_steps * averaging.progress: scheduler.step()`",
+                stacklevel=2,
+            )
 
 
 HASHED_ELEMENTS = 4096
