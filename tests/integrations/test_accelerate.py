@@ -173,3 +173,16 @@ def test_skipping_batches_without_a_checkpoint_is_refused(accelerator):
     one = accelerator()
     with pytest.raises(ConfigurationError, match="save_state and load_state"):
         one.skip_first_batches(prepared(one)[2], 3)
+
+
+def test_a_script_that_resumes_in_a_later_epoch_than_its_checkpoint_still_trains_on_all_samples(accelerator):
+    one = accelerator()
+    objects = prepared(one)
+    for step, _ in enumerate(train(one, *objects)):
+        if step == 3:
+            one.save_state("step_18")  # the count of a fast rank; an epoch has 8 steps
+    one = accelerator()
+    model, optimizer, loader = prepared(one)
+    one.load_state("step_18")
+    assert len(list(train(one, model, optimizer, one.skip_first_batches(loader, 2)))) == 24 - 4
+    assert one.global_step == 24
