@@ -207,3 +207,12 @@ def test_a_script_that_adds_a_parameter_group_during_the_run_resumes(tmp_path, c
     launch_unfreezing(stops=True)
     assert torch.equal(*launch_unfreezing(stops=False))
     assert "optimizer had more parameter groups in the checkpoint" in caplog.text
+
+
+def test_resuming_with_another_learning_rate_is_reported(tmp_path, caplog):
+    for lr in (0.1, 0.1, 0.2):
+        assert "learning rates" not in caplog.text
+        model = small_model()
+        with alone(model, torch.optim.SGD(model.parameters(), lr=lr), run=tmp_path) as averaging:
+            averaging.stop()
+    assert "sets the learning rates 0.2, but the resumed run began with 0.1" in caplog.text

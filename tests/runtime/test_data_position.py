@@ -319,3 +319,16 @@ def test_a_schedule_that_runs_ahead_of_the_other_ranks_is_reported(lag, warns):
         for step in range(100):
             optimizer.param_groups[0]["lr"] = 1 - step / 100
             check.step_done()
+
+
+def test_a_subclass_of_distributed_sampler_is_shared_unless_it_has_its_own_order(caplog):
+    class Renamed(DistributedSampler):
+        pass
+
+    class Reversed(DistributedSampler):
+        def __iter__(self):
+            return reversed(list(super().__iter__()))
+
+    assert SharedLoader.find(DataLoader(DATA, sampler=Renamed(DATA, 2, 0)), 2).size == N and not caplog.text
+    assert SharedLoader.find(DataLoader(DATA, sampler=Reversed(DATA, 2, 0)), 2) is None
+    assert "Reversed gives every rank a fixed shard" in caplog.text

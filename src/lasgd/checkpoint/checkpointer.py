@@ -94,6 +94,7 @@ class Checkpointer:
         self._last_trigger = self._trigger()
         self._last_saved = averaging.counters.saved_checkpoint
         self._averaged = averaging.replica.layout.names(objects["model"])
+        self._initial_lrs = [str(group.get("lr")) for _, each in self._optimizers() for group in each.param_groups]
         self._attempt = "new"  # tells the shards of this launch from those of another one with the same numbers
         self._samples_on_disk = 0  # of a checkpoint that is ahead of the run that this rank has joined
         self._must_resume = not averaging.has_joined and any(self._folder.glob("*/rank-*-of-*.pt"))
@@ -115,7 +116,7 @@ class Checkpointer:
     def register(self, objects: Mapping[str, Any]) -> None:
         """Adds objects to all later checkpoints. After `resume`, it restores them. Call it before the first step."""
         for name, value in objects.items():
-            if name in ("averaging", "rng", "version", "attempt", "writer", *self._objects):
+            if name in ("averaging", "rng", "version", "attempt", "writer", "initial_lrs", *self._objects):
                 raise ConfigurationError(f"the name {name!r} is already used in checkpoints; choose another one")
             self._objects[name] = as_stateful(name, value)
         if self._loaded is not None:
@@ -180,6 +181,7 @@ class Checkpointer:
         states = {name: stateful.state_dict() for name, stateful in self._objects.items()}
         copies, durable = cpu_bytes(states) <= MAX_COPIED_BYTES, averaging.durable_checkpoint
         shard = plain_state(states, copies) | {"attempt": self._attempt, "writer": averaging.rank}
+        shard["initial_lrs"] = self._initial_lrs
         shard["averaging"] = averaging.state_dict(buffers=copies) | overrides
         complete, healthy = None, True
         if not copies:
@@ -220,6 +222,12 @@ class Checkpointer:
         number, shard = selected
         self._restore(shard, list(self._objects))
         del shard["model"]
+        if (saved_lrs := shard.get("initial_lrs", self._initial_lrs)) != self._initial_lrs:
+            selector.warnings.append(
+                f"the script sets the learning rates {', '.join(self._initial_lrs)}, but the resumed run began with "
+                f"{', '.join(saved_lrs)} and keeps its own. To train with other values, use another folder"
+            )
+            self._initial_lrs = saved_lrs
         averaging.load_state_dict(shard.pop("averaging") | {"checkpoint": selector.max_number})
         averaging.run_state.durable_checkpoint = averaging.counters.saved_checkpoint = number
         self._last_trigger, self._last_saved, self._loaded = self._trigger(), number, shard

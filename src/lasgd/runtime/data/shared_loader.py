@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import functools
 import json
+import logging
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -76,8 +77,17 @@ class SharedLoader:
         if isinstance(loader, SharedLoader):
             return loader
         sampler: Any = _index_sampler(loader) if isinstance(loader, DataLoader) else None
-        is_distributed = type(sampler) is DistributedSampler and world_size in (None, sampler.num_replicas)
-        return cls(loader, sampler.seed) if is_distributed or isinstance(sampler, ElasticSampler) else None
+        if isinstance(sampler, ElasticSampler) or (
+            _is_distributed(sampler) and world_size in (None, sampler.num_replicas)
+        ):
+            return cls(loader, sampler.seed)
+        samplers = (sampler, getattr(sampler, "sampler", None))
+        if world_size and any(isinstance(each, DistributedSampler) and each.num_replicas > 1 for each in samplers):
+            logging.getLogger("lasgd").warning(
+                f"{type(sampler).__name__} gives every rank a fixed shard, so in each epoch fast ranks repeat samples "
+                "and slow ranks omit some. Use lasgd.ElasticSampler, or lasgd.SharedLoader around an unsharded loader"
+            )
+        return None
 
     @property
     def is_shuffled(self) -> bool:
@@ -85,7 +95,7 @@ class SharedLoader:
         sampler = self._sampler
         if type(sampler) is RandomSampler:
             return not sampler.replacement and len(sampler) == len(sampler.data_source)
-        return type(sampler) in (DistributedSampler, ElasticSampler) and sampler.shuffle
+        return _is_distributed(sampler) and sampler.shuffle
 
     @functools.cached_property
     def order_hash(self) -> int:
@@ -172,7 +182,7 @@ class SharedLoader:
     def _compute_order(self, number: int) -> Sequence[Any]:
         sampler, seed = self._sampler, self._seed + number
         generator = torch.Generator().manual_seed(seed)
-        if self.is_shuffled or type(sampler) in (SequentialSampler, DistributedSampler, ElasticSampler):
+        if self.is_shuffled or type(sampler) is SequentialSampler or _is_distributed(sampler):
             size = len(sampler.dataset if isinstance(sampler, DistributedSampler) else sampler)  # type: ignore
             return torch.randperm(size, generator=generator).numpy() if self.is_shuffled else range(size)  # type: ignore
         sampler = _with_generator(sampler, generator)
@@ -188,6 +198,11 @@ class _IndexQueue:
 
     def __iter__(self) -> Iterator[Any]:
         yield from self.items
+
+
+def _is_distributed(sampler: Any) -> bool:
+    """Returns whether the sampler is a DistributedSampler or an ElasticSampler whose order is unchanged."""
+    return getattr(type(sampler), "__iter__", None) in (DistributedSampler.__iter__, ElasticSampler.__iter__)
 
 
 def _index_sampler(loader: DataLoader[Any]) -> Any:
