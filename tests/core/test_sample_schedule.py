@@ -131,6 +131,14 @@ def test_the_others_train_on_the_rest_of_a_lost_rank_and_repeat_only_its_last_st
     assert repeated <= {position for _, positions in ranks[2].batches[-3:] for position in positions}
 
 
+def test_the_rest_of_a_lost_rank_is_trained_on_before_any_later_epoch():
+    ranks = [Rank(8, 0.04), Rank(8, 0.01, dies_s=0.5)]
+    simulate(ranks, 400, epochs=14, outage_s=(0.5, 2.5))
+    late = {epoch for epoch, positions in ranks[0].batches if positions[0] // 400 < epoch}
+    assert len(late) == 1 and seen(ranks).keys() == set(range(400 * 14))
+    assert max(late) <= 7  # the epoch that the survivor has reached with its old share when the outage ends
+
+
 def test_a_joining_rank_takes_over_its_part():
     ranks = [Rank(8, 0.01), Rank(8, 0.01, joins_s=1.0)]
     _, end_s = simulate(ranks, 3200)

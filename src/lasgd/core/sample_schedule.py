@@ -139,10 +139,14 @@ class SampleSchedule:
         return schedule._with_unassigned_divided(active)._rebalanced(active)
 
     def _with_unassigned_divided(self, reports: Mapping[int, SamplerReport]) -> SampleSchedule:
+        """Divides the samples of lost ranks, which then precede those of later epochs even if these are reserved."""
         schedule = self
-        for end in sorted({self._window_end(begin) for begin, _ in self.unassigned} if self.speeds else ()):
+        if not (self.unassigned and self.speeds):
+            return schedule
+        for end in sorted({self._window_end(begin) for begin, _ in self.unassigned}):
             schedule = schedule._balanced(schedule.unassigned[0][0], end, sorted(self.speeds), reports)
-        return schedule
+        queues = schedule.queues.items()
+        return replace(schedule, queues={r: tuple(sorted(q, key=lambda x: self._window_end(x[0]))) for r, q in queues})
 
     def _rebalanced(self, reports: Mapping[int, SamplerReport]) -> SampleSchedule:
         """Moves samples to ranks that are about to finish an epoch. Otherwise queues stay as they are."""
