@@ -195,14 +195,14 @@ def fill_the_disk_after_the_second_checkpoint(rank: int) -> None:
 
     from lasgd.checkpoint.storage import ShardStorage
 
-    save = ShardStorage.save
+    start_save = ShardStorage.start_save
 
-    def until_full(self: ShardStorage, number: int, state) -> None:
-        if rank == 1 and len(self.available()) >= 2:
+    def until_full(self: ShardStorage, number: int, state):
+        if rank == 1 and len(list(self.folder.glob("*/rank-1-*.pt"))) >= 2:
             resource.setrlimit(resource.RLIMIT_FSIZE, (2**20, 2**20))
-        save(self, number, state)
+        return start_save(self, number, state)
 
-    ShardStorage.save = until_full  # type: ignore[method-assign]
+    ShardStorage.start_save = until_full  # type: ignore[method-assign]
 
 
 def test_a_full_disk_costs_the_newer_checkpoints_and_neither_the_older_ones_nor_the_run(tmp_path):

@@ -65,8 +65,8 @@ def test_a_static_run_refuses_to_wait_for_ranks_that_cannot_join():
         lasgd.attach(model, torch.optim.SGD(model.parameters()), samples=5, batch_size=1, config=config)
 
 
-def test_attach_has_at_most_fourteen_parameters_and_its_config_is_frozen():
-    assert len(inspect.signature(lasgd.attach).parameters) <= 14
+def test_attach_has_at_most_thirteen_parameters_and_its_config_is_frozen():
+    assert len(inspect.signature(lasgd.attach).parameters) <= 13
     with pytest.raises(dataclasses.FrozenInstanceError):
         AveragingConfig().wire = "int8"
 
