@@ -17,6 +17,10 @@ from torch.nn.parallel import DistributedDataParallel
 
 from peers.common import PeerRun, steps_for
 
+_groups: list[Any] = []
+"""Keeps process groups alive. A hook's callback could otherwise drop the last reference on one of Gloo's own threads,
+which would then try to join itself and abort the process."""
+
 
 @dataclass(frozen=True)
 class Options:
@@ -45,5 +49,6 @@ def train_with_hook(
     run.stop_clock()
     if hook is None:
         run.counts.notes.append("waited_s was not measured: DDP without a hook does not report when a bucket is full")
+    _groups.append(dist.group.WORLD)
     del model  # must precede the group: DDP would join Gloo's threads while holding a lock that callbacks need
     dist.destroy_process_group()

@@ -19,7 +19,7 @@ EXTRAS = {
     "tensorboard": ("tensorboard",),
     "wandb": ("wandb",),
     "accelerate": ("accelerate",),
-    "lightning": ("lightning",),
+    "lightning": ("lightning", "torchmetrics"),
     "transformers": ("accelerate", "transformers"),
 }
 """The import names of the packages in each pip extra. The base install needs only torch, numpy and zmq."""

@@ -52,7 +52,7 @@ def test_ranks_average_without_one_that_reaches_the_lighthouse_but_not_all_of_th
 def test_startup_values_may_grow_while_they_are_written():
     group, left = LighthouseRendezvous.__new__(LighthouseRendezvous), {}
     group.generation, group.rank, group.members, group._stored_generations = "generation", 0, (0,), deque()
-    group._startup_values = {"data": b"1"}
+    group._startup_values, group._stored_values = {"data": b"1"}, {"startup/data": b"1"}
 
     class Store:
         def check(self, keys):

@@ -63,7 +63,9 @@ def wait_best_model(ranks: Ranks, trainer: Any) -> None:
     state, group = trainer.state, ranks.group
     folder = state.best_model_checkpoint if ranks.is_writer(trainer.args.output_dir) else None
     results = ranks.wait_gather([folder, state.best_metric, state.best_global_step, group.rank])
+    own_step = state.best_global_step
     best_folder, state.best_metric, state.best_global_step, source = next((r for r in results if r[0]), results[0])
+    folder = folder if own_step == state.best_global_step else None
     is_on_other_disk = not folder and ranks.is_writer(trainer.args.output_dir)
     state.best_model_checkpoint = None if is_on_other_disk else folder or best_folder
     if best_folder and trainer.args.load_best_model_at_end:
