@@ -1,6 +1,6 @@
 """Compares LoRA fine-tuning on three unequal, elastic machines with DistributedDataParallel (DDP) at equal samples.
 
-    python benchmarks/accuracy/fine_tuning.py            SmolLM2-135M-Instruct, about 7 minutes
+    python benchmarks/accuracy/fine_tuning.py            SmolLM2-135M-Instruct, about 12 minutes
     python benchmarks/accuracy/fine_tuning.py --quick    smoke test with a tiny random model
 
 TRL's SFTTrainer trains for one epoch on windows of Python's manual. The ranks have batch sizes 8, 4 and 2, and a folder
