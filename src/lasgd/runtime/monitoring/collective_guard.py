@@ -3,7 +3,7 @@
 Ranks take different numbers of steps, so a collective inside the training loop eventually hangs or is paired with a
 different one. During a run, every collective therefore starts with a handshake in its process group's store, and
 reaches the backend only if all ranks have arrived at the same call. The first rank to write the verdict decides it, so
-either all ranks enter the collective or none does. See docs/design/0026-collective-guard.md.
+either all ranks enter the collective or none does. See docs/design/0024-collective-guard.md.
 """
 
 from __future__ import annotations
