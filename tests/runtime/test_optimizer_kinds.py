@@ -122,6 +122,18 @@ def test_an_optimizer_that_starts_late_causes_no_reset():
             assert all(averaging.replica.is_healthy for averaging in averagings)
 
 
+def test_a_warm_up_that_begins_later_on_one_rank_causes_no_reset():
+    models = [small_model() for _ in range(2)]
+    optimizers = [torch.optim.AdamW(model.parameters(), 1e-2) for model in models]
+    with attached([(model, [each]) for model, each in zip(models, optimizers, strict=True)]) as averagings:
+        for step in range(30):
+            for rank, optimizer in enumerate(optimizers):  # the global step, and with it the rate, may lag and jump
+                optimizer.param_groups[0]["lr"] = 1e-2 if step >= 12 + 3 * rank else 1e-5
+                train_step(models[rank], optimizer, 100 * rank + step)
+            run_round(averagings)
+            assert all(averaging.replica.is_healthy for averaging in averagings)
+
+
 def test_each_parameter_group_has_its_own_outer_momentum_and_the_leader_logs_them(caplog):
     def make():
         model = nn.ParameterList(nn.Parameter(torch.zeros(4, 2)) for _ in range(3))

@@ -91,8 +91,8 @@ class Replica:
         """If set, a merge skips the tensors for which it is true, and their corrections stay in the residual."""
         self.momentum_limit: Callable[[Tensor], float] | None = None
         """If set, it returns the largest outer momentum for a parameter. The communicator calls it."""
-        self.count_trained: Callable[[], int] = int
-        """Returns how many parameters have had a step. When that changes, earlier drift is no longer comparable."""
+        self.training_stage: Callable[[], object] = int
+        """Returns a value that changes when earlier drift is no longer comparable, as when more layers are trained."""
         self.sends_from_device = False
         """If True, snapshots and means stay on the residual's device, because the averager quantizes them there."""
         self.deferred_merges = 0
@@ -107,7 +107,8 @@ class Replica:
         self._latest = LatestMean(self._allocate(size, dtype).zero_(), self.fences.is_on_host) if keeps_mean else None
         self._extremes = tuple(self._residual.new_zeros(()) for _ in range(2))
         self._health = Health.HEALTHY  # the reason for a recovery, until the mean is applied to x
-        self._divergence, self._trained_count = DivergenceDetector(), 0
+        self._divergence = DivergenceDetector()
+        self._stage: object = 0
         self._outgoing, self._incoming = StagingBuffer(self.fences.host_buffer), StagingBuffer(self._allocate)
         self._set_states(self._create_states(fragments, self.layout, self._residual), fragments)
         self._index = len(self.fragments) - 1
@@ -269,8 +270,8 @@ class Replica:
         elif self.node_health is NodeHealth.UNHEALTHY and self.is_healthy:
             self._set_health(Health.DIVERGED)
         elif self._latest is not None and not self.is_frozen:  # divergence must not make the final average fail
-            if (count := self.count_trained()) != self._trained_count:
-                self._trained_count = count
+            if (stage := self.training_stage()) != self._stage:
+                self._stage = stage
                 self._divergence.reset()
             drift, norm = self._latest.drift(entry.views), partial(self._latest.norm, entry.views)
             drift /= max(1.0, self.lr_scale() or 1.0)

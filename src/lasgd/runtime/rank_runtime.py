@@ -41,6 +41,8 @@ from lasgd.runtime.monitoring.usage_checks import WeightLoadingMonitor
 POLL_INTERVAL_S = 0.05
 JOIN_TIMEOUT_S = 2.0
 """The maximum time that `close` waits for each background thread."""
+WARM_UP_STEPS = 20
+"""In its first steps, a rank is reset only for NaN or Inf, because its learning rate may be rising from zero."""
 WARN_AFTER_IDLE_STEPS = 10
 """A rank warns if its loop has ended and it has waited for the other ranks for this many step durations."""
 LOOP_ADVICE = (
@@ -78,7 +80,10 @@ class RankRuntime:
         membership = MembershipManager(group, replica, run_state, frozen, config.start_timeout_s)
         extends = algorithm.supports_fragments and node_sync is None
         self._trained = TrainedParameterMonitor(model, optimizers, replica, context.lifecycle, extends)
-        replica.count_trained = lambda: sum(len(optimizer.state) for optimizer in optimizers)
+        replica.training_stage = lambda: (
+            sum(len(optimizer.state) for optimizer in optimizers),
+            min(replica.counters.local_steps, WARM_UP_STEPS),
+        )
         membership.find_unfrozen = self._trained.find
         membership.layout_callbacks += [self.averager.set_layout, context.means.set_layout]
         self.rounds = RoundExecutor(context, self.averager, membership)
