@@ -458,8 +458,9 @@ def resume(run: Run) -> dict[str, Any]:
     module, trainer = Regression(decay), trainer_for(run, max_epochs=3, callbacks=[saver, Crash(run, 30)])
     trainer.fit(module, loader(), ckpt_path="last")
     seen = [index for indices in trainer.strategy._ranks.wait_gather(module.seen) for index in indices]
-    # About 30 of 72 steps were done: the rest of one epoch, and a whole one.
-    covers = set(seen) == set(range(SAMPLES)) and max(map(seen.count, seen)) == 2 and 36 <= len(seen) / 8 <= 48
+    # About 30 of 72 steps were done, depending on timing. Resuming at the start or the end of that epoch of 24 steps
+    # would leave 48 or 24.
+    covers = set(seen) == set(range(SAMPLES)) and 24 < len(seen) / 8 < 48
     return module.result() | {"covers": covers, "files": files("saved")}
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import json
 
 import pytest
@@ -13,8 +14,12 @@ from lasgd.errors import ConfigurationError
 pytestmark = pytest.mark.filterwarnings("ignore")  # those of Transformers
 
 
+SEEDS = itertools.count()
+
+
 def samples(count):
-    return [{"input_ids": row, "labels": row} for row in torch.randint(0, 8, (count, 4))]
+    rows = torch.randint(0, 8, (count, 4), generator=torch.Generator().manual_seed(next(SEEDS)))
+    return [{"input_ids": row, "labels": row} for row in rows]
 
 
 def files(folder):

@@ -293,6 +293,8 @@ class EpochLoop(_TrainingEpochLoop):
         self.step += 1
         self._seek(self._index_after(self.step), self._in_batch and self.batch_progress.is_last_batch)
         updates = self._updates_before + round((self.step - self._step_before) * self._updates_per_step)
+        if self._updates_per_step <= 1 and self.max_steps >= 0:  # the estimate may jump, but DDP would stop exactly
+            updates = min(updates, self.max_steps)
         self.set_global_step(max(updates, self.global_step))
         self._update_learning_rates("step", update_plateau_schedulers=False)
         if self._num_ready_batches_reached():

@@ -24,14 +24,18 @@ def summarize(sample: Any) -> list[float]:
         return [number for item in sample for number in summarize(item)]
     try:
         values = sample if isinstance(sample, torch.Tensor) else torch.as_tensor(np.array(sample))
-        return [float(values.detach().abs().double().nan_to_num(0.0, 0.0).sum())]
+        values = values.detach().cpu().flatten().double().abs().nan_to_num(0.0, 0.0)
+        # Unequal weights tell apart sequences that have the same sum.
+        return [float(values @ (torch.arange(1, len(values) + 1, dtype=torch.float64) * math.e % 1))]
     except (TypeError, ValueError, RuntimeError):
         return []
 
 
-def differs(saved: Sequence[float], current: Sequence[float], reread: Sequence[float]) -> bool:
-    """Returns whether two summaries of a sample differ in a part that is not random, as a `reread` of it shows."""
-    if len(saved) != len(current):
-        return len(current) == len(reread)
-    triples = zip(saved, current, reread, strict=False)
-    return any(b == c and not math.isclose(a, b, rel_tol=TOLERANCE) for a, b, c in triples)
+def differs(saved: Sequence[float], *reads: Sequence[float]) -> bool:
+    """Returns whether the `saved` summary of a sample differs in a part that is the same in all its new `reads`."""
+    if len(set(map(len, reads))) > 1:
+        return False
+    return len(saved) != len(reads[0]) or any(
+        len(set(new)) == 1 and not math.isclose(old, new[0], rel_tol=TOLERANCE)
+        for old, *new in zip(saved, *reads, strict=True)
+    )

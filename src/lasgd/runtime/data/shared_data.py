@@ -20,6 +20,9 @@ from lasgd.runtime.data.shared_loader import SharedLoader
 WINDOW_STEPS = 8
 """Streams and orders that are not plain shuffles are divided among the ranks in windows of this many steps."""
 
+REREADS = 6
+"""Samples that differ from a checkpoint's are read this often again, to rule out random augmentation."""
+
 REMEDY = "Resume with the original data and seed, or start a new run in another folder"
 
 
@@ -156,7 +159,7 @@ class SharedData:
         if saved["order"] != loader.order_hash:
             raise DataError(f"the checkpoint was saved with another order of the samples. {REMEDY}")
         self._summaries = loader.summaries(0)
-        if all(differs(a, b, b) for a, b in zip(saved["summaries"], self._summaries, strict=True)) and all(
-            map(differs, saved["summaries"], self._summaries, loader.summaries(1))
-        ):
+        if not all(map(differs, saved["summaries"], self._summaries)):
+            return
+        if all(map(differs, saved["summaries"], self._summaries, *map(loader.summaries, range(1, REREADS + 1)))):
             raise DataError(f"the checkpoint was saved with another dataset of the same size. {REMEDY}")
