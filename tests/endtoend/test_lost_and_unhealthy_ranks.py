@@ -201,6 +201,8 @@ class Unhealthy(Net):
 
     def forward(self, images):
         self.batches += self.training
+        if self.batches <= 21:  # drift is not compared during the first 20 steps
+            examined.clear()
         is_time = len(examined) >= 20 if "FACTOR" in os.environ else self.batches >= 20
         corrupts = is_time and (not self.was_corrupted or "PERMANENT" in os.environ)
         if self.training and corrupts and os.environ["RANK"] in os.environ["UNHEALTHY"]:

@@ -170,6 +170,8 @@ class FrameworkAdapter:
     @property
     def samples_done(self) -> int:
         """The samples of all ranks as of the latest round, and those of this rank since then."""
+        if (exact := self.averaging.shared_samples) is not None:
+            return exact
         state, counters = self.averaging.run_state, self.averaging.counters
         samples = state.samples  # read first: a round in between may only lower the estimate
         uncounted = counters.samples - state.samples_by_rank.get(counters.rank, self._samples_at_start)

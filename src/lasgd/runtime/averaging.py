@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lasgd.core.mean_collector import MeanSnapshot
+from lasgd.core.ranges import count
 from lasgd.core.rank_counters import IntervalCallback
 from lasgd.core.replica_health import Health
 from lasgd.core.timeouts import NoProgressTimeout
@@ -556,6 +557,12 @@ class Averaging:
             raise ConfigurationError("load_state_dict comes before the first local step")
         self._state.wait_loaded(state)
         self._on_resumed()
+
+    @property
+    def shared_samples(self) -> int | None:
+        """The samples of a shared dataset that this rank knows to be trained on, or None without such a dataset."""
+        shared = self._loop.shared
+        return None if shared is None or shared.cursor is None else count(shared.trained)
 
     def position_state(self) -> dict[str, Any]:
         """Returns the progress of all ranks and their position in a shared dataset, for a framework's checkpoint.

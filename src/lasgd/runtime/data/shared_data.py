@@ -132,14 +132,19 @@ class SharedData:
 
     # Checkpoints
 
+    @property
+    def trained(self) -> Ranges:
+        """The positions that the latest round has confirmed, and those that this rank has trained on since."""
+        assert self.schedule is not None and self.cursor is not None
+        return union(self.schedule.trained + self.cursor.trained)
+
     def state(self) -> dict[str, Any]:
         """Returns the trained positions that this rank knows of, and a description of the dataset. Fits into JSON."""
         if self.cursor is None or self.schedule is None or self._loader is None:
             return dict(self._saved)
         self._summaries = self._summaries or self._loader.summaries(0)
-        trained = union(self.schedule.trained + self.cursor.trained)
         dataset = {"size": self._loader.size, "order": self._loader.order_hash, "summaries": self._summaries}
-        return dataset | {"trained": [list(each) for each in trained]}
+        return dataset | {"trained": [list(each) for each in self.trained]}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         """Restores a result of `state`, with the same positions on all ranks, before the first batch."""
