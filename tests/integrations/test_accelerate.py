@@ -26,7 +26,7 @@ def accelerator(monkeypatch, tmp_path):
     from lasgd.integrations.accelerate_collectives import Collectives
 
     def forget():
-        if Collectives.active is not None:
+        if Collectives.active is not None and Collectives.active.loop.run is not None:  # a Trainer leaves none
             Collectives.active.loop.finish()
         Collectives.active = None
         AcceleratorState._reset_state(reset_partial_state=True)
