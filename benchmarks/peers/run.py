@@ -81,7 +81,7 @@ def check_condition(settings: TrainSettings, ranks: int) -> None:
             "Use link=, which slows down every program's traffic."
         )
     if condition.bandwidth_bytes_per_s is not None and ranks > 1:
-        reason = network_namespaces.namespaces_unavailable_reason(condition.latency_s, ranks)
+        reason = network_namespaces.namespaces_unavailable_reason(condition.links(ranks))
         if reason is not None:
             raise ConfigurationError(
                 f"condition '{condition}': a peer's traffic is slowed down by network namespaces only, "

@@ -274,8 +274,8 @@ class FakeNetwork:
 
     host_address = "127.0.0.1"
 
-    def __init__(self, world_size, bandwidth_bytes_per_s, latency_s):
-        self.bandwidth_bytes_per_s = bandwidth_bytes_per_s
+    def __init__(self, world_size, links):
+        self.bandwidth_bytes_per_s = links[0].up_bytes_per_s
 
     def __enter__(self):
         return self
@@ -294,7 +294,7 @@ class FakeNetwork:
 
 
 def use_network(monkeypatch, why_not: str | None) -> None:
-    monkeypatch.setattr(network_namespaces, "namespaces_unavailable_reason", lambda latency_s, world_size: why_not)
+    monkeypatch.setattr(network_namespaces, "namespaces_unavailable_reason", lambda links: why_not)
     monkeypatch.setattr(network_namespaces, "ShapedNetwork", FakeNetwork)
 
 

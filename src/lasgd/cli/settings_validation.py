@@ -15,6 +15,7 @@ def check_settings(settings: TrainSettings, launcher: Literal["local", "torchrun
     """Raises ConfigurationError for invalid or conflicting options, and for those that `launcher` does not support."""
     settings.condition.check(settings.world_size)
     settings.faults.check(settings.world_size)
+    links = settings.condition.links(settings.replicas, settings.faults.joining_ranks)
 
     from lasgd.recipe.setup import budget, make_algorithm
 
@@ -23,10 +24,14 @@ def check_settings(settings: TrainSettings, launcher: Literal["local", "torchrun
     _check_elastic_options(settings, make_algorithm(settings).supports_elastic, launcher)
     if launcher == "torchrun" and settings.faults:
         raise ConfigurationError("--faults works only if lasgd train starts the ranks itself, without torchrun.")
+    if launcher == "torchrun" and settings.condition.needs_namespaces:
+        raise ConfigurationError("--condition: under torchrun, link= takes only one bandwidth and a latency.")
+    if launcher == "local" and not settings.elastic and any(link.has_nat for link in links):
+        raise ConfigurationError("--condition: ranks behind NAT need the relay of an elastic run. Add --elastic")
     if launcher == "local" and any(fault.kind == "cut" for fault in settings.faults.planned):
         from lasgd.lab.emulation.network_namespaces import namespaces_unavailable_reason
 
-        reason = namespaces_unavailable_reason(settings.condition.latency_s, settings.world_size)
+        reason = namespaces_unavailable_reason(links)
         if settings.condition.bandwidth_bytes_per_s is None:
             reason = "the ranks share the loopback interface. Add --condition link=1gbit"
         if reason is not None:

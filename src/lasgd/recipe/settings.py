@@ -139,7 +139,8 @@ class TrainSettings(BaseModel):
     """Random seed for weight initialization, data order, augmentation and emulated stalls."""
 
     condition: ConditionField = ClusterSpec()
-    """Slowdowns to emulate, joined with `+`: link=20mbit, step=100ms, straggler=last:4x, stall=1s@1%, round=1s."""
+    """Slowdowns to emulate, joined with `+`: link=20mbit, step=100ms, straggler=last:4x, stall=1s@1%, round=1s. A link
+    takes more options, as in link=20mbit,up=2mbit,latency=50ms,loss=1%,buffer=2s,nat+rank=3:up=200kbit."""
 
     faults: FaultPlanField = FaultPlan()
     """Faults to inject, joined with `+`: kill=2@round5, hang=1@20s:8s, cut=0,1|2,3@30s:10s, nan=3@9s."""

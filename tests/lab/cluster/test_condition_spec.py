@@ -3,6 +3,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lasgd.errors import ConfigurationError
+from lasgd.lab.cluster.links import Link
 from lasgd.lab.cluster.spec import PRESETS, ClusterSpec, parse_condition
 
 SECONDS = st.floats(1e-6, 3600.0)
@@ -127,6 +128,11 @@ def test_presets_join_with_terms():
         ("step=100ms+step=100ms", "`step=` is given twice"),
         ("slow+step=50ms", "`step=` is given twice in 'slow+step=50ms', or in its presets"),
         ("fast+step=100ms", "cannot be joined"),
+        ("link=up=1mbit", "a bandwidth for both directions, or `down=`"),
+        ("link=1mbit,loss=1", "'1' is not a percentage"),
+        ("link=1mbit,nat=1", "Expected `nat`, nat=yes or nat=no"),
+        ("link=1mbit+nat", "nat is an option of `link=`"),
+        ("rank=3:1mbit", "Expected link=1gbit+rank=3:1mbit"),
     ],
 )
 def test_an_invalid_spec_is_refused_with_the_term_and_what_was_expected(text, shown):
@@ -187,3 +193,29 @@ def test_check_names_the_rank_that_does_not_exist():
 def test_check_refuses_a_number_that_is_also_the_last_rank():
     with pytest.raises(ConfigurationError, match="rank 3 is also the last of 4 ranks"):
         parse_condition("straggler=3:4x+straggler=last:2x").check(4)
+
+
+def test_a_rank_inherits_the_options_of_the_link_that_it_does_not_name():
+    condition = parse_condition(
+        "rank=last:up=1mbit,nat=no,loss=0%+link=8mbit,up=2mbit,latency=50ms,loss=1%,buffer=2s,nat"
+    )
+    usual, own = Link(25e4, 1e6, 0.05, 0.01, 2.0, True), Link(125e3, 1e6, 0.05, 0.0, 2.0, False)
+    assert condition.links(2, joining_ranks=1) == [usual, own, usual]
+    assert parse_condition(condition.canonical) == condition
+
+
+@pytest.mark.parametrize("ranks", ["rank=2:nat", "rank=1:nat+rank=last:nat", "rank=0:nat+rank=0:2mbit"])
+def test_a_link_for_a_rank_that_is_missing_or_has_one_is_refused(ranks):
+    with pytest.raises(ConfigurationError, match="Expected 0 to 1 or `last`, each at most once"):
+        parse_condition(f"link=1mbit+{ranks}").links(2)
+
+
+def test_the_simulator_models_unequal_bandwidths():
+    network = parse_condition("link=8mbit+rank=1:up=800kbit").network_model(2)
+    assert network.message_s(1, 0, 1e6) == pytest.approx(10 * network.message_s(0, 1, 1e6))
+
+
+@pytest.mark.parametrize("option", ["loss=1%", "buffer=1s", "nat"])
+def test_the_simulator_refuses_what_it_does_not_model(option):
+    with pytest.raises(ConfigurationError, match="the simulator does not model"):
+        parse_condition(f"link=8mbit+rank=1:{option}").network_model(2)

@@ -58,7 +58,6 @@ def test_ranks_that_join_later_have_the_common_link_and_last_is_the_last_of_the_
         ("latency=20ms", "the link needs a bandwidth"),
         ("up=10mbit", "a bandwidth for both directions, or `down=`"),
         ("up=10mbit,down=0mbit", "'0mbit' is out of range"),
-        ("20mbit,up=10mbit", "`up=` contradicts '20mbit'"),
         ("20mbit,latncy=20ms", "Did you mean 'latency'?"),
         ("20mbit,latency=20ms,latency=20ms", "`latency=` is given twice"),
         ("20mbit,latency=20", "'20' is not a duration"),
@@ -77,7 +76,6 @@ def test_ranks_that_join_later_have_the_common_link_and_last_is_the_last_of_the_
         ("20mbit+rank=first:1mbit", "'first' is not a rank"),
         ("20mbit+rank=8:1mbit", "there is no rank 8 among 8 ranks. Expected 0 to 7, or `last`"),
         ("20mbit+rank=3:0mbit", "network term 'rank=3:0mbit': '0mbit' is out of range"),
-        ("20mbit+rank=3:latency=20ms", "'rank=3:latency=20ms': the link needs a bandwidth"),
         ("20mbit+rank=3:1mbit,backbone=1gbit", "option 'backbone' is not known. Known: down, latency, up."),
         ("20mbit+rank=7:1mbit+rank=last:1mbit", "rank 7 is given twice"),
     ],
@@ -94,3 +92,9 @@ def test_no_text_raises_anything_but_a_configuration_error(text):
         assert parse_network(text, 8).all_reduce_s(1000, range(8)) >= 0
     except ConfigurationError:
         return
+
+
+def test_a_direction_overrides_the_bandwidth_and_a_rank_inherits_what_it_does_not_name():
+    network = parse_network("8mbit,up=2mbit+rank=1:latency=20ms", 2)
+    assert (network.up_bytes_per_s, network.down_bytes_per_s) == ((25e4, 25e4), (1e6, 1e6))
+    assert network.latency_s == (0.0, 0.02)

@@ -1,11 +1,15 @@
+import contextlib
 import json
 import os
+import re
 import shlex
 import signal
 import socket
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from datetime import timedelta
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
@@ -17,6 +21,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lasgd.errors import ConfigurationError
+from lasgd.lab.cluster.links import Link
 from lasgd.lab.cluster.network_model import frame_bytes
 from lasgd.lab.emulation import network_namespaces
 from lasgd.lab.emulation.network_namespaces import (
@@ -29,6 +34,7 @@ from lasgd.transport.cost import ring_all_reduce_s
 from warm_python import enter_network, server
 
 LINK_BYTES_PER_S = 2.5e6  # 20 mbit/s
+PATH_OF = network_namespaces._path_of
 
 
 def needs_namespaces():
@@ -80,7 +86,7 @@ def machine(monkeypatch, tmp_path):
     fake = FakeMachine()
     monkeypatch.setattr(network_namespaces, "_run", fake.run)
     monkeypatch.setattr(network_namespaces, "_LOCK", tmp_path / "lock")
-    monkeypatch.setattr(network_namespaces, "_path_of", lambda tool: f"/usr/sbin/{tool}")
+    monkeypatch.setattr(network_namespaces, "_path_of", lambda tool, context="": f"/usr/sbin/{tool}")
     monkeypatch.setattr(ShapedNetwork, "_check_reachable", lambda self: None)
     # /proc decides who is alive: this process has started at tick 77, everybody else is dead
     monkeypatch.setattr(network_namespaces, "_start_time", lambda pid: 77 if pid == os.getpid() else None)
@@ -108,11 +114,17 @@ def test_firewall_rules_and_system_settings_are_not_touched(machine):
     assert {command.split()[0] for command in machine.commands} == {"ip", "tc"}
 
 
-def test_latency_is_added_once_per_direction(machine):
-    with ShapedNetwork(3, LINK_BYTES_PER_S, latency_s=0.02):
-        delays = [command for command in machine.commands if "netem delay 20000us" in command]
-    assert len(delays) == 3
-    assert all("dev link0 parent 1:1" in command for command in delays)
+def test_netem_adds_half_of_the_latency_and_the_loss_on_each_link_in_each_direction(machine):
+    with ShapedNetwork(3, [Link(1e6, 1e6, latency_s=0.02, loss=0.19)] * 3):
+        delays = [command for command in machine.commands if "netem delay 10000us loss 10.000000%" in command]
+    assert sorted(command.split()[6] for command in delays) == ["link0", "link0", "link0", "r0", "r1", "r2"]
+
+
+def test_the_routers_queues_hold_the_buffer_time_at_the_rate_of_their_direction(machine):
+    with ShapedNetwork(1, [Link(125e3, 1e6, buffer_s=2.0)]):
+        [up, down] = [command for command in machine.commands if "tbf" in command]
+    assert up.endswith("router0 qdisc add dev wan0 root handle 1: tbf rate 1000000bit burst 3028b limit 253028b")
+    assert down.endswith("router0 qdisc add dev lan0 root handle 1: tbf rate 8000000bit burst 10000b limit 2010000b")
 
 
 def test_a_failure_at_any_command_leaves_nothing_behind(machine):
@@ -214,7 +226,7 @@ def test_buckets_hold_a_full_frame_and_a_millisecond_and_the_queue_a_window(band
         ((0, 1e6), "0 ranks on emulated links; expected 1 to 64"),
         ((65, 1e6), "65 ranks"),
         ((4, 0.0), "positive bandwidth"),
-        ((4, 1e6, -0.1), "latency of at least 0"),
+        ((4, [Link(1e6, 1e6)]), "expected 4"),
     ],
 )
 def test_senseless_networks_are_refused(arguments, shown):
@@ -275,15 +287,22 @@ def test_a_missing_tool_is_named(monkeypatch):
     assert "`tc` is not installed" in str(namespaces_unavailable_reason())
 
 
-def test_a_kernel_that_refuses_is_quoted_and_the_probe_is_gone(machine, monkeypatch):
+def test_without_netem_and_wirefilter_both_are_named_and_the_probe_is_gone(machine, monkeypatch):
     monkeypatch.setattr(sys, "platform", "linux")
     monkeypatch.setattr(os, "geteuid", lambda: 0)
-    assert namespaces_unavailable_reason(latency_s=0.02) is None
+    monkeypatch.setattr(network_namespaces, "_path_of", PATH_OF)
+    monkeypatch.setattr(network_namespaces.shutil, "which", lambda tool, path=None: tool if len(tool) == 2 else None)
+    assert namespaces_unavailable_reason([Link(1e6, 1e6, latency_s=0.02)]) is None
     machine.fails_at = next(i for i, command in enumerate(machine.commands) if "netem" in command)
-    machine.commands.clear()
-    reason = namespaces_unavailable_reason(latency_s=0.02)
-    assert reason.startswith("latency needs the kernel's netem") and "as the test says" in reason
-    assert machine.namespaces == []
+    for link, shown in [
+        (Link(1e6, 1e6, loss=0.01), "netem, which this kernel lacks, or wirefilter: .* package vde-wirefilter"),
+        (Link(1e6, 1e6, latency_s=1e-4), "below 2 ms needs netem"),
+        (Link(1e6, 1e6, has_nat=True), "`nft` is not installed .* package nftables"),
+    ]:
+        machine.commands.clear()
+        machine.fails_at = None if link.has_nat else machine.fails_at
+        assert re.search(shown, str(namespaces_unavailable_reason([link])))
+        assert machine.namespaces == []
 
 
 @pytest.mark.processes
@@ -394,3 +413,46 @@ def test_what_a_killed_run_leaves_behind_is_gone_when_the_next_network_is_up():
     with ShapedNetwork(1, LINK_BYTES_PER_S):
         assert namespaces_of(owner.pid) == []
         assert f"lasgd{owner.pid}n0" not in network_namespaces._devices()
+
+
+def socket_of(network: ShapedNetwork, rank: int) -> socket.socket:
+    """Returns a UDP socket in a rank's namespace. A new thread enters it, so that the test's own thread stays."""
+
+    def create() -> socket.socket:
+        enter_network(network.namespace(f"r{rank}"))
+        return socket.socket(type=socket.SOCK_DGRAM)
+
+    with ThreadPoolExecutor(1) as thread:
+        udp = thread.submit(create).result()
+    udp.bind(("", 4000))
+    udp.settimeout(10)
+    return udp
+
+
+@pytest.mark.processes
+@pytest.mark.root
+def test_real_packets_are_delayed_lost_kept_in_order_and_translated():
+    plain = Link(1e7, 1e7, latency_s=0.1)
+    links = [plain, replace(plain, has_nat=True), replace(plain, loss=0.75)]  # 0.75 is 0.5 on each of two links
+    if reason := namespaces_unavailable_reason(links):
+        pytest.skip(reason)
+    with ShapedNetwork(3, links) as network, contextlib.ExitStack() as stack:
+        public, private, lossy = (stack.enter_context(socket_of(network, rank)) for rank in range(3))
+        public.sendto(b"unasked", (network.rank_address(1), 4000))
+        time.sleep(0.5)
+        private.sendto(b"request", (network.rank_address(0), 4000))
+        _, source = public.recvfrom(100)
+        assert source[0] == network.rank_address(1)
+        begin_s = time.monotonic()
+        public.sendto(b"reply", source)
+        assert private.recv(100) == b"reply"
+        assert time.monotonic() - begin_s > 0.098
+
+        public.settimeout(0.02)
+        numbers, sent = [], 0
+        while len(numbers) < 100 and sent < 2000:  # address resolution may be lost too, and is repeated each second
+            lossy.sendto(b"%d" % (sent := sent + 1), (network.rank_address(0), 4000))
+            with contextlib.suppress(TimeoutError):
+                numbers.append(int(public.recv(100)))
+        assert numbers == sorted(numbers)
+        assert 0.25 < len(numbers) / (numbers[-1] - numbers[0]) < 0.75  # more than five standard deviations

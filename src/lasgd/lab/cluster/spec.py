@@ -1,9 +1,12 @@
 """The description of a cluster's speed, and its parser. Emulated and simulated runs use the same description.
 
---condition, for real and simulated runs. Terms are joined by `+`, and only `straggler=` may be repeated:
+--condition, for real and simulated runs. Terms are joined by `+`, and only `straggler=` and `rank=` may be repeated:
 
     fast                          nothing is slowed down
     link=100mbit,latency=20ms     the bandwidth of every rank's link in each direction, and an optional latency
+    link=20mbit,up=2mbit,loss=1%,buffer=2s,nat
+                                  a slower upload, packet loss, the length of the router's queue, and NAT
+    rank=3:up=200kbit             rank 3's link differs from `link=` in these options
     straggler=3:4x                rank 3 is four times slower; `last` names the last rank
     stall=1s@1%                   each step stalls for 1 s with probability 1 %
     step=100ms                    the forward and backward passes together take 100 ms
@@ -31,12 +34,14 @@ from __future__ import annotations
 import math
 import os.path
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from lasgd.errors import ConfigurationError
 from lasgd.lab.cluster import compute_models
 from lasgd.lab.cluster.compute_models import ComputeModel, ConstantStepTime
+from lasgd.lab.cluster.links import LINK_OPTIONS, Link, parse_link
 from lasgd.lab.cluster.network_model import STANDARD_MTU_BYTES, NetworkModel, NodeTopology, mtu_bytes, payload_fraction
 from lasgd.lab.cluster.spec_syntax import (
     BANDWIDTH,
@@ -65,6 +70,7 @@ INITIAL_WINDOW_FRAMES = 10
 _CONDITION_EXAMPLES = {
     "": "`fast`, or terms joined with `+` as in link=20mbit+step=100ms",
     "link": "link=20mbit or link=100mbit,latency=20ms",
+    "rank": "rank=3:up=1mbit or rank=last:5mbit,nat",
     "straggler": "straggler=3:4x or straggler=last:4x",
     "stall": "stall=1s@1%",
     "step": "step=100ms",
@@ -89,9 +95,16 @@ class ClusterSpec:
     """The step times and link speeds of a cluster that is to be emulated or simulated. The default adds no delays."""
 
     bandwidth_bytes_per_s: float | None = None
-    """The bandwidth of every rank's link in each direction, including packet headers."""
+    """The bandwidth of every rank's link, including packet headers. See `Link` for the other properties of links."""
     latency_s: float = 0.0
     """The one-way latency between two ranks. Requires a bandwidth."""
+    up_bytes_per_s: float | None = None
+    """The upload bandwidth, if it differs from `bandwidth_bytes_per_s`."""
+    loss: float = 0.0
+    buffer_s: float | None = None
+    has_nat: bool = False
+    rank_links: tuple[tuple[int | Literal["last"], Link], ...] = ()
+    """The ranks whose links differ from the others', and their links."""
     step_s: float | None = None
     """The duration of the forward and backward passes together, before a straggler's factor is applied."""
     round_s: float | None = None
@@ -133,9 +146,9 @@ class ClusterSpec:
     def canonical(self) -> str:
         """The equivalent value of --condition, with presets expanded and the terms in a fixed order."""
         terms = []
-        if self.bandwidth_bytes_per_s is not None:
-            latency = f",latency={DURATION.format(self.latency_s)}" if self.latency_s else ""
-            terms.append(f"link={BANDWIDTH.format(self.bandwidth_bytes_per_s)}{latency}")
+        if self.link is not None:
+            terms.append(f"link={self.link.describe()}")
+            terms += [f"rank={rank}:{link.describe(self.link)}" for rank, link in self.rank_links]
         terms += [f"straggler={rank}:{SLOWDOWN.format(factor)}" for rank, factor in self.stragglers]
         if self.stall_s:
             terms.append(f"stall={DURATION.format(self.stall_s)}@{PROBABILITY.format(self.stall_probability)}")
@@ -144,6 +157,28 @@ class ClusterSpec:
         if self.round_s is not None:
             terms.append(f"round={DURATION.format(self.round_s)}")
         return "+".join(terms) or "fast"
+
+    @property
+    def link(self) -> Link | None:
+        """The link of every rank that is not in `rank_links`, or None if links are not slowed down."""
+        if (down := self.bandwidth_bytes_per_s) is None:
+            return None
+        return Link(self.up_bytes_per_s or down, down, self.latency_s, self.loss, self.buffer_s, self.has_nat)
+
+    def links(self, world_size: int, joining_ranks: int = 0) -> list[Link]:
+        """Returns the link of each rank, also of those that join later, or [] if links are not slowed down."""
+        own = {world_size - 1 if rank == "last" else rank: link for rank, link in self.rank_links}
+        if len(own) < len(self.rank_links) or max(own, default=0) >= world_size + joining_ranks:
+            raise ConfigurationError(
+                f"condition '{self}': `rank=` names a rank twice, or one that is not among {world_size} ranks. "
+                f"Expected 0 to {world_size - 1} or `last`, each at most once."
+            )
+        return [] if self.link is None else [own.get(rank, self.link) for rank in range(world_size + joining_ranks)]
+
+    @property
+    def needs_namespaces(self) -> bool:
+        """Whether the links have more than one bandwidth and one latency, which is all that padding can emulate."""
+        return bool(self.up_bytes_per_s or self.rank_links or (self.link and self.link.needs_packets))
 
     def factor(self, rank: int, world_size: int) -> float:
         """Returns how many times slower `rank` computes than normal, which is 1.0 unless it is a straggler."""
@@ -182,13 +217,21 @@ class ClusterSpec:
             model = compute_models.StepTimesWithStalls(model, self.stall_s, self.stall_probability, seed)
         return model
 
-    def network_model(self, world_size: int) -> NetworkModel:
-        """Returns the simulator's model of the links, including TCP's slow start and packet header overhead."""
+    def network_model(self, world_size: int, joining_ranks: int = 0) -> NetworkModel:
+        """Returns the simulator's model of the links, including TCP's slow start and packet header overhead.
+
+        Raises ConfigurationError for links with loss, a buffer size or NAT, because the simulator has no packets.
+        """
+        links = self.links(world_size, joining_ranks)
+        if any(link.needs_packets for link in links):
+            raise ConfigurationError(
+                f"condition '{self}': the simulator does not model `loss=`, `buffer=` and `nat`. Leave them out, or "
+                f"emulate them with `lasgd train` as root."
+            )
         if (bandwidth := self.bandwidth_bytes_per_s) is None:
             network, mtu = self.network or NetworkModel(world_size, math.inf), STANDARD_MTU_BYTES
         else:
-            network = NetworkModel(world_size, bandwidth * payload_fraction(bandwidth), latency_s=self.latency_s)
-            mtu = mtu_bytes(bandwidth)
+            network, mtu = _model_of(links, payload_fraction(bandwidth)), mtu_bytes(bandwidth)
         return replace(
             network,
             round_s=self.round_s or network.round_s,
@@ -202,17 +245,22 @@ def parse_condition(text: str) -> ClusterSpec:
     expanded = "+".join(PRESETS.get(term.strip(), term) for term in text.casefold().split("+"))
     fields: dict[str, Any] = {"stragglers": ()}
     names: set[str] = set()
+    link, rank_terms = None, []
     for term in split_terms("condition", expanded, _CONDITION_EXAMPLES, empty="fast"):
-        if term.name == "latency":
-            term.fail("latency is an option of `link=`", "link=100mbit,latency=20ms")
+        if term.name in LINK_OPTIONS:
+            term.fail(f"{term.name} is an option of `link=`", "link=100mbit,latency=20ms,loss=1%,buffer=2s,nat")
         term.check_name({*_CONDITION_EXAMPLES, *PRESETS, "fast"} - {""})
-        if term.name in names - {"straggler"}:
+        if term.name in names - {"straggler", "rank"}:
             term.fail(f"`{term.name}=` is given twice in {text!r}, or in its presets", f"one `{term.name}=`")
         names.add(term.name)
         match term.name:
             case "link":
-                options = term.parse_options(term.value, ["latency"])
-                fields["bandwidth_bytes_per_s"], _, fields["latency_s"] = _parse_link(term, {"": ""} | options)
+                link = parse_link(term, term.parse_options(term.value, LINK_OPTIONS))
+                up, down = link.up_bytes_per_s, link.down_bytes_per_s
+                fields |= {"bandwidth_bytes_per_s": down, "up_bytes_per_s": None if up == down else up}
+                fields |= {name: getattr(link, name) for name in ("latency_s", "loss", "buffer_s", "has_nat")}
+            case "rank":
+                rank_terms.append(term)
             case "straggler":
                 rank, factor = term.split(term.value, ":", "a rank and a factor")
                 rank = rank if rank == "last" else term.parse_integer(rank)
@@ -225,7 +273,10 @@ def parse_condition(text: str) -> ClusterSpec:
                 fields[f"{term.name}_s"] = term.parse_quantity(term.value, DURATION)
             case _:
                 term.fail(f"`{term.name}` is a preset and takes no value", f"`{term.name}`")
-    return ClusterSpec(**fields, text=text)
+    if rank_terms and link is None:
+        rank_terms[0].fail("the other ranks need a link too", f"link=1gbit+{rank_terms[0].text}")
+    rank_links = tuple(_parse_rank_link(term, LINK_OPTIONS, link) for term in rank_terms)
+    return ClusterSpec(**fields, rank_links=rank_links, text=text)
 
 
 def parse_network(text: str, world_size: int, joining_ranks: int = 0) -> NetworkModel:
@@ -234,40 +285,41 @@ def parse_network(text: str, world_size: int, joining_ranks: int = 0) -> Network
     The result also has links for `joining_ranks` ranks that join the run later.
     """
     first, *rank_terms = split_terms("network", text, _NETWORK_EXAMPLES)
-    link, nodes, backbone = (math.inf, math.inf, 0.0), None, math.inf
+    link, nodes, backbone = Link(math.inf, math.inf), None, math.inf
     if first.text != "fast":
         options = first.parse_options(first.text, (*_LINK_OPTIONS, *_NODE_OPTIONS, "nodes", "backbone"))
         if options.keys() & {"nodes", *_NODE_OPTIONS}:
             nodes = _parse_nodes(first, options, world_size)
             options[""] = options["inside"]
-        link = _parse_link(first, options)
+        link = parse_link(first, options)
         if "backbone" in options:
             backbone = first.parse_quantity(options["backbone"], BANDWIDTH)
     rank_links = {}
     for term in rank_terms:
         if term.name != "rank":
             term.fail("only the link of a single rank may follow `+`", _NETWORK_EXAMPLES["rank"])
-        rank, description = term.split(term.value, ":", "a rank and its link")
-        rank = world_size - 1 if rank == "last" else term.parse_integer(rank)
+        rank, own_link = _parse_rank_link(term, _LINK_OPTIONS, link)
+        rank = world_size - 1 if rank == "last" else rank
         if rank >= world_size:
             term.fail(f"there is no rank {rank} among {world_size} ranks", f"0 to {world_size - 1}, or `last`")
         if rank in rank_links:
             term.fail(f"rank {rank} is given twice in {text!r}", "one link for each rank")
-        rank_links[rank] = _parse_link(term, term.parse_options(description, _LINK_OPTIONS), latency_s=link[2])
-    total = world_size + joining_ranks
-    up, down, latency_s = zip(*(rank_links.get(r, link) for r in range(total)), strict=True) if rank_links else link
-    return NetworkModel(total, up, down, latency_s, nodes, backbone)
+        rank_links[rank] = own_link
+    links = [rank_links.get(rank, link) for rank in range(world_size + joining_ranks)]
+    return replace(_model_of(links), nodes=nodes, backbone_bytes_per_s=backbone)
 
 
-def _parse_link(term: OptionTermParser, options: dict[str, str], latency_s: float = 0.0) -> tuple[float, float, float]:
-    """Returns a link's upload and download bandwidths in bytes/s and its latency, which defaults to `latency_s`."""
-    for direction in ("up", "down"):
-        if "" in options and direction in options:
-            term.fail(f"`{direction}=` contradicts {options['']!r}, which applies to both directions")
-        if "" not in options and direction not in options:
-            term.fail(f"the link needs a bandwidth for both directions, or `{direction}=`")
-    up, down = (term.parse_quantity(options["" if "" in options else key], BANDWIDTH) for key in ("up", "down"))
-    return up, down, term.parse_quantity(options["latency"], DURATION) if "latency" in options else latency_s
+def _parse_rank_link(term: OptionTermParser, known: Sequence[str], default: Link | None) -> tuple[Any, Link]:
+    rank, description = term.split(term.value, ":", "a rank and its link")
+    link = parse_link(term, term.parse_options(description, known), default)
+    return rank if rank == "last" else term.parse_integer(rank), link
+
+
+def _model_of(links: Sequence[Link], payload: float = 1.0) -> NetworkModel:
+    """Returns the simulator's model of `links`. `payload` is the fraction of their bandwidth that headers leave."""
+    rows = [(payload * link.up_bytes_per_s, payload * link.down_bytes_per_s, link.latency_s) for link in links]
+    up, down, latency_s = rows[0] if len(set(rows)) == 1 else zip(*rows, strict=True)
+    return NetworkModel(len(links), up, down, latency_s)
 
 
 def _parse_nodes(term: OptionTermParser, options: dict[str, str], world_size: int) -> NodeTopology:

@@ -101,7 +101,7 @@ class OptionTermParser:
         """Parses `1gbit,latency=2ms` into {"": "1gbit", "latency": "2ms"}. Only the first value may be unnamed."""
         options: dict[str, str] = {}
         for item in text.casefold().split(","):
-            name, has_value, value = partition(item, "=")
+            name, has_value, value = partition("nat=yes" if item.strip() == "nat" else item, "=")
             if not has_value:
                 if options or not name:
                     self.fail(f"{name!r} is not an option")

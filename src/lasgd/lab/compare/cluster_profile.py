@@ -184,7 +184,7 @@ def _measure_network(
     """Returns a model of a finished run's network, and a note that states where its parameters come from."""
     condition = parse_condition(run.condition)
     source = f"the run's condition {run.condition}"
-    if condition.bandwidth_bytes_per_s is not None and run.link_emulation != "none":
+    if condition.bandwidth_bytes_per_s is not None and run.link_emulation != "none" and not condition.needs_namespaces:
         link = condition.bandwidth_bytes_per_s
         # Links between network namespaces also carry packet headers. Links emulated in user space do not.
         fraction = payload_fraction(link) if run.link_emulation == "namespaces" else 1.0

@@ -1,11 +1,15 @@
-"""Emulates bandwidth-limited links between ranks on one machine with Linux network namespaces. Requires root.
+"""Emulates the links between ranks on one machine with Linux network namespaces. Requires root.
 
     parent's namespace       hub                                     rank 0
     lasgd<pid>n0 ───────── host ─┬─ bridge0                          link0
     host_address                 ├─ r0  tbf: rank 0's download ───── tbf: rank 0's upload
-                                 ├─ r1  ...
+                                 │                   router 1                              rank 1
+                                 ├─ r1 ── delay, ─── wan0: upload, NAT   lan0: download ── link0
+                                 ...      loss
 
-The kernel's token bucket filter (tbf) limits each link in both directions. The bridge has its own namespace, so the
+The kernel's token bucket filter (tbf) limits each link in both directions. A link with latency, loss, a buffer size or
+NAT has a router, because TCP keeps a queue on its own host short. Delay and loss come from the kernel's netem, or else
+from VDE's `wirefilter`, a process between two TAP devices. The bridge has its own namespace, so the
 machine's firewall and forwarding rules do not affect the ranks and need no change. Namespaces are named
 `lasgd-<pid>-<start time>-<number>-<role>`, after the process that created them. If that process was killed, they are
 removed when the next network is created.
@@ -23,12 +27,14 @@ import shutil
 import socket
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import IPv4Interface, IPv4Network, ip_network
 from pathlib import Path
 
 from lasgd.errors import ConfigurationError
-from lasgd.lab.cluster.network_model import frame_bytes, mtu_bytes
+from lasgd.lab.cluster.links import Link
+from lasgd.lab.cluster.network_model import STANDARD_MTU_BYTES, frame_bytes, mtu_bytes
 
 MAX_RANKS = 64
 """The maximum number of ranks in one emulated network."""
@@ -39,11 +45,17 @@ _LOCK = Path("/run/lasgd-network.lock")  # never removed, because another proces
 _NAME = re.compile(r"lasgd-(\d+)-(\d+)-(\d+)-\w+")  # pid, start time, number
 # 198.18/15 is reserved for benchmarks (RFC 2544) and hardly ever in use; if it is, private addresses serve instead.
 _BLOCKS = (IPv4Network("198.18.0.0/15"), IPv4Network("10.192.0.0/15"))
+_PRIVATE_ADDRESS, _GATEWAY = "192.168.1.2", "192.168.1.1"  # the same behind every router, as in most homes
+_NAT_RULES = """table ip lasgd {
+    chain outbound { type nat hook postrouting priority srcnat; oifname wan0 masquerade; }
+    chain inbound { type filter hook input priority filter; iifname wan0 drop; }
+}"""
+_PACKAGES = {"nft": "nftables", "wirefilter": "vde-wirefilter"}
 _probes = itertools.count()
 
 
-def namespaces_unavailable_reason(latency_s: float = 0.0, world_size: int = 1) -> str | None:
-    """Returns why this machine cannot emulate links with network namespaces, or None if it can.
+def namespaces_unavailable_reason(links: Sequence[Link] = (), world_size: int = 1) -> str | None:
+    """Returns why this machine cannot emulate `links` with network namespaces, or None if it can.
 
     The check creates and removes a trial namespace, which takes about 50 ms.
     """
@@ -51,7 +63,7 @@ def namespaces_unavailable_reason(latency_s: float = 0.0, world_size: int = 1) -
         return f"network namespaces exist on Linux only, and this is {sys.platform}"
     if os.geteuid() != 0:
         return "network namespaces need root"
-    if world_size > MAX_RANKS:
+    if max(world_size, len(links)) > MAX_RANKS:
         return f"network namespaces support {MAX_RANKS} ranks at most"
     try:
         for tool in ("ip", "tc"):
@@ -64,11 +76,13 @@ def namespaces_unavailable_reason(latency_s: float = 0.0, world_size: int = 1) -
             _ip(f"-n {probe} link add name bridge0 type bridge")
             _ip(f"-n {probe} link add name port0 type veth peer name {_DEVICE}")
             _shape(probe, _DEVICE, 2.5e6)
-            if latency_s:
-                try:
-                    _shape(probe, device="port0", bandwidth_bytes_per_s=2.5e6, latency_s=latency_s)
-                except ConfigurationError as error:
-                    return f"latency needs the kernel's netem, which does not work here: {error}"
+            if any(link.has_nat for link in links):
+                _run("ip", "netns", "exec", probe, _path_of("nft"), _NAT_RULES)
+            if any(link.latency_s or link.loss for link in links) and not _has_netem(probe, "port0"):
+                if any(0 < link.latency_s < 2e-3 for link in links):
+                    return "a latency below 2 ms needs netem, which this kernel lacks"
+                _path_of("wirefilter", "latency and loss need netem, which this kernel lacks, or wirefilter: ")
+                _ip(f"-n {probe} tuntap add name tap0 mode tap")
         finally:
             _remove([probe])
     except (ConfigurationError, OSError) as error:
@@ -77,7 +91,7 @@ def namespaces_unavailable_reason(latency_s: float = 0.0, world_size: int = 1) -
 
 
 class ShapedNetwork:
-    """A context manager that gives each local rank a network namespace with a bandwidth-limited link.
+    """A context manager that gives each local rank a network namespace with an emulated link.
 
         with ShapedNetwork(4, 2.5e6) as network:
             Popen([*network.command_prefix(rank), ...], env={**os.environ, **network.environment(rank)})
@@ -90,19 +104,18 @@ class ShapedNetwork:
     host_address: str
     """The parent's IPv4 address on this network, within the `with` block."""
 
-    def __init__(self, world_size: int, bandwidth_bytes_per_s: float, latency_s: float = 0.0) -> None:
-        """`latency_s` is the time from one rank to another, one way; it needs the kernel's netem.
+    def __init__(self, world_size: int, links: float | Sequence[Link]) -> None:
+        """`links` holds the link of each rank, or is the bandwidth of all in bytes/s.
 
-        Raises ConfigurationError if `world_size` is not 1 to 64 or the bandwidth is not positive.
+        Raises ConfigurationError if `world_size` is not 1 to 64 or a link is missing or has no bandwidth.
         """
         if not 1 <= world_size <= MAX_RANKS:
             raise ConfigurationError(f"{world_size} ranks on emulated links; expected 1 to {MAX_RANKS}.")
-        if not bandwidth_bytes_per_s > 0 or latency_s < 0:
-            raise ConfigurationError(
-                f"an emulated link of {bandwidth_bytes_per_s} bytes/s and {latency_s} s latency; expected a positive "
-                f"bandwidth and a latency of at least 0."
-            )
-        self.world_size, self.bandwidth_bytes_per_s, self.latency_s = world_size, bandwidth_bytes_per_s, latency_s
+        self.world_size = world_size
+        self.links = list(links) if isinstance(links, Sequence) else [Link(links, links)] * world_size
+        if sum(link.up_bytes_per_s > 0 and link.down_bytes_per_s > 0 for link in self.links) != world_size:
+            raise ConfigurationError(f"emulated links {links}; expected {world_size}, each with a positive bandwidth.")
+        self._wires = contextlib.ExitStack()
         self._names: _NamespaceNames | None = None
         self._subnet = _BLOCKS[0]
 
@@ -135,12 +148,17 @@ class ShapedNetwork:
     def close(self) -> None:
         """Removes the emulated network if it exists. Raises ConfigurationError if a namespace or device remains."""
         names, self._names = self._names, None
+        self._wires.close()
         if names is not None:
             names.remove()
 
+    def namespace(self, role: str) -> str:
+        """Returns the name of the namespace of `hub`, of a rank (`r0`), or of a rank's router (`router0`)."""
+        return self._active_names.namespace(role)
+
     def command_prefix(self, rank: int) -> list[str]:
         """Returns the command-line prefix that runs a program in the rank's network namespace, with the same pid."""
-        return [_path_of("ip"), "netns", "exec", self._active_names.namespace(f"r{self._check_rank(rank)}")]
+        return [_path_of("ip"), "netns", "exec", self.namespace(f"r{self._check_rank(rank)}")]
 
     def environment(self, rank: int) -> dict[str, str]:
         """Returns the environment variables that make Gloo and NCCL use the rank's emulated link."""
@@ -150,7 +168,7 @@ class ShapedNetwork:
         return {"GLOO_SOCKET_IFNAME": _DEVICE, "NCCL_SOCKET_IFNAME": _DEVICE, "TORCH_CPP_LOG_LEVEL": log_level}
 
     def rank_address(self, rank: int) -> str:
-        """Returns the rank's IPv4 address on the emulated network."""
+        """Returns the rank's IPv4 address on the emulated network. With NAT, that is its router's address."""
         return str(self._subnet[2 + self._check_rank(rank)])
 
     def cut(self, sides: Sequence[Sequence[int]]) -> None:
@@ -172,7 +190,7 @@ class ShapedNetwork:
             self._run_in_hub(f"link del cut{side[0]}")
 
     def _run_in_hub(self, command: str) -> None:
-        _ip(f"-n {self._active_names.namespace('hub')} {command}")
+        _ip(f"-n {self.namespace('hub')} {command}")
 
     @property
     def _active_names(self) -> _NamespaceNames:
@@ -187,7 +205,6 @@ class ShapedNetwork:
 
     def _create(self, names: _NamespaceNames) -> None:
         hub, bits = names.namespace("hub"), self._subnet.prefixlen
-        mtu = mtu_bytes(self.bandwidth_bytes_per_s)
         self.host_address = str(self._subnet[1])
         _ip(f"netns add {hub}")
         _ip(f"-n {hub} link set lo up")
@@ -197,17 +214,71 @@ class ShapedNetwork:
         _ip(f"-n {hub} link set host master bridge0 up")
         _ip(f"addr add {self.host_address}/{bits} dev {names.device}")
         _ip(f"link set {names.device} up")
-        for rank in range(self.world_size):
+        for rank, link in enumerate(self.links):
             namespace, port = names.namespace(f"r{rank}"), f"r{rank}"
             _ip(f"netns add {namespace}")
             _ip(f"-n {namespace} link set lo up")
+            if link.latency_s or link.needs_packets:
+                self._create_router(rank, link)
+                continue
+            mtu = mtu_bytes(min(link.up_bytes_per_s, link.down_bytes_per_s))
             _use_reno(namespace)
             _ip(f"-n {hub} link add name {port} type veth peer name {_DEVICE} netns {namespace}")
             _ip(f"-n {hub} link set {port} mtu {mtu} master bridge0 up")
             _ip(f"-n {namespace} addr add {self.rank_address(rank)}/{bits} dev {_DEVICE}")
             _ip(f"-n {namespace} link set {_DEVICE} mtu {mtu} up")
-            _shape(hub, port, self.bandwidth_bytes_per_s)
-            _shape(namespace, _DEVICE, self.bandwidth_bytes_per_s, self.latency_s)  # latency at the sender's end only
+            _shape(hub, port, link.down_bytes_per_s)
+            _shape(namespace, _DEVICE, link.up_bytes_per_s)
+
+    def _create_router(self, rank: int, link: Link) -> None:
+        """Connects a rank to the hub through a router, with standard frames and the system's congestion control."""
+        hub, host, router = map(self.namespace, ("hub", f"r{rank}", f"router{rank}"))
+        port, public = f"r{rank}", self.rank_address(rank)
+        _ip(f"netns add {router}")
+        _ip(f"-n {router} link add name lan0 type veth peer name {_DEVICE} netns {host}")
+        delay_s, loss_percent = link.latency_s / 2, 100 * (1 - (1 - link.loss) ** 0.5)
+        if (delay_s or loss_percent) and not _has_netem(router, "lan0"):
+            self._start_wirefilter(router, port, delay_s, loss_percent)
+            _ip(f"-n {router} link set {port} netns {hub}")
+        else:
+            _ip(f"-n {router} link add name wan0 type veth peer name {port} netns {hub}")
+            netem = f"root netem delay {round(delay_s * 1e6)}us loss {loss_percent:f}% limit 1000000"
+            for namespace, device in ((hub, port), (host, _DEVICE)) if delay_s or loss_percent else ():
+                _ip(f"-n {namespace} link set {device} gso_max_segs 1")  # or one loss drops many segments
+                _run("tc", *f"-n {namespace} qdisc add dev {device} {netem}".split())
+        _ip(f"-n {hub} link set {port} master bridge0 up")
+        for namespace, device in ((router, "wan0"), (router, "lan0"), (host, _DEVICE)):
+            _ip(f"-n {namespace} link set {device} mtu {STANDARD_MTU_BYTES} up")
+        _ip(f"-n {router} addr add {_GATEWAY}/24 dev lan0")
+        _ip(f"-n {host} addr add {_PRIVATE_ADDRESS if link.has_nat else public}/32 dev {_DEVICE}")
+        _ip(f"-n {host} route add default via {_GATEWAY} dev {_DEVICE} onlink")
+        _set_sysctl(router, "ip_forward", "1")
+        _ip(f"-n {router} addr add {public if link.has_nat else self._subnet[128 + rank]}/24 dev wan0")
+        if link.has_nat:
+            _run("ip", "netns", "exec", router, _path_of("nft"), _NAT_RULES)
+        else:  # the router answers ARP requests for its rank
+            _ip(f"-n {router} route add {public} dev lan0")
+            _ip(f"-n {router} neigh add proxy {public} dev wan0")
+            _set_sysctl(router, "neigh/wan0/proxy_delay", "0")
+        _shape(router, "wan0", link.up_bytes_per_s, link.buffer_s)
+        _shape(router, "lan0", link.down_bytes_per_s, link.buffer_s)
+
+    def _start_wirefilter(self, router: str, port: str, delay_s: float, loss_percent: float) -> None:
+        """Joins the new TAP devices `wan0` and `port` in `router`. The process exits when its standard input closes."""
+        options = f"-v :tap://{port} -d {round(delay_s * 1e3)} -l {loss_percent:f}".split()
+        command = [_path_of("ip"), "netns", "exec", router, _path_of("wirefilter"), *options]
+        with tempfile.TemporaryDirectory() as home:
+            # wirefilter splits -v at the first colon, so the first end can be a URL only as the user's default switch.
+            Path(home, ".vdeplug").mkdir()
+            Path(home, ".vdeplug", "default").write_text("tap://wan0\n")
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.DEVNULL, "stderr": subprocess.PIPE}
+            # It has its own session, so that the links outlast a Ctrl-C while the ranks shut down.
+            wire = subprocess.Popen(command, env={"HOME": home}, start_new_session=True, text=True, **pipes)
+            self._wires.enter_context(wire)
+            self._wires.callback(wire.kill)
+            assert wire.stderr is not None
+            if "starting" not in (message := wire.stderr.readline()):
+                raise ConfigurationError(f"emulated network: `{shlex.join(command)}` failed: {message.strip()}")
 
     def _check_reachable(self) -> None:
         """Raises ConfigurationError if rank 0 cannot connect to the parent; without this check, ranks would hang."""
@@ -319,27 +390,37 @@ def _free_subnet() -> IPv4Network:
     raise ConfigurationError(f"no free subnet for emulated links in {' and '.join(map(str, _BLOCKS))}.")
 
 
-def token_bucket_bytes(bandwidth_bytes_per_s: float) -> tuple[int, int]:
+def token_bucket_bytes(bandwidth_bytes_per_s: float, buffer_s: float | None = None) -> tuple[int, int]:
     """Returns the burst size and the queue limit of the token bucket filter for a link with this bandwidth.
 
     A burst passes at once after a pause, so it must be small compared to a fragment of 150 kB and to the pauses between
     rounds: at most 128 KiB and 10 ms. It must hold two full frames, or nothing passes, and 1 ms, or the kernel wakes up
-    too rarely to reach the rate. The queue holds 200 ms and at least 64 KiB, because TCP sends that much at once.
+    too rarely to reach the rate. The default queue holds 200 ms and at least 64 KiB, which TCP sends at once.
     """
     ten_ms, one_ms = 1e-2 * bandwidth_bytes_per_s, 1e-3 * bandwidth_bytes_per_s
     burst = round(max(2 * frame_bytes(bandwidth_bytes_per_s), min(128 * 1024, ten_ms), one_ms))
-    return burst, burst + round(max(64 * 1024, 0.2 * bandwidth_bytes_per_s))
+    queue = buffer_s * bandwidth_bytes_per_s if buffer_s else max(64 * 1024, 0.2 * bandwidth_bytes_per_s)
+    return burst, min(burst + round(queue), 2**32 - 1)
 
 
-def _shape(namespace: str, device: str, bandwidth_bytes_per_s: float, latency_s: float = 0.0) -> None:
-    burst, limit = token_bucket_bytes(bandwidth_bytes_per_s)
+def _shape(namespace: str, device: str, bandwidth_bytes_per_s: float, buffer_s: float | None = None) -> None:
+    burst, limit = token_bucket_bytes(bandwidth_bytes_per_s, buffer_s)
     rate_bits_per_s = round(bandwidth_bytes_per_s * 8)
     add = f"-n {namespace} qdisc add dev {device}"
     _run("tc", *f"{add} root handle 1: tbf rate {rate_bits_per_s}bit burst {burst}b limit {limit}b".split())
-    if latency_s:
-        packets = 1000 + round((limit + bandwidth_bytes_per_s * latency_s) / 1000)  # holds all delayed packets
-        delay_us = max(1, round(latency_s * 1e6))
-        _run("tc", *f"{add} parent 1:1 handle 10: netem delay {delay_us}us limit {packets}".split())
+
+
+def _has_netem(namespace: str, device: str) -> bool:
+    try:
+        _run("tc", *f"-n {namespace} qdisc add dev {device} root netem".split())
+    except ConfigurationError:
+        return False
+    _run("tc", *f"-n {namespace} qdisc del dev {device} root".split())
+    return True
+
+
+def _set_sysctl(namespace: str, name: str, value: str) -> None:
+    _run("ip", "netns", "exec", namespace, "sh", "-c", f"echo {value} > /proc/sys/net/ipv4/{name}")
 
 
 def _use_reno(namespace: str) -> None:
@@ -349,8 +430,7 @@ def _use_reno(namespace: str) -> None:
     where every link waits for another: all-reduces took longer with BBR, and their durations varied.
     """
     with contextlib.suppress(ConfigurationError):
-        script = "echo reno > /proc/sys/net/ipv4/tcp_congestion_control"
-        _run("ip", "netns", "exec", namespace, "sh", "-c", script)
+        _set_sysctl(namespace, "tcp_congestion_control", "reno")
 
 
 @contextlib.contextmanager
@@ -363,10 +443,11 @@ def _machine_lock() -> Iterator[None]:
         yield
 
 
-def _path_of(tool: str) -> str:
+def _path_of(tool: str, context: str = "") -> str:
     path = shutil.which(tool) or shutil.which(tool, path="/usr/sbin:/sbin:/usr/bin:/bin")
     if path is None:
-        raise ConfigurationError(f"the command `{tool}` is not installed (on Debian: package iproute2)")
+        package = _PACKAGES.get(tool, "iproute2")
+        raise ConfigurationError(f"{context}the command `{tool}` is not installed (on Debian: package {package})")
     return path
 
 

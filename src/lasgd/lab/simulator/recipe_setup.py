@@ -76,7 +76,7 @@ def build_cluster_models(settings: SimulationSettings, default_step_s: float) ->
         spec = replace(spec, network=parse_network(settings.network, world_size, joining_ranks))
     if settings.compute not in (None, "measured"):
         spec = replace(spec, compute=parse_compute(settings.compute, world_size, settings.seed))
-    network = spec.network_model(world_size)
+    network = spec.network_model(world_size, joining_ranks)
     if network.nodes is not None and joining_ranks:
         raise ConfigurationError("--faults: ranks cannot join a --network with nodes. Remove `join=` or `nodes=`.")
     network.all_reduce_s(0, range(world_size), settings.all_reduce)  # raises if the method does not suit the network

@@ -107,19 +107,18 @@ def _open_network(
     condition = settings.condition
     if join is not None and condition.bandwidth_bytes_per_s is not None:
         raise ConfigurationError("--join: links to other hosts cannot be emulated. Leave link= out of --condition")
-    num_links = settings.replicas + sum(fault.kind == "join" for fault in settings.faults.planned)
-    if condition.bandwidth_bytes_per_s is None or num_links == 1:
+    links = condition.links(settings.replicas, settings.faults.joining_ranks)
+    if len(links) <= 1:
         return None, "none"
-    reason = network_namespaces.namespaces_unavailable_reason(condition.latency_s, num_links)
+    reason = network_namespaces.namespaces_unavailable_reason(links)
     if reason is not None:
         message = f"links can be emulated only with network namespaces: {reason}"
         settings.policy.require(MembershipPolicy.ABORT, f"--elastic: {message}")
-        if settings.nodes is not None:
-            raise ConfigurationError(f"--nodes: {message}")
+        if settings.nodes is not None or condition.needs_namespaces:
+            raise ConfigurationError(f"{'--nodes' if settings.nodes else f'--condition {condition}'}: {message}")
         print(f"lasgd: the link is emulated in user space, not with network namespaces: {reason}", file=sys.stderr)
         return None, "user space"
-    network = network_namespaces.ShapedNetwork(num_links, condition.bandwidth_bytes_per_s, condition.latency_s)
-    return stack.enter_context(network), "namespaces"
+    return stack.enter_context(network_namespaces.ShapedNetwork(len(links), links)), "namespaces"
 
 
 def _clean_up_after(status: RankExit, out: Path) -> None:

@@ -1,0 +1,151 @@
+"""Runs functions as ranks, and a lighthouse, on a network that a `--condition` describes. Requires root.
+
+with emulated_run("link=5mbit,latency=50ms,loss=1%,nat+rank=3:up=500kbit", ranks=4) as run:
+    for rank in range(4):
+        run.start(train, folder, rank)  # a module-level function, which calls lasgd.attach
+    run.wait_finished()
+    sent_bytes, received_bytes = run.traffic(3)
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import json
+import os
+import signal
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from lasgd.errors import ConfigurationError
+from lasgd.lab.cluster.spec import parse_condition
+from lasgd.lab.emulation.network_namespaces import ShapedNetwork, namespaces_unavailable_reason
+from lasgd.network.secret import Secret
+from lasgd.network.store_server import StoreServer
+from lasgd.rendezvous.membership_service import MembershipService
+from shared.rank_processes import RankProcesses, fork_server
+
+NOBODY = 65534
+_CLONE_NEWNET, _PR_SET_KEEPCAPS, _CAPABILITY_VERSION, _CAP_DAC_READ_SEARCH = 0x40000000, 8, 0x20080522, 2
+
+
+class EmulatedRun(RankProcesses):
+    """The processes of one run on an emulated network. The lighthouse's own link is not limited."""
+
+    def __init__(self, network: ShapedNetwork, ranks: int, is_elastic: bool, is_unprivileged: bool):
+        self.network, self.secret, self.lighthouse = network, Secret.generate(), None
+        self._ranks, self._is_unprivileged = ranks, is_unprivileged
+        with socket.create_server((network.host_address, 0)) as probe:
+            self.lighthouse_address: tuple[str, int] = probe.getsockname()
+        if is_elastic:
+            shared = {"LASGD_LIGHTHOUSE": "{}:{}".format(*self.lighthouse_address)}
+        else:
+            shared = {"WORLD_SIZE": str(ranks), "MASTER_ADDR": network.rank_address(0), "MASTER_PORT": "29500"}
+        shared |= self.secret.environment() | network.environment(0)
+        super().__init__(fork_server(), lambda rank: shared if is_elastic else shared | {"RANK": str(rank)})
+
+    def start(
+        self,
+        function: Callable[..., None],
+        *arguments: Any,
+        link: int | None = None,
+        environment: Mapping[str, str] | None = None,
+    ) -> Any:
+        """Starts `function(*arguments)` behind the next link, or behind `link`, and returns its process.
+
+        An elastic run numbers its ranks in the order of their arrival, which need not be the order of the links.
+        """
+        namespace = self.network.namespace(f"r{len(self.processes) if link is None else link}")
+        return super().start(_run_in, namespace, self._is_unprivileged, environment or {}, function, arguments)
+
+    def start_lighthouse(self, is_new: bool = False) -> None:
+        """Starts the lighthouse, or starts it again on the same port, and waits until it listens."""
+        is_listening = self._context.Event()
+        arguments = (self.lighthouse_address, self.secret.environment(), self._ranks, is_new, is_listening)
+        self.lighthouse = self._context.Process(target=_serve, args=(*arguments, self._is_unprivileged))
+        self.lighthouse.start()
+        if not is_listening.wait(120):
+            raise RuntimeError("the lighthouse did not start")
+
+    def kill_lighthouse(self) -> None:
+        """Sends SIGKILL to the lighthouse, if there is one."""
+        if self.lighthouse is not None:
+            self.lighthouse.kill()
+            self.lighthouse.join()
+
+    def traffic(self, link: int | None) -> tuple[int, int]:
+        """Returns the bytes, with headers, that a link has sent and received so far. None is the lighthouse's link."""
+        device = "host" if link is None else f"r{link}"
+        [found] = json.loads(self.ip("hub", f"-j -s link show {device}"))
+        return found["stats64"]["rx"]["bytes"], found["stats64"]["tx"]["bytes"]
+
+    def ip(self, role: str, arguments: str) -> str:
+        """Runs `ip` in the namespace of `role`, such as `hub`, `r0` or `router0`, and returns its output."""
+        command = [self.network.command_prefix(0)[0], "-n", self.network.namespace(role), *arguments.split()]
+        return subprocess.run(command, check=True, capture_output=True, text=True, timeout=30).stdout
+
+
+@contextlib.contextmanager
+def emulated_run(
+    condition: str, ranks: int, *, joining_ranks: int = 0, is_elastic: bool = True, is_unprivileged: bool = False
+) -> Iterator[EmulatedRun]:
+    """Yields a run without ranks yet, and kills what is left of it afterwards. Only the links of `condition` apply.
+
+    With `is_unprivileged`, all processes run as `nobody`, so the folders that they write must allow that. Raises
+    ConfigurationError if this machine cannot emulate the links.
+    """
+    links = parse_condition(condition).links(ranks, joining_ranks)
+    if (reason := namespaces_unavailable_reason(links)) is not None:
+        raise ConfigurationError(f"{condition} cannot be emulated: {reason}")
+    with ShapedNetwork(len(links), links) as network, contextlib.ExitStack() as stack:
+        run = EmulatedRun(network, ranks, is_elastic, is_unprivileged)
+        stack.callback(run.kill_lighthouse)
+        stack.callback(run.kill)
+        if is_elastic:
+            run.start_lighthouse(is_new=True)
+        yield run
+
+
+def enter_namespace(namespace: str) -> None:
+    """Moves the calling thread, and the threads and sockets that it creates later, into a network namespace."""
+    with open(f"/run/netns/{namespace}") as file:
+        _call("setns", file.fileno(), _CLONE_NEWNET)
+
+
+def _call(name: str, *arguments: Any) -> None:
+    if getattr(ctypes.CDLL(None, use_errno=True), name)(*arguments):
+        raise OSError(ctypes.get_errno(), f"{name} failed")
+
+
+def _drop_privileges() -> None:
+    """Becomes `nobody`, who may still read every file, because Python may be installed in root's home directory."""
+    _call("prctl", _PR_SET_KEEPCAPS, 1, 0, 0, 0)
+    os.setgroups([])
+    os.setgid(NOBODY)
+    os.setuid(NOBODY)
+    may_read = 1 << _CAP_DAC_READ_SEARCH
+    _call("capset", (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION, 0), (ctypes.c_uint32 * 6)(may_read, may_read))
+
+
+def _run_in(
+    namespace: str, is_unprivileged: bool, environment: Mapping[str, str], function: Callable[..., None], arguments: Any
+) -> None:
+    os.environ.update(environment)
+    enter_namespace(namespace)
+    if is_unprivileged:
+        _drop_privileges()
+    function(*arguments)
+
+
+def _serve(
+    address: tuple[str, int], secret: dict[str, str], ranks: int, is_new: bool, is_listening: Any, is_unprivileged: bool
+) -> None:
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    if is_unprivileged:
+        _drop_privileges()
+    with StoreServer(*address, Secret(secret["LASGD_SECRET"]), [MembershipService(ranks, is_new=is_new)]):
+        is_listening.set()
+        time.sleep(24 * 3600)
