@@ -119,7 +119,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         for method, mean in by_method.items():
             accuracy = " and ".join(f"{value:.1f}%" for value in mean["accuracy"])
             print(f"    {optimizer}, {method}: {accuracy} in {mean['wall_s']:.1f} s")
-            if method.startswith("shard"):
+            if method not in ("ddp", "samples"):
                 gap = max(theirs - ours for theirs, ours in zip(ddp["accuracy"], mean["accuracy"], strict=True))
                 what = f"{optimizer}, {method}"
                 report.add(Bar(f"{what}: the worse shard's gap to DDP", gap, at_most=MAX_GAP, unit=" points"))

@@ -69,6 +69,10 @@ class RankCounters:
     """True if this rank trains parameters that are not averaged yet."""
     lacks_mean: bool = False
     """True if such parameters have been added, and not all fragments have been averaged since."""
+    wants_weighting: bool = False
+    """True if this rank has found that the ranks' data differs, and requests weighting by shard."""
+    can_correct_drift: bool = False
+    """True once this rank is ready to accumulate its drift from the mean."""
     is_leaving: bool = False
     """True if this rank is about to leave the run while the others continue."""
     saved_checkpoint: int = 0

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from lasgd.core.status_header import RankStatusField
+from lasgd.core.status_header import RankRequestFlags, RankStatusField
 
 WINDOW_STEPS = 50
 """Steps are counted with exponential forgetting, over this many steps of the average rank."""
@@ -32,6 +32,8 @@ class ShardWeighting:
     def __init__(self, is_active: bool):
         self.is_active = is_active
         """Whether the factors apply. Until then, steps are only counted."""
+        self.corrects_drift = False
+        """Whether all ranks accumulate their drift in the latest round."""
         self.speed_ratio = 1.0
         """How many times more recent steps the fastest rank has taken than the slowest."""
         self.steps_per_round = 0.0
@@ -48,6 +50,9 @@ class ShardWeighting:
         """Counts the steps in the status `table` of a round. Ranks whose loops have ended are ignored."""
         rows = table[:, [RankStatusField.LOCAL_STEPS, RankStatusField.LEFT]].tolist()
         totals = {rank: steps for rank, (steps, has_left) in zip(members, rows, strict=True) if not has_left}
+        requests = table[table[:, RankStatusField.LEFT] == 0, RankStatusField.REQUESTS].astype(int)
+        self.is_active |= bool((requests & RankRequestFlags.WEIGHT_BY_SHARD).any())
+        self.corrects_drift = bool((requests & RankRequestFlags.CORRECT_DRIFT).all())
         if not totals:
             return
         new = {rank: max(0.0, steps - self._totals.get(rank, steps)) for rank, steps in totals.items()}

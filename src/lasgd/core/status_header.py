@@ -33,8 +33,10 @@ class RankRequestFlags(IntFlag):
     NO_PAUSE = 4  # run rounds back to back, because this rank is about to leave
     ABORT = 8  # stop the run early because of an error in the script, but with a final average
     FINISH = 16  # end the run as if its budget were used
+    WEIGHT_BY_SHARD = 32  # switch weighting by shard on, because the ranks' data differs
     EXTEND = 64  # add parameters to the flat vector after this round, because this rank has unfrozen them
     FULL_PRECISION = 128  # do not quantize, because the latest mean lacks such parameters
+    CORRECT_DRIFT = 1024  # correct gradients for drift. Unlike the others, it takes effect only if all ranks set it
 
 
 class RankMetricField(IntEnum):
@@ -76,6 +78,8 @@ def header_row(
         + RankRequestFlags.CHANGE * counters.wants_change
         + RankRequestFlags.EXTEND * counters.wants_extension
         + RankRequestFlags.FULL_PRECISION * counters.lacks_mean
+        + RankRequestFlags.WEIGHT_BY_SHARD * counters.wants_weighting
+        + RankRequestFlags.CORRECT_DRIFT * counters.can_correct_drift
         + RankRequestFlags.NO_PAUSE * counters.is_leaving
         + RankRequestFlags.ABORT * counters.wants_abort,
         counters.saved_checkpoint,

@@ -149,7 +149,8 @@ class RankRuntime:
             self.components.append(self.shard_detector)
         # The ranks of a node must keep equal gradients, but each knows the drift of only a part of the model.
         if can_weight and (shards := self.context.run_state.shard_weighting) and self.node_sync is None:
-            self.components.append(DriftCorrection(self.optimizers, self.context.replica, shards))
+            self.components.append(correction := DriftCorrection(self.optimizers, self.context.replica, shards))
+            self.rounds.membership.callbacks.append(correction.set_members)
 
     def stats(self) -> TrainingStats:
         """Returns the current statistics of the run and of all ranks. Thread-safe."""

@@ -7,8 +7,11 @@ the mean, and Adam, which divides by the rank's gradient, stalls. A control vari
     training thread   g <- g - rms(g) h                         for each tensor, where g is not zero; Adam and Muon
                       g <- g - (1 - momentum) h                 SGD
 
+The h of all ranks must sum to zero, or they act as a constant gradient on the mean. The m - s do, so it suffices that
+all ranks start from zero in the same round: the first in which all are ready, and again after a membership change.
+
 Source: X. Liang et al., "Variance Reduced Local SGD with Lower Communication Complexity" (2019), arXiv 1912.12844.
-Differences: rms(g) / lr converts Adam's steps to gradients, and the decay forgets ranks that have left.
+Differences: rms(g) / lr converts Adam's steps to gradients, and the decay forgets errors in the sum of all h.
 """
 
 from __future__ import annotations
@@ -42,6 +45,7 @@ class DriftCorrection(RuntimeComponent):
         """Create it after the HyperparameterOverride, so that its hooks see the local learning rates."""
         self._replica, self._weighting = replica, weighting
         self._states: dict[Tensor, tuple[Tensor, float]] = {}  # h and lr of each parameter
+        self._first_step: int | None = None  # the first one with weighting, which allocates h
         hook: Any = torch.compiler.disable(self._before_step)
         self._handles = [optimizer.register_step_pre_hook(hook) for optimizer in optimizers]
         replica.on_mean = self._add_drift
@@ -52,9 +56,15 @@ class DriftCorrection(RuntimeComponent):
             handle.remove()
         self._states = {}
 
+    def set_members(self, members: Sequence[int]) -> None:
+        """Resets h, because that of a lost rank is missing from the sum."""
+        with self._replica.fences.side_stream():
+            for history, _ in list(self._states.values()):
+                history.zero_()
+
     def _add_drift(self, views: FragmentViews, mean: Tensor) -> None:
         steps = max(MIN_CYCLE_STEPS, self._weighting.steps_per_round * len(self._replica.fragments))
-        for group in views.parameter_groups if self._states else ():
+        for group in views.parameter_groups if self._weighting.corrects_drift else ():
             for rows, sent in zip(group.rows, group.sent, strict=True):
                 history, lr = self._states.get(rows.slot.tensor(), (None, 0.0))
                 if history is not None and lr:
@@ -93,3 +103,7 @@ class DriftCorrection(RuntimeComponent):
                 rms = torch.linalg.vector_norm(gradient, dtype=torch.promote_types(gradient.dtype, torch.float32))
                 # Adam would turn even a tiny correction of an unused element into a full step.
                 gradient.addcmul_(history * (gradient != 0), rms, value=-1 / math.sqrt(gradient.numel() or 1))
+        counters = self._replica.counters
+        if self._first_step is None:
+            self._first_step = counters.local_steps
+        counters.can_correct_drift = counters.local_steps > self._first_step

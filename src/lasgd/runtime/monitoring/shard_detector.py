@@ -100,7 +100,7 @@ class ShardDetector(RuntimeComponent):
                 > min(read(f"{name} high").values(), default=math.inf)
                 for name in self._names
             )
-            self._weighting.is_active = self._differs and self._can_weight
+            self._context.replica.counters.wants_weighting = self._differs and self._can_weight
         if self._differs and not self._has_warned and self._weighting.speed_ratio > WARN_SPEED_RATIO:
             self._has_warned = True
             remedy = "Shuffle the data across the ranks, or attach with adapt_steps=True and a numeric learning rate"
