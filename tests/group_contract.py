@@ -98,6 +98,21 @@ class GroupContract:
             assert received == [[r, rank, 7] for r in range(world_size)]
             assert everything == [[r, r, 7] for r in range(world_size)]
 
+    def test_pieces_may_differ_in_size_and_be_empty(self):
+        def piece(source: int, target: int) -> torch.Tensor:
+            return torch.full((source * (2 - target),), 10 * source + target, dtype=torch.uint8)
+
+        def body(group: Transport):
+            received = [torch.zeros_like(piece(j, group.rank)) for j in range(3)]
+            gathered = [torch.zeros_like(piece(j, 0)) for j in range(3)]
+            header = torch.zeros(3, 1, dtype=torch.float64)
+            group.wait_all_to_all(header, [piece(group.rank, k) for k in range(3)], received, LIMIT_S)
+            group.wait_all_gather(piece(group.rank, 0), gathered, LIMIT_S)
+            return [row.tolist() for row in (*received, *gathered)]
+
+        for rank, rows in enumerate(raise_any(self.on_all(3, body))):
+            assert rows == [piece(j, target).tolist() for target in (rank, 0) for j in range(3)]
+
     def test_bytes_of_pieces_are_counted_but_for_the_own(self):
         def body(group: Transport):
             pieces = torch.zeros(3, 100, dtype=torch.uint8)

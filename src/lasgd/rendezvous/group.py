@@ -12,7 +12,7 @@ from torch import Tensor
 from lasgd.errors import PeerError
 from lasgd.rendezvous.base import Rendezvous, StaticRendezvous
 from lasgd.rendezvous.membership_policy import MembershipPolicy
-from lasgd.transport.base import Transport
+from lasgd.transport.base import Rows, Transport
 
 T = TypeVar("T")
 
@@ -121,13 +121,11 @@ class RankGroup:
         """Sums both CPU tensors over the members, in place. Returns the completion time of each."""
         return self._run(self.transport.wait_all_reduce, header, vector, timeout_s)
 
-    def wait_all_to_all(
-        self, header: Tensor, chunks: Tensor, received: Tensor, timeout_s: float
-    ) -> tuple[float, float]:
+    def wait_all_to_all(self, header: Tensor, chunks: Rows, received: Rows, timeout_s: float) -> tuple[float, float]:
         """Sends one row of `chunks` to each member, receives one from each, and sums the per-rank status header."""
         return self._run(self.transport.wait_all_to_all, header, chunks, received, timeout_s)
 
-    def wait_all_gather(self, chunk: Tensor, received: Tensor, timeout_s: float) -> float:
+    def wait_all_gather(self, chunk: Tensor, received: Rows, timeout_s: float) -> float:
         """Gathers every member's chunk into the rows of `received`. Returns the completion time."""
         return self._run(self.transport.wait_all_gather, chunk, received, timeout_s)
 

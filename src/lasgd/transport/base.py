@@ -7,7 +7,7 @@ raise a PeerError that names the unresponsive ranks after `timeout_s`. Returned 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, runtime_checkable
 
@@ -15,6 +15,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lasgd.errors import PeerError
+
+Rows = Tensor | Sequence[Tensor]
+"""One flat tensor per rank: the rows of a matrix, or a list of tensors that may differ in size and be empty."""
 
 
 @dataclass(frozen=True)
@@ -53,17 +56,15 @@ class Transport(Protocol):
         """
         ...
 
-    def wait_all_to_all(
-        self, header: Tensor, chunks: Tensor, received: Tensor, timeout_s: float, /
-    ) -> tuple[float, float]:
-        """Sends row k of `chunks` (world_size, bytes) to rank k and fills row j of `received` from rank j.
+    def wait_all_to_all(self, header: Tensor, chunks: Rows, received: Rows, timeout_s: float, /) -> tuple[float, float]:
+        """Sends row k of `chunks` to rank k and fills row j of `received` from rank j.
 
         Both are uint8. The status header is summed concurrently. Returns when it and `received` were complete.
         """
         ...
 
-    def wait_all_gather(self, chunk: Tensor, received: Tensor, timeout_s: float, /) -> float:
-        """Fills row j of `received` (world_size, bytes) with the `chunk` of rank j. Returns the completion time."""
+    def wait_all_gather(self, chunk: Tensor, received: Rows, timeout_s: float, /) -> float:
+        """Fills row j of `received` with the `chunk` of rank j. Returns the completion time."""
         ...
 
     def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:

@@ -5,6 +5,9 @@ The functions that take a bandwidth raise ValueError if it is not positive, or i
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import Any
+
 
 def ring_all_reduce_s(n_bytes: float, world_size: int, latency_s: float, bandwidth_bytes_per_s: float) -> float:
     """Returns the duration of a ring all-reduce of `n_bytes` over `world_size` equal links.
@@ -73,6 +76,6 @@ def ring_bytes_sent(n_bytes: int, world_size: int) -> int:
     return 2 * (world_size - 1) * n_bytes // world_size
 
 
-def all_to_all_bytes_sent(n_bytes: int, world_size: int) -> int:
-    """Returns the bytes that each rank sends in an all-to-all or all-gather of `n_bytes`: all but its own chunk."""
-    return (world_size - 1) * n_bytes // world_size
+def total_bytes(rows: Iterable[Any]) -> int:
+    """Returns the combined size of the tensors `rows`."""
+    return sum(row.nbytes for row in rows)

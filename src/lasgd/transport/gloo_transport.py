@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 
@@ -22,9 +23,9 @@ from lasgd.errors import ConfigurationError, PeerError, format_ranks
 from lasgd.extras import require
 from lasgd.network import interfaces
 from lasgd.processes.cpu_cores import usable_cores
-from lasgd.transport.base import P2PTransport, TransportOptions
+from lasgd.transport.base import P2PTransport, Rows, TransportOptions
 from lasgd.transport.connectivity import wait_unreachable_pairs
-from lasgd.transport.cost import all_to_all_bytes_sent, ring_bytes_sent
+from lasgd.transport.cost import ring_bytes_sent
 from lasgd.transport.failure_reports import STORE_ERRORS, FailureReports, call_with_timeout
 from lasgd.transport.gloo_process_group import (
     POLL_INTERVAL_S,
@@ -168,20 +169,27 @@ class GlooTransport:
         self._bytes_sent += ring_bytes_sent(vector.nbytes + header.nbytes, self.world_size)
         return times_s[0], times_s[-1]
 
-    def wait_all_to_all(
-        self, header: Tensor, chunks: Tensor, received: Tensor, timeout_s: float
-    ) -> tuple[float, float]:
+    def wait_all_to_all(self, header: Tensor, chunks: Rows, received: Rows, timeout_s: float) -> tuple[float, float]:
         """Sends one chunk to each rank, receives one from each, and sums the per-rank status header."""
+        header_s, arrived_s = self._wait_rows(header, chunks, received, timeout_s)
+        self._bytes_sent += ring_bytes_sent(header.nbytes, self.world_size)
+        return header_s, arrived_s
+
+    def _wait_rows(self, header: Tensor | None, chunks: Rows, received: Rows, timeout_s: float) -> list[float]:
+        """Runs an all-to-all. Gloo needs contiguous buffers, so lists of rows are copied."""
         options = with_timeout(dist.AllToAllOptions(), timeout_s)
+        output, sent = (r.view(-1) if isinstance(r, Tensor) else torch.cat(list(r)) for r in (received, chunks))
+        sizes = [[] if isinstance(r, Tensor) else [len(row) for row in r] for r in (received, chunks)]
 
         def start(gloo: Any) -> list[dist.Work]:
-            header_work = self._start_header(gloo, header, timeout_s)
-            return [header_work, gloo.alltoall_base(received.view(-1), chunks.view(-1), [], [], options)]
+            works = [] if header is None else [self._start_header(gloo, header, timeout_s)]
+            return [*works, gloo.alltoall_base(output, sent, *sizes, options)]
 
-        header_s, arrived_s = self._wait_collectives(start, f"all-to-all of {megabytes(chunks)}", timeout_s)
-        self._bytes_sent += ring_bytes_sent(header.nbytes, self.world_size)
-        self._bytes_sent += all_to_all_bytes_sent(chunks.nbytes, self.world_size)
-        return header_s, arrived_s
+        times_s = self._wait_collectives(start, f"all-to-all of {megabytes(sent)}", timeout_s)
+        if sizes[0]:
+            torch._foreach_copy_(list(received), output.split(sizes[0]))
+        self._bytes_sent += sent.nbytes - chunks[self.rank].nbytes
+        return times_s
 
     def _start_header(self, gloo: Any, header: Tensor, timeout_s: float) -> dist.Work:
         """Starts summing the header, a table with one row of status values per rank, over all ranks.
@@ -193,15 +201,17 @@ class GlooTransport:
         local_rows = header[self.rank].expand_as(header).contiguous()
         return gloo.alltoall_base(header, local_rows, [], [], with_timeout(dist.AllToAllOptions(), timeout_s))
 
-    def wait_all_gather(self, chunk: Tensor, received: Tensor, timeout_s: float) -> float:
+    def wait_all_gather(self, chunk: Tensor, received: Rows, timeout_s: float) -> float:
         """Gathers every rank's chunk into `received` on all ranks. Returns the completion time."""
+        if not isinstance(received, Tensor):
+            return self._wait_rows(None, [chunk] * self.world_size, received, timeout_s)[0]
         options = with_timeout(dist.distributed_c10d.AllgatherOptions(), timeout_s)
         [arrived_s] = self._wait_collectives(
             lambda gloo: [gloo._allgather_base(received.view(-1), chunk, options)],
             f"all-gather of {megabytes(received)}",
             timeout_s,
         )
-        self._bytes_sent += all_to_all_bytes_sent(received.nbytes, self.world_size)
+        self._bytes_sent += (self.world_size - 1) * chunk.nbytes
         return arrived_s
 
     def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:

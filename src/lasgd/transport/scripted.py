@@ -16,12 +16,11 @@ import time
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-import torch
 from torch import Tensor
 
 from lasgd.errors import ConfigurationError, PeerError
-from lasgd.transport.base import P2PMessage
-from lasgd.transport.cost import all_to_all_bytes_sent, ring_bytes_sent
+from lasgd.transport.base import P2PMessage, Rows
+from lasgd.transport.cost import ring_bytes_sent, total_bytes
 
 
 class ScriptedNetwork:
@@ -164,30 +163,27 @@ class ScriptedTransport:
         now_s = time.monotonic()
         return now_s, now_s
 
-    def wait_all_to_all(
-        self, header: Tensor, pieces: Tensor, received: Tensor, timeout_s: float
-    ) -> tuple[float, float]:
+    def wait_all_to_all(self, header: Tensor, pieces: Rows, received: Rows, timeout_s: float) -> tuple[float, float]:
         """Sends one piece to each rank, receives one from each, and sums the per-rank status header."""
 
-        def combine(values: dict[int, tuple[Tensor, Tensor]]) -> tuple:
-            return sum(header for header, _ in values.values()), torch.stack([rows for _, rows in values.values()])
+        def combine(values: dict[int, tuple[Tensor, Rows]]) -> tuple:
+            return sum(header for header, _ in values.values()), [rows for _, rows in values.values()]
 
-        operation = f"all-to-all of {pieces.numel()} bytes"
-        total, rows = self._wait(operation, combine, (header.clone(), pieces.clone()), timeout_s)
+        total, rows = self._wait("all-to-all", combine, (header.clone(), [row.clone() for row in pieces]), timeout_s)
         header.copy_(total)
-        received.copy_(rows[:, self.rank])
+        for row, sent in zip(received, rows, strict=True):
+            row.copy_(sent[self.rank].view_as(row))
         self.bytes_sent += ring_bytes_sent(header.nbytes, self.world_size)
-        self.bytes_sent += all_to_all_bytes_sent(pieces.nbytes, self.world_size)
+        self.bytes_sent += total_bytes(pieces) - pieces[self.rank].nbytes
         now_s = time.monotonic()
         return now_s, now_s
 
-    def wait_all_gather(self, piece: Tensor, received: Tensor, timeout_s: float) -> float:
+    def wait_all_gather(self, piece: Tensor, received: Rows, timeout_s: float) -> float:
         """Gathers one tensor from every rank into `received` and returns the completion time."""
-        operation = f"all-gather of {received.numel()} bytes"
-        received.copy_(
-            self._wait(operation, lambda values: torch.stack(list(values.values())), piece.clone(), timeout_s)
-        )
-        self.bytes_sent += all_to_all_bytes_sent(received.nbytes, self.world_size)
+        pieces = self._wait(f"all-gather of {total_bytes(received)} bytes", dict, piece.clone(), timeout_s)
+        for rank, row in enumerate(received):
+            row.copy_(pieces[rank].view_as(row))
+        self.bytes_sent += (self.world_size - 1) * piece.nbytes
         return time.monotonic()
 
     def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:

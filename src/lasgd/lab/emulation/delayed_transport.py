@@ -17,7 +17,7 @@ from lasgd.errors import PeerError, format_ranks
 from lasgd.lab.cluster.network_model import MESSAGE_HEADER_BYTES
 from lasgd.lab.cluster.spec import ClusterSpec
 from lasgd.transport import cost
-from lasgd.transport.base import DDPProcessGroup, P2PMessage, P2PTransport, Transport
+from lasgd.transport.base import DDPProcessGroup, P2PMessage, P2PTransport, Rows, Transport
 from lasgd.transport.gloo_process_group import megabytes
 
 
@@ -91,25 +91,25 @@ class DelayedTransport:
         operation = f"all-reduce of {megabytes(vector)}"
         return joined_s, self.wait_end(operation, arrived_s, end_s, begin_s, timeout_s)
 
-    def wait_all_to_all(
-        self, header: Tensor, chunks: Tensor, received: Tensor, timeout_s: float
-    ) -> tuple[float, float]:
+    def wait_all_to_all(self, header: Tensor, chunks: Rows, received: Rows, timeout_s: float) -> tuple[float, float]:
         """Sends one chunk to each rank (all-to-all), and then sleeps for the rest of the emulated duration."""
         begin_s = self.clock()
         joined_s, arrived_s = self._transport.wait_all_to_all(header, chunks, received, timeout_s)
-        end_s = joined_s + self.link.all_to_all_s(chunks.nbytes, header.nbytes)
-        operation = f"all-to-all of {megabytes(chunks)}"
+        n_bytes = max(cost.total_bytes(chunks), cost.total_bytes(received))
+        end_s = joined_s + self.link.all_to_all_s(n_bytes, header.nbytes)
+        operation = f"all-to-all of {n_bytes / 1e6:.3g} MB"
         return joined_s, self.wait_end(operation, arrived_s, end_s, begin_s, timeout_s)
 
-    def wait_all_gather(self, chunk: Tensor, received: Tensor, timeout_s: float) -> float:
+    def wait_all_gather(self, chunk: Tensor, received: Rows, timeout_s: float) -> float:
         """All-gathers the ranks' chunks, and then sleeps for the rest of the emulated duration.
 
         The emulated time starts at this call, because the preceding all-to-all has synchronized the ranks.
         """
         begin_s = self.clock()
         arrived_s = self._transport.wait_all_gather(chunk, received, timeout_s)
-        end_s = begin_s + self.link.all_to_all_s(received.nbytes, 0)
-        return self.wait_end(f"all-gather of {megabytes(received)}", arrived_s, end_s, begin_s, timeout_s)
+        n_bytes = max(self.world_size * chunk.nbytes, cost.total_bytes(received))
+        end_s = begin_s + self.link.all_to_all_s(n_bytes, 0)
+        return self.wait_end(f"all-gather of {n_bytes / 1e6:.3g} MB", arrived_s, end_s, begin_s, timeout_s)
 
     def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:
         """Broadcasts the tensor of rank `source`, and then sleeps for the emulated duration."""
