@@ -18,7 +18,7 @@ ROOT = Path(lasgd.__file__).parent
 
 LIBRARY = (
     *("errors", "extras", "core", "algorithms", "processes", "network", "transport", "rendezvous", "config"),
-    *("runtime", "run_folder", "recording", "checkpoint", "api", "integrations"),
+    *("runtime", "run_folder", "recording", "checkpoint", "launcher", "api", "integrations"),
 )
 LAYERS = (
     *LIBRARY,

@@ -17,6 +17,10 @@ def main() -> int:
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # else the caller has it ignored
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # see lasgd.processes.signals.exit_on_sigint
     command = sys.argv[1:2]
+    if command == ["run"]:  # it needs no extra
+        from lasgd.cli.run import main as run_script
+
+        return run_script(sys.argv[2:])
     try:
         require("compare" if command in (["compare"], ["report"]) else "train", f"'{' '.join(['lasgd', *command])}'")
     except ConfigurationError as error:

@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, replace
+from pathlib import Path
 from typing import Any, Literal, cast
 
 from torch import nn
@@ -23,6 +24,7 @@ from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import SharedRunState
 from lasgd.network.secret import Secret
+from lasgd.processes.rank_process import STATE_FILE
 from lasgd.recording.trackers import Tracker, TrackerSink, check_trackers
 from lasgd.rendezvous.base import StaticRendezvous
 from lasgd.rendezvous.group import RankGroup
@@ -40,6 +42,7 @@ from lasgd.runtime.averaging import Averaging, close_previous_runs
 from lasgd.runtime.data.shared_data import SharedData
 from lasgd.runtime.engine.ddp import GradientSyncedReplica
 from lasgd.runtime.engine.rank_context import RankContext
+from lasgd.runtime.lifecycle.launcher_link import LauncherLink
 from lasgd.runtime.lifecycle.optimizer_hooks import optimizer_parameters
 from lasgd.runtime.membership.initial_sync import check_writable, wait_initial_sync
 from lasgd.runtime.membership.intra_node_sync import IntraNodeSync
@@ -187,6 +190,8 @@ def attach(
             averaging.wait_joined(config.start_timeout_s)
         if saves and recorder is not None:
             _wait_resumed(runtime, averaging, recorder, model)
+        if group.policy.survives_lost_rank and (state_file := os.environ.get(STATE_FILE)):
+            runtime.components.append(LauncherLink(averaging, runtime.min_ranks, Path(state_file)))
         return averaging
 
 
@@ -264,6 +269,7 @@ def _resolve_momentum(
 def _shared_settings(spec: Algorithm, config: AveragingConfig, adapt_steps: bool) -> dict[str, Any]:
     """Returns the settings, apart from the schedule, that must be equal on all ranks."""
     return {
+        "the version of lasgd": lasgd.__version__,
         "algorithm": spec.name,
         "fragments": config.fragments,
         "ddp": config.ddp,

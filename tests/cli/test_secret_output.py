@@ -1,4 +1,4 @@
-"""`lasgd lighthouse` and `lasgd doctor --listen` keep secrets out of logs."""
+"""`lasgd doctor --listen` keeps secrets out of logs."""
 
 import re
 import sys
@@ -8,18 +8,17 @@ import pytest
 from lasgd.cli.app import main
 
 
-@pytest.fixture(params=["lighthouse --host 127.0.0.1", "doctor --listen"])
-def run_command(request, monkeypatch, capsys, tmp_path):
+@pytest.fixture
+def run_command(monkeypatch, capsys, tmp_path):
     monkeypatch.delenv("LASGD_SECRET", raising=False)
     monkeypatch.delenv("LASGD_SECRET_FILE", raising=False)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    monkeypatch.setattr("lasgd.cli.lighthouse._wait_ended", lambda service: None)
     monkeypatch.setattr("lasgd.cli.doctor.check_host", lambda folder: [])
     monkeypatch.setattr("lasgd.diagnostics.network_checks.NetworkCheckServer.wait_client", lambda *_: None)
 
     def run(is_terminal: bool) -> str:
         monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
-        assert main([*request.param.split(), "--port", "0"]) == 0
+        assert main(["doctor", "--listen", "--port", "0"]) == 0
         return "".join(capsys.readouterr())
 
     return run

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import re
 import signal
 from pathlib import Path
 
 import pytest
 
 from lasgd.cli.app import main
+from lasgd.launcher.invitation import Invitation
 from lasgd.run_folder.progress import read_progress
 from lasgd.run_folder.records import read_run
 from training_runs import Command, finished, running, wait_until
@@ -34,8 +34,8 @@ def test_invalid_elastic_options_are_rejected_before_anything_starts(monkeypatch
     monkeypatch.delenv("LASGD_SECRET", raising=False)
     monkeypatch.delenv("LASGD_SECRET_FILE", raising=False)
     for options, message in (
-        (["--join", "10.0.0.1:29600"], "set LASGD_SECRET to the secret that `lasgd lighthouse` printed"),
-        (["--join", "10.0.0.1"], "'10.0.0.1' should be HOST:PORT"),
+        (["--join", "10.0.0.1:29600"], "give the run's invitation instead, or set LASGD_SECRET"),
+        (["--join", "10.0.0.1"], "incomplete or mistyped"),
         (["--elastic", "--algorithm", "sync_sgd"], "sync_sgd, which needs a fixed set of ranks"),
         (["--max-restarts", "3"], "Add --elastic"),
         (["--min-ranks", "3"], "Add --elastic"),
@@ -54,18 +54,15 @@ def test_a_machine_joins_and_another_one_leaves_on_sigterm_with_exit_code_0(tmp_
     def trains(out: Path) -> bool:
         return any(line["rounds"] > 5 for line in read_progress(out))
 
-    lighthouse_command, command = (
-        ("-m", "lasgd", "lighthouse"),
-        re.compile(r"LASGD_SECRET_FILE=(\S+) lasgd train --join (\S+)"),
-    )
-    with running(Command("--host", "127.0.0.1", "--port", "0", cwd=tmp_path, command=lighthouse_command)) as lighthouse:
-        match = wait_until(lambda: command.search(lighthouse.out), "a command")
-        join = ("--join", match[2], *options)
+    hosting = ("--host", "127.0.0.1", "--port", "0", "--invitation-file", "invitation")
+    with running(Command(*hosting, cwd=tmp_path, command=("-m", "lasgd", "lighthouse"))) as lighthouse:
+        wait_until(lambda: "--join invitation" in lighthouse.out, "a command")
+        invitation = (tmp_path / "invitation").read_text().strip()
         with running(
-            Command(*join, "--min-ranks", "2", "--out", "first", cwd=tmp_path, LASGD_SECRET_FILE=match[1])
+            Command("--join", invitation, *options, "--min-ranks", "2", "--out", "first", cwd=tmp_path)
         ) as first:
             wait_until(lambda: trains(tmp_path / "first"), "the first one trains")
-            with running(Command(*join, "--out", "second", cwd=tmp_path, LASGD_SECRET_FILE=match[1])) as second:
+            with running(Command("--join", "invitation", *options, "--out", "second", cwd=tmp_path)) as second:
                 wait_until(lambda: trains(tmp_path / "second"), "the second one trains")
                 first.signal(signal.SIGTERM)
                 assert first.wait() == 0, first.err
@@ -79,3 +76,6 @@ def test_a_machine_joins_and_another_one_leaves_on_sigterm_with_exit_code_0(tmp_
     assert record.samples >= 4000
     assert [(event.rank, event.what) for event in record.members] == [(1, "joined"), (0, "gone")]
     assert (tmp_path / "second" / "model.safetensors").exists()
+    secret = Invitation.read(invitation).secret.environment()["LASGD_SECRET"]
+    for file in filter(Path.is_file, tmp_path.rglob("*")):
+        assert invitation.encode() not in file.read_bytes() and secret.encode() not in file.read_bytes(), file

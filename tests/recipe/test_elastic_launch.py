@@ -54,8 +54,8 @@ def test_an_error_that_would_recur_on_every_rank_ends_the_run_at_once(fakes, beh
 def test_the_run_has_failed_when_all_are_lost_and_no_restarts_remain(fakes):
     fakes.behave(other="killed")
     with pytest.raises(LasgdError, match="was killed by SIGKILL"):
-        fakes.launch(2, elastic=True, max_restarts=3)
-    assert len(fakes.lines(5)) == 5
+        fakes.launch(2, elastic=True, max_restarts=1)
+    assert len(fakes.lines(3)) == 3
     assert read_run(fakes.out).status == "failed"
 
 

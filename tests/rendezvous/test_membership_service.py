@@ -7,6 +7,7 @@ from itertools import pairwise
 
 import pytest
 
+import lasgd
 from lasgd.rendezvous.membership_service import (
     HEARTBEAT_TIMEOUT_S,
     INITIAL_MEMBERS_TIMEOUT_S,
@@ -24,9 +25,9 @@ SAME = "the generation that it is in"
 class Server:
     """A roster, its clock, and the ranks that it knows."""
 
-    def __init__(self, initial_size: int = 2):
+    def __init__(self, initial_size: int = 2, machines: int = 1):
         self.now_s = 0.0
-        self.service = MembershipService(initial_size, now_s=lambda: self.now_s)
+        self.service = MembershipService(initial_size, now_s=lambda: self.now_s, machines=machines)
         self.now_s += HEARTBEAT_TIMEOUT_S
         self.ranks: list[Rank] = []
 
@@ -55,7 +56,7 @@ class Server:
 
 class Rank:
     def __init__(self, server: Server, name: str, rank: int):
-        self.server, self.name, self.rank = server, name, rank
+        self.server, self.name, self.rank, self.machine = server, name, rank, ""
         self.generation, self.members, self.is_alive, self.told = "", (), True, {}
 
     def ask(self, operation: str, **more: object) -> None:
@@ -64,6 +65,7 @@ class Rank:
             "rank": self.rank,
             "generation": self.generation,
             "has_model": bool(self.generation),
+            "machine": self.machine,
         } | more
         if more.get("failed") == SAME:
             word["failed"] = self.generation
@@ -134,6 +136,25 @@ def test_founders_that_never_come_are_not_waited_for_for_ever():
     only.ask("next_generation", is_starting=True)
     server.pass_s(INITIAL_MEMBERS_TIMEOUT_S)
     assert only.members == (0,)
+
+
+def test_the_start_waits_without_a_limit_for_all_machines_and_then_for_all_of_their_ranks():
+    server = Server(initial_size=1, machines=2)
+
+    def start(machine: str) -> Rank:
+        rank = server.rank()
+        rank.machine = machine
+        rank.ask("next_generation", is_starting=True)
+        return rank
+
+    first = start("a/1")
+    server.pass_s(2 * INITIAL_MEMBERS_TIMEOUT_S)
+    first.ask("next_generation", is_starting=True)
+    assert server.service.missing_machines == 1 and not first.generation
+    start("b/2")
+    first.ask("next_generation", is_starting=True)
+    assert server.service.missing_machines == 0 and not first.generation
+    assert start("b/2").members == first.members == (0, 1, 2)
 
 
 def test_founders_that_start_long_after_the_server_are_waited_for_as_well():
@@ -283,7 +304,7 @@ def test_a_server_that_is_started_again_gives_no_number_before_it_knows_the_memb
     server.service.handle_request("allocate_rank", [], given.extend)
     assert not given
     server.pass_s(HEARTBEAT_TIMEOUT_S + 0.1)
-    assert json.loads(given[0]) == {"has_ended": False, "rank": 3}
+    assert json.loads(given[0]) == {"has_ended": False, "rank": 3, "version": lasgd.__version__}
 
 
 def test_nobody_joins_a_run_that_has_ended_and_members_may_still_change():

@@ -17,13 +17,14 @@ from pydantic import ValidationError
 from rich.text import Text
 
 from lasgd import __version__
-from lasgd.cli import chaos, compare, doctor, lighthouse, report, simulate, train, watch
+from lasgd.cli import chaos, compare, doctor, lighthouse, report, run, simulate, train, watch
 from lasgd.cli.config import format_validation_error
 from lasgd.cli.option_groups import assign_help_groups
 from lasgd.cli.unexpected_errors import describe_unexpected_error
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.lab.cluster import faults
 from lasgd.lab.cluster.spec import ClusterSpec, parse_condition
+from lasgd.launcher.invitation import INVITATION
 from lasgd.processes.escaping_console import EscapingConsole
 from lasgd.processes.signals import exit_on_sigint
 from lasgd.recipe.settings import SimulationSettings, TrainSettings
@@ -42,6 +43,7 @@ app = App(
     help_format="plaintext",
     default_parameter=Parameter(negative=()),
 )
+app.command(lambda: None, name="run", help=run.HELP, sort_key=-1)  # for --help; it parses its own arguments
 app.command(train.train, help=train.HELP, sort_key=0)
 app.command(watch.watch, help=watch.HELP, sort_key=1)
 app.command(report.report, help=report.HELP, sort_key=2)
@@ -63,6 +65,8 @@ def _run(tokens: list[str]) -> int:
     for token in tokens:
         if not token.isascii() and token != token.encode(errors="replace").decode():
             return _report_error([f"{token}: file and folder names must be valid UTF-8. Rename it."], 2)
+    if tokens[:1] == ["run"]:
+        return run.main(tokens[1:])
     try:
         command, bound, _ = app.parse_args(tokens, exit_on_error=False, print_error=False)
         return command(*bound.args, **bound.kwargs) or 0
@@ -93,7 +97,7 @@ def _format_usage_error(error: CycloptsError) -> list[str]:
 def _report_error(lines: list[str], code: int) -> int:
     console, rank = EscapingConsole(stderr=True), os.environ.get("RANK", "0")
     prefix = "lasgd:" if rank == "0" or lines[0].startswith(f"rank {rank} of ") else f"lasgd: rank {rank}:"
-    for line in lines:
+    for line in (INVITATION.sub("INVITATION", line) for line in lines):
         console.print(Text.assemble((prefix, "bold red"), " ", line), soft_wrap=not console.is_terminal)
     return code
 

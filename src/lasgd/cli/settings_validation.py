@@ -46,7 +46,7 @@ def _check_elastic_options(settings: TrainSettings, supports_elastic: bool, laun
             f"--algorithm {settings.algorithm}, which needs a fixed set of ranks": not supports_elastic,
             "--nodes or --within-node sync": settings.nodes is not None,
             "round= in --condition": settings.condition.round_s is not None,
-            "torchrun. For several hosts, see `lasgd lighthouse --help`": launcher == "torchrun",
+            "torchrun. For several hosts, use --machines and --join without it": launcher == "torchrun",
         }
     else:
         message = "{} requires an elastic run. Add --elastic"

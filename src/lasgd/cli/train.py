@@ -16,7 +16,8 @@ from lasgd.cli.option_groups import ELASTIC, FLATTEN, OUTPUT, CommonPath, Config
 from lasgd.cli.settings_validation import check_data_and_model, check_settings
 from lasgd.cli.unexpected_errors import report_unexpected_errors
 from lasgd.errors import ConfigurationError, LasgdError, format_count
-from lasgd.network.sockets import parse_address
+from lasgd.launcher.invitation import Invitation
+from lasgd.launcher.lighthouse import LighthouseOptions
 from lasgd.processes.rank_process import INTERRUPTED, record_error
 from lasgd.processes.safe_output import fail_safe_output, print_error, print_line
 from lasgd.processes.signals import raise_on_sigint
@@ -27,7 +28,7 @@ from lasgd.run_folder.records import LinkEmulation, has_checkpoint, is_finished,
 HELP = (
     "Train an image classifier on several ranks, none of which waits for another.\n\n"
     "A rank is a process with its own copy of the model. The command starts all ranks on this machine and supervises "
-    "them. To train on several machines, start it with torchrun, and give every rank the same --out."
+    "them. To train on several machines, give --machines to the first, and --join with its invitation to the others."
 )
 
 
@@ -40,6 +41,7 @@ def train(
     preset: PresetName = None,
     trackers: Annotated[str, Parameter(group=OUTPUT, show_default=False)] = "",
     join: Annotated[str | None, Parameter(group=ELASTIC)] = None,
+    lighthouse: Annotated[LighthouseOptions | None, Parameter(name="*", group=ELASTIC)] = None,
 ) -> int:
     """Runs `lasgd train` and returns its exit code.
 
@@ -47,16 +49,16 @@ def train(
         out: Run folder for the results, new or empty. Default: runs/DATA-MODEL-ALGORITHM-TIME.
         resume: Resume from the latest checkpoint in this run folder, with the same settings. --ranks may change.
         trackers: Experiment trackers to log metrics to, separated by commas: tensorboard, wandb.
-        join: HOST:PORT of a `lasgd lighthouse`. The local ranks join its elastic run, even if that has started.
+        join: Invitation to an elastic run, or a file that holds it. Default: $LASGD_INVITATION.
     """
     stored = None if resume is None else read_resumed_settings(resume)
     torchrun_size, rank = _read_torchrun_environment(os.environ)
-    settings = resolve_settings(settings, config, stored, preset=preset, joins=join is not None)
-    if join is not None:
-        try:
-            parse_address(join)
-        except ValueError:
-            raise ConfigurationError(f"--join: {join!r} should be HOST:PORT, as `lasgd lighthouse` prints it") from None
+    if "LASGD_MACHINE" in os.environ:
+        raise ConfigurationError("lasgd train starts its own ranks. Instead of lasgd run, use its --machines or --join")
+    invitation = Invitation.wait_given(join, lighthouse and lighthouse.address)
+    joins = invitation is not None or lighthouse is not None
+    settings = resolve_settings(settings, config, stored, preset=preset, joins=joins)
+    if joins:
         settings = settings.model_copy(update={"elastic": True})
     environment = {} if rank is None else os.environ
     settings = resolve_nodes(_resolve_ranks(settings, stored, torchrun_size), environment, resumes=stored is not None)
@@ -88,7 +90,7 @@ def train(
             from lasgd.recipe.launcher.launch import launch
 
             with raise_on_sigint():  # so that Ctrl-C removes an emulated network while no supervisor is running
-                code = launch(settings, out, resume, trackers=tracker_names, join=join)
+                code = launch(settings, out, resume, trackers=tracker_names, join=invitation or lighthouse)
             if code == INTERRUPTED and is_finished(out):  # Ctrl-C came after the end of the run
                 return 0
         else:

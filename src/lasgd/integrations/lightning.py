@@ -22,6 +22,7 @@ from lasgd.errors import ConfigurationError
 from lasgd.extras import incompatible_framework_error, require_attributes
 from lasgd.integrations.framework_adapter import FrameworkAdapter, TrainingPlan, wait_plan
 from lasgd.integrations.ranks import Ranks
+from lasgd.processes.rank_process import STATE_FILE
 from lasgd.runtime.data.shared_loader import SharedLoader
 
 try:
@@ -225,6 +226,8 @@ class LasgdStrategy(DDPStrategy):
         trainer, plan, ranks, saved = self._trainer, self.plan, self._ranks, self._checkpoints.position
         assert plan is not None and ranks is not None
         self._checkpoints.start_training()
+        if STATE_FILE in os.environ:  # Lightning's handler would end the process before the rank has left the run
+            trainer._signal_connector.teardown()
         options = self._options | {"batch_size": self._batch_size * trainer.accumulate_grad_batches}
         module = trainer.lightning_module
         is_shared = isinstance(self.loader, SharedLoader)

@@ -133,7 +133,7 @@ def read_loader_state(output_dir: Path, step: int) -> list[dict[str, Any]] | Non
 
 
 def _loader_folder(output_dir: Path) -> Path:
-    return output_dir / f".lasgd-loader-{os.environ.get('RANK') or os.environ.get('LASGD_RANK') or 0}"
+    return output_dir / f".lasgd-loader-{os.environ.get('LASGD_RANK') or os.environ.get('RANK') or 0}"
 
 
 def _structure_hash(model: nn.Module) -> str:

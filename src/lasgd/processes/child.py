@@ -81,6 +81,7 @@ def run_child(
     later. Raises LasgdError if the command cannot be started.
     """
     environment = {name: value for name, value in os.environ.items() if name not in _TORCHRUN_VARIABLES}
+    environment.pop("LASGD_INVITATION", None)
     log.unlink(missing_ok=True)
     child = ChildProcess(argv, log, env=environment, start_new_session=True, pass_fds=keep_open)
     deadline_s = math.inf if limit_s is None else time.monotonic() + limit_s

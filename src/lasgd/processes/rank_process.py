@@ -1,6 +1,7 @@
 """Entry point of a supervised rank: `python -m lasgd.processes.rank_process MODULE ARGUMENTS`.
 
 It runs MODULE and dies with its supervisor. Until MODULE installs a handler, Ctrl-C terminates it without a traceback.
+With `-m MODULE` or `-- SCRIPT`, it runs a user's program with the `sys.path` that Python would give it.
 An exception is written to TORCHELASTIC_ERROR_FILE in torchelastic's format, which torchrun can also report.
 """
 
@@ -23,6 +24,8 @@ from lasgd.processes.safe_output import escape_controls
 
 SUPERVISOR_PID_VARIABLE = "LASGD_SUPERVISOR_PID"
 ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
+STATE_FILE = "LASGD_STATE_FILE"
+"""The variable that names the file in which a rank tells its launcher whether it is training."""
 INTERRUPTED = 130
 """Exit code after a graceful stop on Ctrl-C, following the shell convention of 128 + SIGINT."""
 
@@ -93,9 +96,14 @@ def main(argv: list[str]) -> None:
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # before training there is nothing to save: exit without a traceback
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # the supervisor blocked SIGINT while Python started
     faulthandler.enable()
-    sys.argv = list(argv)
+    mode, sys.argv = (argv[0], argv[1:]) if argv[0] in ("-m", "--") else ("", list(argv))
+    if mode:
+        sys.path.insert(0, os.getcwd() if mode == "-m" else os.path.dirname(os.path.realpath(sys.argv[0])))
     try:
-        runpy.run_module(argv[0], run_name="__main__", alter_sys=True)
+        if mode == "--":
+            runpy.run_path(os.path.abspath(sys.argv[0]), run_name="__main__")
+        else:
+            runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
         return
     except SystemExit as exit_request:
         code = exit_request.code if isinstance(exit_request.code, int) else int(exit_request.code is not None)
@@ -104,7 +112,10 @@ def main(argv: list[str]) -> None:
         if code == 0:
             raise
     except BaseException as error:
-        record_error(error)
+        frames = error.__traceback__
+        while frames is not None and frames.tb_frame.f_code.co_filename in (__file__, "<frozen runpy>"):
+            frames = frames.tb_next
+        record_error(error.with_traceback(frames))
         code = 1
     # Threads and process groups of a failed rank may never finish, so do not wait for them.
     for stream in (sys.stdout, sys.stderr):

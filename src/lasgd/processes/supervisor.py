@@ -15,6 +15,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import lasgd.errors
 from lasgd.processes.child import POLL_INTERVAL_S, ChildProcess, describe_exit, wait_stopped
 from lasgd.processes.rank_process import ERROR_FILE, INTERRUPTED, SUPERVISOR_PID_VARIABLE, RankErrorReport, read_error
 from lasgd.processes.signals import STOP_SIGNALS, InterruptCounter, block_sigint, signal_handler
@@ -45,6 +46,11 @@ class RankExit:
     def is_peer_error(self) -> bool:
         """Whether the rank failed only because another rank was lost, timed out or was configured differently."""
         return self.error is not None and self.error.kind == "PeerError"
+
+    @property
+    def is_lasgd_error(self) -> bool:
+        """Whether lasgd raised the exception, whose message then explains it without a traceback."""
+        return self.error is not None and hasattr(lasgd.errors, self.error.kind)
 
     @property
     def description(self) -> str:
@@ -100,7 +106,8 @@ class ProcessSupervisor:
         start_s = time.monotonic()
         first_failure_s: float | None = None
         while self._running:
-            for status in self._reap():
+            # Causes come first: a killed process makes those that depend on it raise exceptions.
+            for status in sorted(self._reap(), key=lambda status: (status.error is not None, status.time_s)):
                 if status.code not in (0, INTERRUPTED) and self.tolerate_failure(status):
                     self._tolerated.add(status.rank)
             if self._interrupts.count and not self._result.interrupted:

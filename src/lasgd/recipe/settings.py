@@ -21,9 +21,6 @@ Timeout = Annotated[float, Field(ge=0.001, le=30 * 86400)]
 
 DEFAULT_RANKS = 4
 
-DEFAULT_RESTARTS = 10
-"""How many lost ranks an elastic run replaces, unless --max-restarts is given."""
-
 BUILT_IN_MODELS = ("cnn4", "resnet20", "resnet50", "resnet56")
 """The names of the built-in models. They are listed here because models.py imports torch."""
 

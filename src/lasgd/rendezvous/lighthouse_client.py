@@ -12,6 +12,7 @@ import os
 import threading
 import time
 from collections import deque
+from collections.abc import Callable
 from typing import Any
 
 import torch.distributed as dist
@@ -31,6 +32,7 @@ CONNECT_TIMEOUT_S = 5.0
 """The time in which the members of a new generation must connect to each other."""
 MAX_OUTAGE_S = 600.0
 """How long a disconnected rank keeps training while the lighthouse is unreachable."""
+ALLOCATE_TIMEOUT_S = 30.0
 PARTITION_POLL_INTERVAL_S = 1.0
 RETRY_INTERVAL_S = 0.2
 WARN_AFTER_FAILURES = 10
@@ -43,15 +45,23 @@ MODEL_LOST_MESSAGE = "all ranks that had the run's model are lost. Resume from t
 logger = logging.getLogger("lasgd")
 
 
-def allocate_rank(lighthouse: StoreClient) -> int:
-    """Reserves an unused rank for a process that is about to start. Raises PeerError if the run cannot be joined."""
-    try:
-        reply = json.loads(lighthouse.request("allocate_rank", timeout_s=REQUEST_TIMEOUT_S)[0])
-    except TimeoutError as error:
-        raise PeerError(f"{error}. Is the run's lighthouse at {lighthouse.address} running?") from error
-    if reply["has_ended"]:
-        raise PeerError(f"the run at {lighthouse.address} has ended")
-    return int(reply["rank"])
+def allocate_rank(lighthouse: StoreClient, should_retry: Callable[[], bool] = bool) -> tuple[int, str]:
+    """Reserves a rank for a process that is about to start, and returns it with the lighthouse's version of lasgd.
+
+    After a timeout, retries while `should_retry()`, for up to ten minutes. Raises PeerError if that fails.
+    """
+    deadline_s = time.monotonic() + MAX_OUTAGE_S
+    while True:
+        try:
+            reply = json.loads(lighthouse.request("allocate_rank", timeout_s=ALLOCATE_TIMEOUT_S)[0])
+        except TimeoutError as error:
+            if should_retry() and time.monotonic() < deadline_s:
+                logger.warning(f"a lost rank will be replaced when the lighthouse answers again: {error}")
+                continue
+            raise PeerError(f"{error}. Is the run's lighthouse at {lighthouse.address} running?") from error
+        if reply["has_ended"]:
+            raise PeerError(f"the run at {lighthouse.address} has ended")
+        return int(reply["rank"]), str(reply.get("version", "of an older version"))
 
 
 class LighthouseRendezvous(Rendezvous):
@@ -164,7 +174,7 @@ class LighthouseRendezvous(Rendezvous):
                 continue
             if reply.get("is_complete"):
                 self.is_complete = True
-            elif reply.get("is_partitioned"):
+            elif reply.get("is_partitioned") or reply.get("is_early"):
                 deadline_s = max(deadline_s, time.monotonic() + MAX_OUTAGE_S)
                 self._closed.wait(PARTITION_POLL_INTERVAL_S)
             elif reply.get("is_lost"):
@@ -207,6 +217,7 @@ class LighthouseRendezvous(Rendezvous):
         status = {"name": self._process_id, "rank": self.rank, "max_rank": self._max_rank, "resumes": self._resumes}
         status |= {"generation": self.generation, "assigned": self._assigned, "run_number": self._run_number}
         status |= {"has_model": self.has_model, "is_ending": self._is_ending, "is_complete": self.is_complete}
+        status["machine"] = os.environ.get("LASGD_MACHINE", "")
         return json.loads(client.request(command, json.dumps(status | fields).encode(), timeout_s=REQUEST_TIMEOUT_S)[0])
 
     def _notify(self, command: str, **fields: Any) -> None:

@@ -25,6 +25,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Any
 
+import lasgd
 from lasgd.network.key_value_service import ReplyCallback, RequestRejected
 
 HEARTBEAT_TIMEOUT_S = 1.2
@@ -68,6 +69,7 @@ class _RegisteredProcess:
     requested_s: float = 0.0  # when it began to wait
     is_starting: bool = False  # it does not know yet whether training has begun
     resumes: bool = False  # its script resumes from checkpoints
+    machine: str = ""  # "ID/NUMBER OF RANKS" if a launcher has started it
 
 
 class MembershipService:
@@ -75,9 +77,19 @@ class MembershipService:
 
     operations: Collection[str] = ("allocate_rank", "next_generation", "heartbeat", "unreachable", "leave", "end")
 
-    def __init__(self, initial_size: int = 1, now_s: Callable[[], float] = time.monotonic, is_new: bool = False):
-        """The start of the run waits for `initial_size` ranks. Pass `is_new` unless this may be a restart."""
-        self._now_s = now_s
+    def __init__(
+        self,
+        initial_size: int = 1,
+        now_s: Callable[[], float] = time.monotonic,
+        is_new: bool = False,
+        machines: int = 1,
+    ):
+        """The start waits for `initial_size` ranks and `machines` machines. Pass `is_new` unless this may restart."""
+        self._now_s, self._machines = now_s, machines
+        self.missing_machines = 0
+        """The number of machines that the start of the run still waits for. Any thread may read this attribute."""
+        self.left: frozenset[int] = frozenset()
+        """The ranks that have deregistered. Any thread may read this attribute."""
         self._ready_s = now_s() + (0.0 if is_new else HEARTBEAT_TIMEOUT_S)
         self._rank_requests: list[ReplyCallback] = []
         self._begin_run(0, initial_size)
@@ -127,13 +139,14 @@ class MembershipService:
             answer([b"{}"])
         elif operation == "leave":
             self._evict(name)
+            self.left |= {rank}
             answer([b"{}"])
             self._decide()
         else:
             process = self._processes.get(name) or self._register(name, rank, generation)
             process.last_seen_s = self._now_s()
             process.has_model, process.is_complete = bool(status.get("has_model")), bool(status.get("is_complete"))
-            process.is_ending = bool(status.get("is_ending"))
+            process.is_ending, process.machine = bool(status.get("is_ending")), str(status.get("machine", ""))
             self.has_ended |= process.is_ending
             if process.has_model:
                 self._model_seen_s = process.last_seen_s
@@ -165,7 +178,8 @@ class MembershipService:
 
     def _allocate_ranks(self) -> None:
         while self._rank_requests and self._is_ready:  # or a rank could be allocated twice
-            self._rank_requests.pop(0)([json.dumps({"has_ended": self.has_ended, "rank": self._next_rank}).encode()])
+            reply = {"has_ended": self.has_ended, "rank": self._next_rank, "version": lasgd.__version__}
+            self._rank_requests.pop(0)([json.dumps(reply).encode()])
             self._next_rank += 1
 
     def _enqueue(self, process: _RegisteredProcess, status: dict[str, Any], answer: ReplyCallback) -> None:
@@ -243,6 +257,7 @@ class MembershipService:
         """Forms the next set of members if all live ranks have requested it, and answers other pending requests."""
         if not self._is_ready:
             return
+        self._count_machines()
         with_model = sorted(process.rank for process in self._processes.values() if process.has_model)
         reachable = self._reachable()
         initial_size = self._initial_size - len(self._lost) - (len(self._processes) - len(reachable))
@@ -265,6 +280,16 @@ class MembershipService:
         elif (with_model or self._can_start(waiting, initial_size)) and not self._must_wait(waiting, reachable):
             self._begin_generation(waiting)
 
+    def _count_machines(self) -> None:
+        """Makes the first generation wait for all machines, and for all ranks that their launchers have started."""
+        self.missing_machines = 0
+        if self._processes and not self._generation and not self._run_number:
+            machines = {process.machine or f"{name}/0" for name, process in self._processes.items()}
+            self._initial_size = max(self._initial_size, sum(int(each.rpartition("/")[2]) for each in machines))
+            self.missing_machines = max(0, self._machines - len(machines))
+            if self.missing_machines:
+                self._first_request_s, self._lost = None, set()
+
     def _reject(self, reachable: list[_RegisteredProcess]) -> None:
         """Sends the reason to each waiting process that cannot be in the next generation (set of members)."""
         for process in self._processes.values():
@@ -274,6 +299,8 @@ class MembershipService:
                 _reply(process, {"is_complete": True})
             elif process not in reachable:
                 _reply(process, {"is_partitioned": True})
+            elif self.missing_machines:
+                _reply(process, {"is_early": True})
 
     def _restart(self, waiting: list[_RegisteredProcess]) -> None:
         """Lets ranks with a checkpoint restart a run whose model is lost, and rejects ranks without one."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import signal
 import sys
 from collections.abc import Sequence
@@ -15,12 +16,18 @@ from lasgd import MembershipPolicy
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.lab.emulation import network_namespaces
 from lasgd.lab.emulation.fault_injection import FaultInjector, clear_fault_logs, missed_faults_error, read_fault_records
+from lasgd.lab.emulation.network_namespaces import ShapedNetwork
+from lasgd.launcher.invitation import Invitation
+from lasgd.launcher.lighthouse import Lighthouse, LighthouseOptions
+from lasgd.launcher.local_ranks import RankLauncher, torchrun_environment
+from lasgd.network.secret import Secret
+from lasgd.network.store_server import StoreServer
 from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.safe_output import escape_controls, print_line
-from lasgd.processes.supervisor import RankExit
+from lasgd.processes.supervisor import RankCommand, RankExit
 from lasgd.recipe.display.live import ProgressDisplay, RunWatcher, print_summary
-from lasgd.recipe.launcher.local_ranks import LocalRankManager, log_path
 from lasgd.recipe.settings import TrainSettings, resume_options
+from lasgd.rendezvous.membership_service import MembershipService
 from lasgd.run_folder.records import (
     DEPARTED_MESSAGE,
     FaultRecord,
@@ -42,35 +49,47 @@ def launch(
     resume: Path | None,
     *,
     trackers: Sequence[str] = (),
-    join: str | None = None,
+    join: Invitation | LighthouseOptions | None = None,
     command: Sequence[str] = TRAIN,
     grace_s: float = 5.0,
 ) -> int:
     """Runs one process per local rank until all have exited. Returns the exit code: 0, or 130 after Ctrl-C.
 
-    `join` is the lighthouse address of an elastic run to take part in. Writes settings.json and logs/ to the run folder
-    `out`, and run.json if no rank could. Raises a LasgdError for the first rank that failed. Leaves no process running.
+    `join` is the invitation to a multi-host run, or the options for hosting one. Writes settings.json and logs/ to the
+    run folder `out`, and run.json if no rank could. Raises a LasgdError for the first rank that failed.
     """
     shows_progress = settings.policy.display_rank is None
     (out / "logs").mkdir(parents=True, exist_ok=True)
     write_json_atomically(out / "settings.json", settings.model_dump(mode="json"))
     clear_fault_logs(out)
-    previous_version = file_version(out / "run.json")
+    previous_version, notes = file_version(out / "run.json"), list[str]()
 
     with contextlib.ExitStack() as stack:
-        network, emulation = _open_network(settings, join, stack)
+        network, emulation = _open_network(settings, join is not None, stack)
         resume_args = () if resume is None else ("--resume", str(resume))
         tracker_args = ("--trackers", *trackers) if trackers else ()
         argv = (sys.executable, *command, str(out), *resume_args, "--link-emulation", emulation, *tracker_args)
-        ranks = LocalRankManager(settings, out, argv, network)
-        with ranks.create_supervisor(join, grace_s, stack) as supervisor:
+        environment = torchrun_environment(settings.world_size)
+        if isinstance(join, LighthouseOptions):
+            lighthouse = stack.enter_context(Lighthouse(join, "lasgd train --join {}    # with the same settings"))
+        else:
+            lighthouse = join or _host_store(settings, network, environment, stack)
+        rank_command = functools.partial(_rank_command, settings, out, argv, environment, network)
+        ranks = RankLauncher(lighthouse, rank_command, settings.world_size, stack, settings.max_restarts, grace_s)
+        ranks.on_lost = lambda _, message: notes.append(message)
+        with ranks.supervisor as supervisor:
+            supervisor.forwards_sigterm = join is not None
+            if not settings.policy.survives_lost_rank:
+                supervisor.tolerate_failure = lambda _: False
             if shows_progress:
                 display = stack.enter_context(ProgressDisplay(str(out)))
-                supervisor.poll_callbacks.append(RunWatcher(out, display, ranks.notes).poll)
+                supervisor.poll_callbacks.append(RunWatcher(out, display, notes).poll)
             if settings.faults:
                 injector = FaultInjector(settings.faults, out, supervisor, network, ranks.start_rank)
                 supervisor.poll_callbacks.append(injector.poll)
             outcome = supervisor.wait_ended()
+        if outcome.cause and isinstance(lighthouse, Lighthouse):  # the full report follows when the others are done
+            print_line(f"rank {outcome.cause.rank} {outcome.cause.description}")
 
     for status in outcome.ended.values():
         _clean_up_after(status, out)
@@ -82,7 +101,7 @@ def launch(
         error = None if interrupted else missed_faults_error(faults)
     try:
         if file_version(out / "run.json") not in (None, previous_version):
-            _amend_record(out / "run.json", error, faults, ranks.notes)
+            _amend_record(out / "run.json", error, faults, notes)
         elif error or faults or interrupted or shows_progress:
             message = str(error or ("interrupted before a clean shutdown" if interrupted else DEPARTED_MESSAGE))
             values, run_status = settings.model_dump(mode="json"), "failed" if error else "interrupted"
@@ -100,12 +119,48 @@ def launch(
     return INTERRUPTED if interrupted else 0
 
 
+def log_path(out: Path, rank: int) -> Path:
+    """Returns the file in the run folder `out` that receives a rank's standard output and standard error."""
+    return out / "logs" / f"rank-{rank}.log"
+
+
+def _host_store(
+    settings: TrainSettings, network: ShapedNetwork | None, environment: dict[str, str], stack: contextlib.ExitStack
+) -> Invitation:
+    """Hosts the store of a single-host run, which other hosts cannot reach, and adds it to the ranks' `environment`."""
+    secret, service = Secret.generate(), MembershipService(settings.world_size, is_new=True)
+    server = stack.enter_context(StoreServer(network.host_address if network else "127.0.0.1", 0, secret, [service]))
+    loopback = "lo0" if sys.platform == "darwin" else "lo"  # the host name may not resolve
+    environment |= {"LASGD_STORE": server.address, "GLOO_SOCKET_IFNAME": loopback}
+    environment["LASGD_LIGHTHOUSE"] = settings.policy.lighthouse(server.address)
+    environment |= {"MASTER_ADDR": network.rank_address(0), "MASTER_PORT": "29500"} if network else {}
+    return Invitation(server.address, secret)
+
+
+def _rank_command(
+    settings: TrainSettings,
+    out: Path,
+    argv: Sequence[str],
+    environment: dict[str, str],
+    network: ShapedNetwork | None,
+    rank: int,
+    local_rank: int,
+) -> RankCommand:
+    """Returns the command of a rank. Its `local_rank` selects its GPU and its emulated link."""
+    environment, log = environment | {"RANK": str(rank), "LOCAL_RANK": str(local_rank)}, log_path(out, rank)
+    if network is not None:
+        link = local_rank * settings.replicas // settings.world_size  # a node's ranks share one link
+        argv, environment = (*network.command_prefix(link), *argv), environment | network.environment(link)
+    has_terminal = rank == settings.policy.display_rank
+    return RankCommand(argv, environment, log.with_suffix(".error.json"), None if has_terminal else log)
+
+
 def _open_network(
-    settings: TrainSettings, join: str | None, stack: contextlib.ExitStack
-) -> tuple[network_namespaces.ShapedNetwork | None, LinkEmulation]:
+    settings: TrainSettings, is_multi_host: bool, stack: contextlib.ExitStack
+) -> tuple[ShapedNetwork | None, LinkEmulation]:
     """Returns the network namespaces that emulate the `--condition`, if it needs any, and the kind of emulation."""
     condition = settings.condition
-    if join is not None and condition.bandwidth_bytes_per_s is not None:
+    if is_multi_host and condition.bandwidth_bytes_per_s is not None:
         raise ConfigurationError("--join: links to other hosts cannot be emulated. Leave link= out of --condition")
     links = condition.links(settings.replicas, settings.faults.joining_ranks)
     if len(links) <= 1:

@@ -1,0 +1,109 @@
+"""The `lasgd run` command, which runs a training script on this machine as part of an elastic run.
+
+It uses argparse, so that it needs no optional dependency.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shlex
+import sys
+import tempfile
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from lasgd.errors import ConfigurationError, LasgdError, format_ranks
+from lasgd.launcher.invitation import INVITATION, Invitation
+from lasgd.launcher.lighthouse import Lighthouse, LighthouseOptions
+from lasgd.processes.rank_process import INTERRUPTED
+from lasgd.processes.safe_output import fail_safe_output, print_error, print_line
+from lasgd.processes.supervisor import RankCommand, RankExit
+
+HELP = (
+    "Run a training script on several machines, with one command on each.\n\n"
+    "The first machine prints an invitation, with which the others --join. Each starts one rank per GPU and restarts "
+    "lost ranks. On SIGTERM or Ctrl-C, a machine contributes its last steps and leaves, and the others continue."
+)
+
+
+def build_parser() -> argparse.ArgumentParser:
+    """Returns the parser of the command. Everything after the script belongs to the script."""
+    usage = "lasgd run [OPTIONS] SCRIPT [ARGUMENTS]"
+    parser = argparse.ArgumentParser("lasgd run", usage, HELP, allow_abbrev=False)
+    add = parser.add_argument
+    add("command", nargs=argparse.REMAINDER, metavar="SCRIPT", help="Python script, followed by its arguments.")
+    add("-m", "--module", action="store_true", help="Run SCRIPT as a module, like `python -m`.")
+    add("--join", metavar="INVITATION", help="Invitation, or a file that holds it. Default: $LASGD_INVITATION.")
+    add("--ranks", "--nproc-per-node", type=int, metavar="N", help="Processes to start. Default: one per GPU, or 1.")
+    add("--within-node", choices=("async", "sync"), help="`sync` gives the processes one group, for DDP or FSDP2.")
+    add("--max-restarts", type=int, metavar="N", help="Maximum number of lost ranks to replace. Default: 10.")
+    add = parser.add_argument_group("options of the first machine").add_argument
+    add("--machines", type=int, metavar="N", help="Machines to wait for before training starts. Default: 1.")
+    add("--address", help="HOST[:PORT] at which others reach this machine, through a port mapping or `ssh -R`.")
+    add("--host", help="Local address to listen on. Default: that of the default route, or all with --address.")
+    add("--port", type=int, help="TCP port to listen on. Default: 29600.")
+    add("--invitation-file", type=Path, metavar="FILE", help="File for the invitation. Default: in ~/.cache/lasgd.")
+    return parser
+
+
+def main(tokens: Sequence[str]) -> int:
+    """Runs `lasgd run` with these arguments and returns its exit code."""
+    try:
+        with fail_safe_output(), ExitStack() as stack:
+            return _run(build_parser().parse_args(tokens), stack)
+    except (LasgdError, OSError) as error:
+        print_error(f"lasgd: {error}")
+        return 2 if isinstance(error, ConfigurationError) else 1
+
+
+def _run(options: argparse.Namespace, stack: ExitStack) -> int:
+    command = options.command[options.command[:1] == ["--"] :]
+    if any(map(INVITATION.search, command)):
+        raise ConfigurationError("the invitation belongs before the script: lasgd run --join INVITATION SCRIPT")
+    if not command or not (options.module or os.path.isfile(command[0])):
+        problem = f"there is no file {command[0]} in {os.getcwd()}" if command else "the script is missing"
+        raise ConfigurationError(f"{problem}. Expected: lasgd run [--join INVITATION] SCRIPT [ARGUMENTS]")
+    if (options.ranks is not None and options.ranks < 1) or (options.max_restarts or 0) < 0:
+        raise ConfigurationError("--ranks should be at least 1, and --max-restarts at least 0")
+    given = {name: value for name in vars(LighthouseOptions()) if (value := getattr(options, name)) is not None}
+    lighthouse = Invitation.wait_given(options.join, options.address)
+    if lighthouse is None:
+        words = ["--within-node", "sync"] * (options.within_node == "sync") + ["-m"] * options.module + command
+        template = f"lasgd run --join {{}} {shlex.join(words)}"
+        lighthouse = stack.enter_context(Lighthouse(LighthouseOptions(**given), template, command[0]))
+
+    import torch  # after the checks, because it takes seconds
+
+    from lasgd.launcher.local_ranks import RankLauncher
+
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    gpus = [visible.split(",")[index] if visible else str(index) for index in range(torch.cuda.device_count())]
+    count = options.ranks or len(gpus) or 1
+    node_size = count if options.within_node == "sync" else 1
+    argv = (sys.executable, "-P", "-m", "lasgd.processes.rank_process", "-m" if options.module else "--", *command)
+    folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lasgd-")))
+
+    def rank_command(rank: int, local_rank: int) -> RankCommand:
+        environment = {"CUDA_VISIBLE_DEVICES": gpus[local_rank % len(gpus)]} if gpus and node_size == 1 else {}
+        return RankCommand(argv, environment, folder / str(rank), None)
+
+    ranks = RankLauncher(lighthouse, rank_command, count, stack, options.max_restarts, node_size=node_size)
+    ranks.on_lost, ranks.supervisor.forwards_sigterm = _report_failure, True
+    print_line(f"starting {format_ranks(list(ranks.local_ranks))} on this machine")
+    with ranks.supervisor as supervisor:
+        outcome = supervisor.wait_ended()
+    states = set(map(ranks.state, ranks.local_ranks))
+    if outcome.cause is not None or "finished" in map(ranks.state, ranks.lost):
+        return 1
+    if "left" in states:
+        print_line("this machine has left the run")
+    elif states == {""} and not supervisor.is_ending:
+        print_error(f"lasgd: {command[0]} has exited without training. Does it call lasgd.attach or an integration?")
+    return INTERRUPTED if outcome.interrupted else 0
+
+
+def _report_failure(status: RankExit, message: str) -> None:
+    traceback = "" if status.error is None or status.is_lasgd_error else status.error.traceback
+    print_error(f"{traceback}lasgd: {message}")

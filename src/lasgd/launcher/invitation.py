@@ -1,0 +1,115 @@
+"""The invitation, one word that holds the version of lasgd, the address of a run's lighthouse and the run's secret.
+
+An invitation is as confidential as the secret, so no error message quotes one.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import os
+import re
+import socket
+import zlib
+from typing import NamedTuple
+
+import lasgd
+from lasgd.errors import ConfigurationError, PeerError
+from lasgd.network.secret import Secret
+from lasgd.network.sockets import parse_address
+
+INVITATION = re.compile(r"lasgd-(\d[\w.+]*)-([A-Z2-7]{20,})")
+MAX_FILE_BYTES = 2**14
+PROBE_TIMEOUT_S = 8.0
+"""The timeout of one round trip. It allows for router buffers of 2 s in both directions, and for lost packets."""
+
+
+class Invitation(NamedTuple):
+    """The `HOST:PORT` of a lighthouse, and the secret that it requires. `repr` does not reveal the secret."""
+
+    address: str
+    secret: Secret
+    version: str = lasgd.__version__
+
+    def encode(self) -> str:
+        """Returns the text for `--join`, in which no character is special to a shell."""
+        payload = f"{self.address} {self.secret.environment()['LASGD_SECRET']}".encode()
+        code = base64.b32encode(zlib.crc32(payload).to_bytes(4) + payload)
+        return f"lasgd-{self.version}-{code.decode().rstrip('=')}"
+
+    @staticmethod
+    def read(text: str, source: str = "--join") -> Invitation:
+        """Parses an invitation, a file that holds one, or HOST:PORT with LASGD_SECRET. Raises ConfigurationError."""
+        if os.path.exists(text):
+            try:
+                with open(text, errors="replace") as file:
+                    text, source = file.read(MAX_FILE_BYTES), f"{source}: {text}"
+            except OSError as error:
+                raise ConfigurationError(f"{source}: cannot read {text}: {error.strerror}") from error
+        elif re.fullmatch(r"[\w.:\[\]-]+:\d{1,5}", text):
+            if (secret := Secret.from_environment()) is None:
+                raise ConfigurationError(f"{source} {text}: give the run's invitation instead, or set LASGD_SECRET")
+            return Invitation(text, secret)
+        if match := INVITATION.fullmatch("".join(text.split())):  # terminals and mail programs wrap long lines
+            with contextlib.suppress(ValueError):
+                data = base64.b32decode(match[2] + "=" * (-len(match[2]) % 8))
+                if data[:4] == zlib.crc32(data[4:]).to_bytes(4):
+                    address, secret_text = data[4:].decode().split(" ", 1)
+                    return Invitation(address, Secret(secret_text), match[1])
+        raise ConfigurationError(
+            f"{source}: the invitation is incomplete or mistyped, or its file does not exist. Copy all of it from the "
+            f"first machine; it looks like lasgd-{lasgd.__version__}-ABC..."
+        )
+
+    @staticmethod
+    def wait_given(join: str | None, address: str | None = None) -> Invitation | None:
+        """Returns the checked invitation of `--join` or LASGD_INVITATION, if any, with another `address` if given."""
+        if join is None and not os.environ.get("LASGD_INVITATION"):
+            return None
+        source = "LASGD_INVITATION" if join is None else "--join"
+        invitation = Invitation.read(os.environ[source] if join is None else join, source)
+        invitation = invitation._replace(address=address or invitation.address)
+        invitation.wait_checked()
+        return invitation
+
+    def wait_checked(self, timeout_s: float = PROBE_TIMEOUT_S) -> None:
+        """Raises a LasgdError unless the lighthouse accepts the secret. `timeout_s` applies to each round trip."""
+        import zmq
+        from zmq.utils.monitor import recv_monitor_message
+
+        from lasgd.network.authentication import configure_client
+
+        check_version(self.version, "the invitation is from")
+        problem = f"no lighthouse can be reached at {self.address}"
+        try:
+            with socket.create_connection(parse_address(self.address), timeout_s) as probe:
+                problem = f"{self.address} accepts connections, but no lighthouse answers there"
+                if probe.recv(1) != b"\xff":  # the first byte of ZeroMQ's greeting
+                    raise OSError("another program, or a port mapping that leads nowhere")
+        except (OSError, OverflowError, ValueError) as error:
+            raise PeerError(
+                f"{problem} ({getattr(error, 'strerror', None) or error}). Check that the first machine's command is "
+                "still running and that its firewall allows this port. If it is behind NAT, give it --address"
+            ) from error
+        events = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
+        with zmq.Context() as context, context.socket(zmq.DEALER) as client:
+            client.linger, client.ipv6 = 0, True
+            configure_client(client, self.secret)
+            with client.get_monitor_socket(events) as monitor:
+                client.connect(f"tcp://{self.address}")
+                event = recv_monitor_message(monitor)["event"] if monitor.poll(int(3000 * timeout_s)) else None
+                client.disable_monitor()
+        if event == zmq.EVENT_DISCONNECTED:  # a slow handshake is not evidence of a wrong secret
+            raise ConfigurationError(
+                f"the lighthouse at {self.address} rejects this invitation or secret, which belongs to another run. "
+                "Get the current invitation from the first machine"
+            )
+
+
+def check_version(version: str, subject: str) -> None:
+    """Raises ConfigurationError, with a message that starts with `subject`, unless `version` is installed here."""
+    if version != lasgd.__version__:
+        raise ConfigurationError(
+            f"{subject} lasgd {version}, but this machine has lasgd {lasgd.__version__}. Install the same version "
+            "on all machines"
+        )

@@ -1,0 +1,128 @@
+"""Hosts the lighthouse of a multi-host run, and prints the invitation to it."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import hashlib
+import os
+import re
+import shlex
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Collection
+from dataclasses import dataclass
+from pathlib import Path
+
+from lasgd.errors import ConfigurationError, format_count
+from lasgd.launcher.invitation import Invitation
+from lasgd.network import sockets
+from lasgd.network.interfaces import configured_interface, local_address
+from lasgd.network.secret import Secret
+from lasgd.network.store_server import StoreServer
+from lasgd.processes.safe_output import print_line
+from lasgd.processes.signals import InterruptCounter
+from lasgd.rendezvous.membership_service import MembershipService
+
+POLL_INTERVAL_S = 0.2
+SILENT_RANKS_TIMEOUT_S = 120.0
+"""How long a lighthouse without ranks of its own waits for the others to return, unless they have left."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class LighthouseOptions:
+    """The command-line options of the machine that hosts the lighthouse."""
+
+    machines: int = 1
+    """Number of machines to wait for before training starts. More can join at any time."""
+    address: str | None = None
+    """HOST or HOST:PORT at which other machines reach this one, if a port mapping or `ssh -R` is in between."""
+    host: str | None = None
+    """Local address to listen on. Default: that of the default route, or all addresses with --address."""
+    port: int = 29600
+    """TCP port to listen on. It is the only one that other machines must be able to reach."""
+    invitation_file: Path | None = None
+    """File to keep the invitation in until the run has finished. Default: a private file in ~/.cache/lasgd."""
+
+
+class Lighthouse(contextlib.AbstractContextManager):
+    """Serves an elastic run until the block ends. A restart reads the secret and port from the invitation file."""
+
+    def __init__(self, options: LighthouseOptions, command: str, name: str = "", ranks: int = 1):
+        """Prints `command`, in which "{}" stands for the invitation. Raises ConfigurationError.
+
+        The working directory, `name` and the port identify the run. Its start waits for at least `ranks` ranks.
+        """
+        announced = re.fullmatch(r"([\w.-]*|\[[\w:]+\])(?::(\d{1,5}))?", options.address or "")
+        if announced is None or options.machines < 1:
+            raise ConfigurationError("--address should be HOST or HOST:PORT, and --machines at least 1")
+        key = hashlib.sha256(os.fsencode(f"{os.getcwd()} {name} {options.port}")).hexdigest()[:12]
+        cache, supplied = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), Secret.from_environment()
+        self._file = options.invitation_file or Path(cache, "lasgd", f"invitation-{key}")
+        stored = Invitation.read(str(self._file), "--invitation-file") if self._file.exists() else None
+        secret = supplied or (stored.secret if stored else Secret.generate())
+        port = options.port or (sockets.parse_address(stored.address)[1] if stored else 0)
+        default = local_address("", configured_interface())
+        host = options.host or ("::" if ":" in announced[1] else "0.0.0.0" if options.address else default)
+        try:
+            listener = sockets.listen(host, port)
+        except OSError as error:
+            hint = "Choose another --port, or join the run that uses it" if error.errno == errno.EADDRINUSE else ""
+            reason = f"{os.strerror(error.errno) if hint else error}. {hint or 'Check --host and --port'}"
+            raise ConfigurationError(f"the lighthouse cannot listen on port {port} of {host}: {reason}") from error
+        host, port = listener.getsockname()[:2]
+        host = {"0.0.0.0": default, "::": "::1"}.get(host, host)
+        self.local = Invitation(sockets.format_address(host, port), secret)
+        """The invitation for this machine's ranks, which may be unable to reach the announced address."""
+        address = sockets.format_address(announced[1].strip("[]") or host, int(announced[2] or port))
+        with listener:
+            self._announce(Invitation(address, secret), command, stores=not supplied or bool(options.invitation_file))
+            self.service = MembershipService(ranks, is_new=not (stored or supplied), machines=options.machines)
+            self._server, self._status = StoreServer(host, port, secret, [self.service], listener), ""
+
+    def __exit__(self, *_: object) -> None:
+        self._server.close()
+        if self.service.has_ended:  # the next run gets a new secret
+            self._file.unlink(missing_ok=True)
+
+    def report(self) -> None:
+        """Prints the members, or the number of machines that are still missing, if that has changed."""
+        members, missing = self.service.present, self.service.missing_machines
+        status = f"{format_count(len(members), 'rank')}: {', '.join(map(str, members))}" if members else ""
+        status = status or (f"waiting for {format_count(missing, 'more machine')}" if missing else "")
+        if status not in ("", self._status) and not self.service.has_ended:
+            self._status = status
+            print_line(f"{time.strftime('%H:%M:%S')}  {status}")
+
+    def serve_others(self, local_ranks: Collection[int]) -> None:
+        """Blocks, after the `local_ranks` have exited, until the other machines are done or a signal arrives."""
+        service, interrupts, others, seen_s = self.service, InterruptCounter(), set(), 0.0
+        with interrupts.install([signal.SIGINT, signal.SIGTERM]):
+            while not interrupts.count:
+                if present := set(service.present).difference(local_ranks):
+                    if not others and not service.has_ended:
+                        print_line("the lighthouse keeps serving the other machines; Ctrl-C or SIGTERM stops it")
+                    others, seen_s = present, time.monotonic()
+                elif service.has_ended or others <= service.left or time.monotonic() - seen_s > SILENT_RANKS_TIMEOUT_S:
+                    return
+                time.sleep(POLL_INTERVAL_S)
+
+    def _announce(self, invitation: Invitation, command: str, stores: bool) -> None:
+        """Prints the command for the other machines. It includes the secret only if that is new, on a terminal."""
+        intro, argument = "Run this on the other machines, with the same LASGD_SECRET:", invitation.address
+        if stores:
+            try:
+                self._file.parent.mkdir(0o700, parents=True, exist_ok=True)
+                with tempfile.TemporaryDirectory(dir=self._file.parent) as folder:
+                    (draft := Path(folder, "invitation")).touch(0o600)
+                    draft.write_text(invitation.encode() + "\n")
+                    draft.replace(self._file)
+            except OSError as error:
+                raise ConfigurationError(f"cannot store the invitation ({error}). Give --invitation-file") from error
+            intro, argument = "Copy this invitation file to the other machines, and run there:", str(self._file)
+            if sys.stdout is not None and sys.stdout.isatty() and Secret.from_environment() is None:
+                intro, argument = "Run this on the other machines. Keep the invitation secret:", invitation.encode()
+        print_line(f"The lighthouse is at {invitation.address}. {intro}")
+        print_line(f"\n    {command.replace('{}', shlex.quote(argument), 1)}\n")

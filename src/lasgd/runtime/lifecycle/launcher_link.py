@@ -1,0 +1,57 @@
+"""Reports a rank's state to `lasgd run`, and makes the rank leave the run and exit on SIGTERM or Ctrl-C."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+from pathlib import Path
+
+from lasgd.core.run_state import EndReason
+from lasgd.processes.rank_process import INTERRUPTED
+from lasgd.processes.signals import signal_handler
+from lasgd.runtime.averaging import Averaging
+from lasgd.runtime.lifecycle.component import RuntimeComponent
+from lasgd.runtime.membership.min_ranks import MinRanksGuard
+
+STARTUP_STEPS = 3
+"""A program that fails within its first steps would fail again, so the launcher does not restart it."""
+
+
+class LauncherLink(RuntimeComponent):
+    """Writes the rank's state to `state_file`, and handles the stop signals for which the script has no handler."""
+
+    def __init__(self, averaging: Averaging, min_ranks: MinRanksGuard, state_file: Path):
+        self._averaging, self._state_file, self._state, self._signal = averaging, state_file, "", 0
+        self._min_ranks, self._handlers = min_ranks, contextlib.ExitStack()
+        self._handlers.enter_context(signal_handler(self._request, [signal.SIGTERM, signal.SIGINT], signal.SIG_DFL))
+        averaging.on_iteration(self._after_iteration)
+
+    def wait_finalized(self) -> None:
+        """Reports that training has finished, after which a failed rank is not replaced."""
+        self._report("finished")
+        self.close()
+
+    def close(self) -> None:
+        """Restores the signal handlers."""
+        if self._averaging.run_state.end is EndReason.DEPARTED:
+            self._report("left")
+        with contextlib.suppress(ValueError):  # not on the main thread
+            self._handlers.close()
+
+    def _request(self, signum: int, frame: object) -> None:
+        self._signal = signum
+        self._min_ranks.pauses = False
+
+    def _after_iteration(self) -> None:
+        if not self._state and self._averaging.counters.local_steps >= STARTUP_STEPS:
+            self._report("training")
+        if self._signal and not self._averaging.finished:
+            self._averaging.leave()
+        if self._signal and self._averaging.counters.is_leaving and self._averaging.finished:
+            self._averaging.finish()  # and exit, or the script would take this replica for the trained model
+            raise SystemExit(INTERRUPTED if self._signal == signal.SIGINT else 0)
+
+    def _report(self, state: str) -> None:
+        self._state = state
+        with contextlib.suppress(OSError):
+            self._state_file.write_text(state)

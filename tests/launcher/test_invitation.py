@@ -1,0 +1,180 @@
+"""Invitations, the lighthouse that prints them, and the messages for bad input. No rank is started."""
+
+from __future__ import annotations
+
+import socket
+import sys
+import threading
+import time
+from contextlib import ExitStack, suppress
+
+import pytest
+
+import lasgd
+from lasgd.cli.app import main
+from lasgd.cli.run import build_parser
+from lasgd.errors import ConfigurationError, PeerError
+from lasgd.launcher.invitation import Invitation
+from lasgd.launcher.lighthouse import Lighthouse, LighthouseOptions
+from lasgd.network.secret import Secret
+from lasgd.network.sockets import parse_address
+from training_runs import free_port
+
+SECRET = Secret("0123456789abcdef" * 4)
+TEXT = Invitation("127.0.0.1:9", SECRET).encode()
+
+
+@pytest.fixture(autouse=True)
+def machine(monkeypatch, tmp_path):
+    for name in ("LASGD_SECRET", "LASGD_SECRET_FILE", "LASGD_INVITATION"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").touch()
+
+
+def host(**options) -> Lighthouse:
+    return Lighthouse(LighthouseOptions(**{"host": "127.0.0.1", "port": 0} | options), "join {}")
+
+
+def stored(tmp_path) -> Invitation:
+    [file] = (tmp_path / "cache" / "lasgd").iterdir()
+    return Invitation.read(str(file))
+
+
+def refusal(capsys, *arguments: str) -> str:
+    """Returns the message of a command that must fail with one line, which does not quote an invitation."""
+    assert main(arguments) in (1, 2)
+    [line] = capsys.readouterr().err.splitlines()
+    assert TEXT[-40:-10] not in line and "unexpected " not in line
+    return line
+
+
+@pytest.mark.parametrize("address", ["10.0.0.1:29600", "[fd00::1]:1", "gpu.example.org:443"])
+@pytest.mark.parametrize("secret", [SECRET, Secret("a passphrase with spaces")])
+def test_an_invitation_is_read_back_from_text_from_wrapped_lines_and_from_a_file(address, secret, tmp_path):
+    invitation = Invitation(address, secret)
+    text = invitation.encode()
+    (tmp_path / "file").write_text(f"{text}\r\n")
+    assert [Invitation.read(each) for each in (text, f"{text[:50]}\n {text[50:]}", "file")] == [invitation] * 3
+
+
+def test_every_truncation_and_every_changed_character_is_noticed():
+    start = TEXT.rindex("-") + 1
+    changed = [TEXT[:i] + "AB"[TEXT[i] == "A"] + TEXT[i + 1 :] for i in range(start, len(TEXT) - 1)]
+    for text in (*(TEXT[:end] for end in range(len(TEXT))), TEXT[3:], *changed):
+        with pytest.raises(ConfigurationError, match="incomplete or mistyped"):
+            Invitation.read(text)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (f"run --join {TEXT[:-5]} train.py", "incomplete or mistyped"),
+        (f"train --join {TEXT[:-5]}", "incomplete or mistyped"),
+        (f"run --join {TEXT.replace(lasgd.__version__, '9.9')} train.py", "is from lasgd 9.9, but this machine has"),
+        (f"run --join {TEXT} train.py", "no lighthouse can be reached at 127.0.0.1:9 (Connection refused)"),
+        (f"run train.py --join {TEXT}", "belongs before the script"),
+        (f"run {TEXT} train.py", "belongs before the script"),
+        (f"train {TEXT}", "INVITATION"),
+        ("run --join= train.py", "incomplete or mistyped"),
+        ("run --join . train.py", "Is a directory"),
+        ("run --join 127.0.0.1:9 train.py", "set LASGD_SECRET"),
+        ("run trian.py", "there is no file trian.py"),
+        ("run", "the script is missing"),
+        ("run --ranks 0 train.py", "at least 1"),
+        ("run --address http://x train.py", "HOST or HOST:PORT"),
+        ("run --host 192.0.2.1 train.py", "Check --host"),
+        ("run --invitation-file train.py train.py", "--invitation-file: train.py"),
+    ],
+    ids=lambda value: value[-30:],
+)
+def test_bad_input_gets_one_line(capsys, arguments, message):
+    assert message in refusal(capsys, *arguments.split())
+
+
+@pytest.mark.parametrize("command", ["run {} train.py", "lighthouse {}"])
+def test_a_port_in_use_is_named(capsys, command):
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        port = other.getsockname()[1]
+        line = refusal(capsys, *command.format(f"--host 127.0.0.1 --port {port}").split())
+    assert f"port {port}" in line and "already in use. Choose another --port" in line
+
+
+def test_the_invitation_of_another_run_is_rejected_without_waiting_for_a_timeout():
+    with host() as lighthouse, pytest.raises(ConfigurationError, match="belongs to another run"):
+        lighthouse.local._replace(secret=SECRET).wait_checked(timeout_s=1000)
+
+
+def test_a_port_on_which_nothing_answers_is_no_lighthouse():
+    with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(PeerError, match="no lighthouse answers"):
+        Invitation(f"127.0.0.1:{silent.getsockname()[1]}", SECRET).wait_checked(timeout_s=0.1)
+
+
+def test_the_version_of_the_running_lighthouse_counts_even_if_the_invitation_has_ours(capsys, monkeypatch):
+    monkeypatch.setattr("lasgd.rendezvous.membership_service.lasgd", type("Other", (), {"__version__": "9.9"}))
+    with host() as lighthouse:
+        monkeypatch.setenv("LASGD_INVITATION", lighthouse.local.encode())
+        assert "runs lasgd 9.9, but this machine has" in refusal(capsys, "run", "train.py")
+
+
+def forward(listener: socket.socket, port: int, delay_s: float) -> None:
+    """Forwards the connections of `listener` to a loopback port with a delay, until it is closed."""
+
+    def copy(source: socket.socket, target: socket.socket) -> None:
+        with source, suppress(OSError):
+            while data := source.recv(4096):
+                time.sleep(delay_s)
+                target.sendall(data)
+            target.shutdown(socket.SHUT_RDWR)
+
+    with suppress(OSError):
+        while True:
+            ends = listener.accept()[0], socket.create_connection(("127.0.0.1", port))
+            for pair in (ends, ends[::-1]):
+                threading.Thread(target=copy, args=pair, daemon=True).start()
+
+
+def test_the_invitation_has_the_announced_address_and_works_through_a_slow_port_mapping(tmp_path):
+    with socket.create_server(("127.0.0.2", 0)) as mapped, ExitStack() as stack:
+        address = f"127.0.0.2:{mapped.getsockname()[1]}"
+        local = stack.enter_context(host(address=address)).local
+        threading.Thread(target=forward, args=(mapped, parse_address(local.address)[1], 0.1), daemon=True).start()
+        stack.callback(mapped.shutdown, socket.SHUT_RDWR)
+        assert stored(tmp_path) == local._replace(address=address) != local
+        stored(tmp_path).wait_checked()
+
+
+@pytest.mark.parametrize("port", [0, free_port()], ids=["any port", "a given port"])
+def test_a_restart_keeps_the_invitation_and_a_finished_run_does_not(tmp_path, port):
+    with host(port=port):
+        first = stored(tmp_path)
+    with host(port=port) as lighthouse:
+        first.wait_checked()
+        lighthouse.service.has_ended = True
+    with host(port=port):
+        assert stored(tmp_path).secret != first.secret
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_only_a_terminal_gets_the_invitation_and_its_file_is_private(tmp_path, capsys, monkeypatch, is_terminal):
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
+    with host():
+        [file] = (tmp_path / "cache" / "lasgd").iterdir()
+    assert file.stat().st_mode & 0o777 == 0o600
+    output = capsys.readouterr().out
+    assert (file.read_text().strip() in output, f"join {file}" in output) == (is_terminal, not is_terminal)
+
+
+def test_a_supplied_secret_is_neither_printed_nor_stored(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setenv("LASGD_SECRET", "0123456789abcdef" * 4)
+    with host() as lighthouse:
+        assert Invitation.wait_given(capsys.readouterr().out.split()[-1]) == lighthouse.local
+    assert lighthouse.local.secret == SECRET and not (tmp_path / "cache").exists()
+
+
+@pytest.mark.parametrize("tail", ["--help", "--ranks 9 -m --port=x", "-- -h --m --ma -mx", "a --join b"])
+def test_everything_after_the_script_belongs_to_it(tail):
+    options = build_parser().parse_args(["--ranks", "2", "train.py", *tail.split()])
+    assert (options.command, options.ranks, options.module) == (["train.py", *tail.split()], 2, False)
