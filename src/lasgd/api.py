@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
@@ -149,6 +150,10 @@ def attach(
         layout = FlatLayout(model if node is None else node.local_shard, optimized, config.broadcast_buffers)
         layouts = [layout] if node is None else list(map(FlatLayout, node.trainable_shards))
         spec = _resolve_momentum(spec, config, optimizers, layouts, world_size, adapts)
+        # A joining rank would derive other values, from another world size or from a later point of a schedule.
+        derived = json.dumps(asdict(spec.settings) if adapts else {}).encode()
+        if (initial := group.rendezvous.share_startup_value("outer", derived)) and adapts:
+            spec = registry.find(spec.name, {**json.loads(initial), **(config.algorithm_settings or {})})
         replica = (GradientSyncedReplica if config.ddp else Replica)(
             layout,
             RankCounters(batch_size, group.rank),

@@ -108,6 +108,15 @@ def test_a_killed_rank_is_replaced_and_a_killed_first_machine_returns_to_the_sam
     assert "with 2" in first.out.splitlines()[-1]
 
 
+def test_a_run_whose_last_rank_is_preempted_is_not_finished_and_keeps_its_invitation(run, tmp_path):
+    command = run("--invitation-file invitation loop.py only")
+    wait_output(command, "training in")
+    (tmp_path / "preempt-only").touch()
+    assert command.wait() == 0
+    assert "has left the run" in command.out and "trained" not in command.out and "Warning" not in command.err
+    assert (tmp_path / "invitation").exists()
+
+
 @pytest.mark.parametrize(
     ("behavior", "count", "message"),
     [

@@ -440,7 +440,8 @@ class SharedRunState:
             return EndReason.STOP
         if _is_requested(table, RankRequestFlags.FINISH):
             return EndReason.EARLY
-        if table[:, RankStatusField.LEFT].all():
+        # Preempted ranks depart instead of finishing the run, even the last one, so that it can be resumed.
+        if table[:, RankStatusField.LEFT].all() and not _is_requested(table, RankRequestFlags.NO_PAUSE):
             return EndReason.LEFT
         return None
 

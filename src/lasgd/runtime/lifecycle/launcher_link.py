@@ -48,8 +48,10 @@ class LauncherLink(RuntimeComponent):
         if self._signal and not self._averaging.finished:
             self._averaging.leave()
         if self._signal and self._averaging.counters.is_leaving and self._averaging.finished:
-            self._averaging.finish()  # and exit, or the script would take this replica for the trained model
-            raise SystemExit(INTERRUPTED if self._signal == signal.SIGINT else 0)
+            self._averaging.wait_end()
+            if self._state != "finished":  # the rest of the script would take this replica for the trained model
+                self._averaging.close()
+                raise SystemExit(INTERRUPTED if self._signal == signal.SIGINT else 0)
 
     def _report(self, state: str) -> None:
         self._state = state
