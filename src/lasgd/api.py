@@ -214,9 +214,11 @@ def connect(config: AveragingConfig | None = None, *, resumes: bool = False) -> 
     config = config or AveragingConfig()
     if config.lighthouse:
         rank = int(os.environ.get("LASGD_RANK") or -1)
-        rendezvous = LighthouseRendezvous(config.lighthouse, Secret.from_environment(), config.transport, rank, resumes)
+        rendezvous = LighthouseRendezvous(
+            config.lighthouse, Secret.from_environment(), config.transport_factory, rank, resumes
+        )
     else:
-        rendezvous = StaticRendezvous(wait_transport(config.start_timeout_s, config.transport))
+        rendezvous = StaticRendezvous(wait_transport(config.start_timeout_s, config.transport_factory))
     return RankGroup(rendezvous, config.policy, config.start_timeout_s)
 
 
@@ -278,6 +280,7 @@ def _shared_settings(spec: Algorithm, config: AveragingConfig, adapt_steps: bool
         "algorithm": spec.name,
         "fragments": config.fragments,
         "ddp": config.ddp,
+        "transport": config.transport if isinstance(config.transport, str) else "custom",
         "algorithm_settings": {} if spec.settings is None else asdict(spec.settings),
         "adapt_steps": adapt_steps,
         **(config.must_match or {}),

@@ -12,7 +12,7 @@ from lasgd.errors import ConfigurationError, format_count
 from lasgd.network.sockets import parse_address
 from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.transport.base import TransportFactory
-from lasgd.transport.gloo_transport import GlooTransport
+from lasgd.transport.selection import TRANSPORTS, TransportSelector
 
 MAX_TIMEOUT_S = 30 * 24 * 3600.0
 """The longest accepted duration, thirty days. Much larger timeouts overflow in system calls."""
@@ -56,8 +56,9 @@ class AveragingConfig:
     """A warning is logged when the run has fewer ranks than this."""
     wait_for_ranks: bool = False
     """Whether an elastic run pauses training while it has fewer than `min_ranks` ranks."""
-    transport: TransportFactory = GlooTransport
-    """The factory that connects the ranks, at the start and after each membership change."""
+    transport: str | TransportFactory = field(default_factory=lambda: os.environ.get("LASGD_TRANSPORT") or "auto")
+    """Either "zeromq" (encrypted, works through NAT), "gloo" (for a trusted cluster), or a factory. The default is
+    LASGD_TRANSPORT, or else "auto": Gloo on one host and for a static run inside a cluster, and otherwise ZeroMQ."""
 
     def __post_init__(self) -> None:
         check_integers(0, evaluations=self.evaluations, checkpoints=self.checkpoints)
@@ -69,7 +70,8 @@ class AveragingConfig:
         is_count = type(self.fragments) is int and self.fragments >= 1
         self._check("fragments", is_count or self.fragments == "auto", "'auto' or an integer of at least 1")
         self._check("averages_on", self.averages_on in ("device", "host"), "'device' or 'host'")
-        self._check("transport", callable(self.transport), "a function that creates a transport")
+        is_known = callable(self.transport) or self.transport in TRANSPORTS
+        self._check("transport", is_known, "'auto', 'gloo', 'zeromq' or a function that creates a transport")
         for name in ("ddp", "broadcast_buffers", "keep_mean", "wait_for_ranks"):
             self._check(name, isinstance(getattr(self, name), bool), "True or False")
         for name in ("algorithm_settings", "must_match"):
@@ -81,6 +83,13 @@ class AveragingConfig:
                 parse_address(str(self.lighthouse))
             except ValueError:
                 raise ConfigurationError(f"lighthouse should be HOST:PORT, got {self.lighthouse!r}") from None
+
+    @property
+    def transport_factory(self) -> TransportFactory:
+        """The function that connects the ranks, at the start and after each membership change."""
+        if not isinstance(self.transport, str):
+            return self.transport
+        return TransportSelector("gloo" if self.ddp and self.transport == "auto" else self.transport)
 
     @property
     def policy(self) -> MembershipPolicy:

@@ -72,7 +72,7 @@ def test_an_elastic_run_goes_on_without_those_that_are_cut_off_and_merges_them_a
         assert command.wait() == 0, command.err
     record = finished(folder / "run")
     events = [event.what for event in record.members if event.rank == 2]
-    assert events in (["gone", "returned"], ["gone", "returned"] * 2)  # a busy machine may drop it briefly once more
+    assert events == ["gone", "returned"]
     assert len(record.counted) == 3 and sum(record.counted.values()) >= record.samples  # rank 2's were repeated
     rounds = {rank: Counter(step.round for step in log) for rank, log in read_steps(folder / "run").items()}
     assert max(rounds[2].values()) > max(rounds[0].values()), "rank 2 was without averages for longer"

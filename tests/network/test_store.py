@@ -99,7 +99,7 @@ def test_an_established_connection_is_reused_after_a_timeout_and_late_replies_ar
     with pytest.raises(TimeoutError):
         store.wait(["never"], timedelta(seconds=0.02))
     assert client._idle == [connection]
-    connection.send_multipart([REQUEST_HEADER.pack(b"1" * 16, 1000), b"count"])  # its reply precedes the next one
+    connection.socket.send_multipart([REQUEST_HEADER.pack(b"1" * 16, 1000), b"count"])  # its reply comes first
     assert store.get("other") == b"2"
 
 
@@ -147,7 +147,7 @@ def test_a_request_resent_over_the_same_connection_is_answered_once(server, stor
     store.set("long", b"x" * length)
     client = StoreClient(server.address, SECRET)
     client.request("check", b"long", timeout_s=LIMIT_S)
-    [connection] = client._idle
+    connection = client._idle[0].socket
     for number in (b"1", b"1", b"2"):  # as if the first answer took long
         connection.send_multipart([REQUEST_HEADER.pack(number * 16, 1000), b"get", b"1000", b"long"])
     answers = [store_server.join_frames(connection.recv_multipart()) for _ in range(2)]
@@ -227,14 +227,14 @@ def test_malformed_bytes_end_the_connection_and_nothing_else(server, store, sent
 )
 def test_the_server_survives_requests_that_make_no_sense(server, client, frames, capfd, monkeypatch):
     monkeypatch.setattr(store_server, "MAX_FIELDS", 100)
-    connection = client._acquire_connection()
+    client.request("count", timeout_s=LIMIT_S)
+    connection = client._idle[0].socket
     assert connection.poll(int(1000 * LIMIT_S), zmq.POLLOUT)
     if frames:
         connection.send_multipart(frames)
     if 2 <= len(frames) < 100:
         number, verdict, why = connection.recv_multipart()
         assert (number, verdict) == (frames[0][:16], b"no") and why
-    connection.close()
     assert client.request("count", timeout_s=LIMIT_S) == [b"0"]
     assert capfd.readouterr().err == ""
 

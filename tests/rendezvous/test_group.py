@@ -73,7 +73,7 @@ def test_attach_has_at_most_thirteen_parameters_and_its_config_is_frozen():
 
 @pytest.mark.parametrize(
     ("name", "value"),
-    [("lighthouse", "host"), ("min_ranks", 0), ("ddp", "no"), ("transport", "gloo"), ("must_match", [1])],
+    [("lighthouse", "host"), ("min_ranks", 0), ("ddp", "no"), ("transport", "nccl"), ("must_match", [1])],
 )
 def test_an_invalid_config_cannot_be_created(name, value):
     with pytest.raises(ConfigurationError, match=f"{name} should be"):

@@ -20,6 +20,7 @@ from lasgd.rendezvous.membership_service import (
 )
 
 SAME = "the generation that it is in"
+CONTACTS = [[f"process {rank}"] for rank in range(3)]
 
 
 class Server:
@@ -207,7 +208,7 @@ def test_a_newcomer_waits_until_the_members_have_finished_their_round():
     server = running()
     newcomer = server.rank()
     newcomer.ask("next_generation", is_starting=True)
-    assert newcomer.told == {"is_running": True, "rank": 3, "members": [0, 1, 2]}
+    assert newcomer.told == {"is_running": True, "rank": 3, "members": [0, 1, 2], "contacts": CONTACTS}
     newcomer.ask("next_generation")
     assert not newcomer.generation
     assert server.ranks[0].beat() == {"is_change_requested": True, "has_failed": False}
@@ -295,7 +296,7 @@ def test_a_server_that_is_started_again_learns_who_is_in_before_it_decides():
     newcomer.ask("next_generation", is_starting=True)
     assert newcomer.told == {}
     server.pass_s(HEARTBEAT_TIMEOUT_S + 0.1)
-    assert newcomer.told == {"is_running": True, "rank": 3, "members": [0, 1, 2]}
+    assert newcomer.told == {"is_running": True, "rank": 3, "members": [0, 1, 2], "contacts": CONTACTS}
 
 
 def test_a_server_that_is_started_again_gives_no_number_before_it_knows_the_members():
@@ -495,3 +496,40 @@ def test_words_without_sense_change_nothing(word):
     with pytest.raises((ValueError, KeyError, TypeError)):
         server.service.handle_request("next_generation", [word], lambda _: None)
     assert server.ranks[0].beat() == {"is_change_requested": False, "has_failed": False}
+
+
+def stay_silent(server: Server, seconds: float, each_tick=lambda: None) -> tuple[int, ...]:
+    """Rank 2 sends no heartbeat for `seconds`. Returns the members afterwards."""
+    server.ranks[2].is_alive = False
+    for _ in range(round(seconds / 0.1)):
+        each_tick()
+        server.pass_s(0.1)
+    return server.service.present
+
+
+def test_a_distant_rank_may_be_silent_for_as_long_as_its_delays_call_for():
+    server = running()
+    server.ranks[2].ask("heartbeat", timeout_s=7.0)
+    assert stay_silent(server, 6.8) == (0, 1, 2)
+    assert stay_silent(server, 0.4) == (0, 1)
+
+
+@pytest.mark.parametrize("witness", ["relay", "peer"])
+def test_data_that_arrives_anywhere_is_a_sign_of_life(witness):
+    server = running()
+
+    def report() -> None:
+        if witness == "relay":
+            server.service.handle_request("alive", [b"process 2"], lambda _: None)
+        else:
+            server.ranks[0].ask("heartbeat", heard=[2])
+
+    assert stay_silent(server, 60, report) == (0, 1, 2)
+
+
+def test_closed_connections_evict_at_once_even_if_a_peer_has_just_heard_the_rank():
+    server = running()
+    server.ranks[2].ask("heartbeat", timeout_s=30.0)
+    server.service.handle_request("disconnected", [b"process 2"], lambda _: None)
+    assert stay_silent(server, 0.1, lambda: server.ranks[0].ask("heartbeat", heard=[2])) == (0, 1)
+    assert server.ranks[0].beat()["has_failed"]

@@ -20,7 +20,7 @@ from lasgd.errors import ConfigurationError, PeerError
 from lasgd.network.secret import Secret
 from lasgd.rendezvous import torchrun
 from lasgd.rendezvous.torchrun import _connect_bootstrap_store, _StoreDiscovery, wait_rendezvous
-from lasgd.transport import gloo_transport
+from lasgd.transport import store_exchange
 from lasgd.transport.gloo_transport import GlooTransport
 from training_runs import wait_until
 from warm_python import server
@@ -114,7 +114,8 @@ def test_an_exchange_ends_in_time_when_the_host_of_the_store_stands_still(port):
         groups = raise_any(wait_all(joins))
         for operation in ("multi_get", "set"):
             for group in groups:
-                group._store = StopsItsHost(group._store, operation, host.pid)
+                exchange = group.wait_exchange.__self__
+                exchange._store = StopsItsHost(exchange._store, operation, host.pid)
             begin_s = time.monotonic()
             errors = wait_all(
                 [lambda group=group, topic=operation: group.wait_exchange(topic, b"", 1.0) for group in groups]
@@ -219,7 +220,7 @@ def test_a_rank_that_times_out_waiting_for_rank_0_names_it(discover_on_both):
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 def test_a_rank_that_waits_for_others_learns_soon_that_the_store_is_gone(port, monkeypatch, number):
     """However long it may wait, as for a rank that is in its last local step."""
-    monkeypatch.setattr(gloo_transport, "MAX_STORE_OUTAGE_S", 1.0)
+    monkeypatch.setattr(store_exchange, "MAX_STORE_OUTAGE_S", 1.0)
     host = server.Process(target=host_store, args=(port,))
     host.start()
     try:

@@ -1,4 +1,4 @@
-"""The contract, over the scripted network and over torch.distributed's Gloo."""
+"""The contract, over the scripted network, torch.distributed's Gloo and ZeroMQ."""
 
 from __future__ import annotations
 
@@ -15,9 +15,12 @@ from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.rendezvous.torchrun import wait_transport
 from lasgd.transport import gloo_process_group as gloo
+from lasgd.transport.base import TransportOptions
 from lasgd.transport.gloo_process_group import GlooProcessGroup
 from lasgd.transport.gloo_transport import GlooTransport
 from lasgd.transport.scripted import ScriptedNetwork
+from lasgd.transport.zmq_transport import ZmqTransport
+from messengers import messengers
 
 
 class TestScripted(GroupContract):
@@ -33,6 +36,24 @@ class TestC10d(GroupContract):
             lambda rank=rank: GlooTransport(dist.PrefixStore("run", store), rank, world_size, 20.0)
             for rank in range(world_size)
         ]
+
+
+class TestZmqDirect(GroupContract):
+    is_relayed = False
+
+    @pytest.fixture(autouse=True)
+    def network(self):
+        with messengers(3, self.is_relayed) as self.messengers:
+            yield
+
+    def make(self, world_size):
+        contacts = [messenger.contact for messenger in self.messengers[:world_size]]
+        options = [TransportOptions(messenger=each, contacts=contacts, channel="run") for each in self.messengers]
+        return [lambda rank=rank: ZmqTransport(rank, options[rank]) for rank in range(world_size)]
+
+
+class TestZmqRelayed(TestZmqDirect):
+    is_relayed = True
 
 
 def test_a_rank_that_never_joins_is_named():

@@ -14,6 +14,8 @@ import socket
 import threading
 import time
 from collections import Counter
+from collections.abc import Sequence
+from typing import Any
 
 import zmq
 from zmq.utils import z85
@@ -22,7 +24,10 @@ from zmq.utils.monitor import parse_monitor_message
 from lasgd.network import sockets
 from lasgd.network.secret import Secret
 
-HANDSHAKE_TIMEOUT_S = 5.0
+HANDSHAKE_TIMEOUT_S = 20.0
+"""A handshake takes five round trips, each of which can take seconds on a saturated link."""
+DEAD_CONNECTION_S = 20.0
+"""A connection is closed after this long without traffic, for example because a host's address has changed."""
 MAX_PENDING_PER_SOURCE = 64
 """Number of pending handshakes from one IP address at which new connections from that address are dropped."""
 MAX_PENDING_HANDSHAKES = 256
@@ -81,15 +86,16 @@ class CurveAuthenticator:
         self._limiter = _HandshakeLimiter()
         self._thread = threading.Thread(target=self._run, name="lasgd-authenticator", daemon=True)
 
-    def bind(self, server: zmq.Socket, listener: socket.socket) -> None:
-        """Binds the ZeroMQ socket `server` with authentication required. It takes ownership of the TCP `listener`."""
+    def bind(self, server: zmq.Socket, listener: socket.socket, max_frame_bytes: int) -> None:
+        """Binds the ROUTER socket `server` with authentication required. It takes ownership of the TCP `listener`."""
+        configure_socket(server, max_frame_bytes)
         for option, value in (
+            (zmq.ROUTER_MANDATORY, 1),  # sending to a closed connection raises an error
             (zmq.CURVE_SERVER, 1),
             (zmq.CURVE_SECRETKEY, self._secret.server_keys.private),
             (zmq.CURVE_PUBLICKEY, self._secret.server_keys.public),
             (zmq.ZAP_DOMAIN, b"lasgd"),
             (zmq.ZAP_ENFORCE_DOMAIN, 1),  # rejects all clients if no authenticator is running
-            (zmq.HANDSHAKE_IVL, int(1000 * HANDSHAKE_TIMEOUT_S)),
             (zmq.USE_FD, listener.fileno()),
         ):
             server.setsockopt(option, value)
@@ -135,6 +141,30 @@ class CurveAuthenticator:
         status = (b"200", b"OK") if is_valid else (b"400", b"not the key of this run")
         self._zap.send_multipart([version, request_id, *status, b"", b""])
         return source.decode() if is_valid else None
+
+
+def send_routed(server: zmq.Socket, frames: Sequence[Any]) -> bool:
+    """Sends a message over the connection `frames[0]`, unless its queue is full. Returns False if it is closed."""
+    try:
+        server.send_multipart(frames, zmq.NOBLOCK, copy=len(frames[-1]) <= 2**16)
+    except zmq.ZMQError as error:
+        if error.errno not in (zmq.EAGAIN, zmq.EHOSTUNREACH):
+            raise
+        return error.errno == zmq.EAGAIN
+    return True
+
+
+def configure_socket(endpoint: zmq.Socket, max_frame_bytes: int) -> None:
+    """Sets the timeouts of a ZeroMQ socket, and the size of the largest frame for which it allocates memory."""
+    for option, value in (
+        (zmq.LINGER, 0),
+        (zmq.IPV6, 1),
+        (zmq.MAXMSGSIZE, max_frame_bytes + CURVE_BYTES),
+        (zmq.HANDSHAKE_IVL, int(1000 * HANDSHAKE_TIMEOUT_S)),
+        (zmq.HEARTBEAT_IVL, 2000),
+        (zmq.HEARTBEAT_TIMEOUT, int(1000 * DEAD_CONNECTION_S)),
+    ):
+        endpoint.setsockopt(option, value)
 
 
 def configure_client(client: zmq.Socket, secret: Secret) -> None:

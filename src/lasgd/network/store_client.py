@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 import threading
@@ -12,15 +13,18 @@ from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
+import zmq
 
 from lasgd.errors import PeerError
+from lasgd.network.connection import ClientConnection
 from lasgd.network.key_value_service import INT64
+from lasgd.network.relay import NO_NAME
 from lasgd.network.secret import Secret
 from lasgd.network.sockets import parse_address
 from lasgd.network.store_server import MAX_FRAME_BYTES, MAX_VALUE_BYTES, OK, REQUEST_HEADER, join_frames, split_frames
 
 RESEND_INTERVAL_S = 1.0
-"""Interval at which a request without a reply is sent again, in case its connection was lost."""
+"""The time after which a request without a reply is sent again, in case its connection was lost. It then doubles."""
 
 POLL_INTERVAL_MS = 100
 """Interval at which a waiting thread checks whether the client was closed."""
@@ -37,17 +41,16 @@ class StoreClient:
     reconnects automatically after a server restart.
     """
 
-    def __init__(self, address: str, secret: Secret, waits_for_restart: bool = True):
+    def __init__(self, address: str, secret: Secret, waits_for_restart: bool = True, name: str = ""):
         """Creates a client for the server at `address` (`host:port`). It connects on the first request.
 
-        If `waits_for_restart` is False, a request fails immediately when the server is not listening.
+        If `waits_for_restart` is False, a request fails immediately when the server is not listening. With the `name`
+        of a messenger, the server counts this client's traffic as a sign of life of that messenger's process.
         """
-        import zmq
-
-        self.address = address
+        self.address, self._name = address, bytes.fromhex(name) or NO_NAME
         self._secret, self._waits_for_restart = secret, waits_for_restart
         self._context = zmq.Context(io_threads=1)
-        self._idle: list[zmq.Socket] = []
+        self._idle: list[ClientConnection] = []
         self._lock = threading.Lock()
         self._is_closed = False
         # Not at exit: a daemon thread may still be using its connection.
@@ -59,23 +62,15 @@ class StoreClient:
         Raises TimeoutError if there is no reply in time, ConnectionError if the server is down and `waits_for_restart`
         is False, and StoreRequestError if the server rejects the request.
         """
-        import zmq
-
         if (longest := max(map(len, arguments), default=0)) > MAX_VALUE_BYTES:
             raise StoreRequestError(
                 f"{operation}: a value has {longest:,} bytes; the store's limit is {MAX_VALUE_BYTES:,}"
             )
         connection = self._acquire_connection()
-        is_reusable = False
         try:
             status, *results = self._wait_reply(connection, operation, arguments, timeout_s)
-            is_reusable = True
-        except TimeoutError:
-            # An established connection is kept, because the server blocks new ones during a connection flood.
-            is_reusable = bool(connection.poll(0, zmq.POLLOUT))
-            raise
         finally:
-            self._release_connection(connection, is_reusable)
+            self._release_connection(connection)
         if status != OK:
             raise StoreRequestError(
                 f"the store at {self.address} rejected {operation!r}: {results[0].decode(errors='replace')}"
@@ -88,27 +83,28 @@ class StoreClient:
             self._is_closed = True
             _close_all(self._idle)
 
-    def _wait_reply(self, connection: Any, operation: str, arguments: Sequence[bytes], timeout_s: float) -> list[bytes]:
-        import zmq
-
+    def _wait_reply(
+        self, connection: ClientConnection, operation: str, arguments: Sequence[bytes], timeout_s: float
+    ) -> list[bytes]:
         deadline_s = time.monotonic() + timeout_s
-        request_id = os.urandom(16)
+        request_id, resend_s = self._name + os.urandom(8), RESEND_INTERVAL_S
         was_connected = False
         while (remaining_s := deadline_s - time.monotonic()) > 0 and not self._is_closed:
-            if not connection.poll(_poll_timeout_ms(remaining_s), zmq.POLLOUT):  # writable only after the handshake
-                if not self._waits_for_restart and (problem := self._probe_server()):
+            if not connection.wait_connected(_poll_timeout_ms(remaining_s)):
+                if not self._waits_for_restart and "timed out" not in (problem := self._probe_server()) and problem:
                     raise ConnectionError(f"{operation}: {problem}")
                 continue
             was_connected = True
             header = REQUEST_HEADER.pack(request_id, min(int(1000 * remaining_s), 2**32 - 1))
-            connection.send_multipart(split_frames([header, operation.encode(), *arguments]))
-            resend_at_s = time.monotonic() + RESEND_INTERVAL_S
+            with contextlib.suppress(zmq.Again):
+                connection.socket.send_multipart(split_frames([header, operation.encode(), *arguments]), zmq.NOBLOCK)
+            resend_at_s, resend_s = time.monotonic() + resend_s, min(2 * resend_s, 8 * RESEND_INTERVAL_S)
             while (remaining_s := min(deadline_s, resend_at_s) - time.monotonic()) > 0 and not self._is_closed:
-                if connection.poll(_poll_timeout_ms(remaining_s)):
-                    reply_id, *frames = connection.recv_multipart()
+                if connection.socket.poll(_poll_timeout_ms(remaining_s)):
+                    reply_id, *frames = connection.socket.recv_multipart()
                     if reply_id == request_id and frames:  # skips late replies to earlier requests
                         return join_frames(frames)
-                elif not connection.get(zmq.EVENTS) & zmq.POLLOUT:
+                elif not connection.wait_connected():
                     break  # the connection is lost
         raise TimeoutError(f"{operation}: {self._explain_timeout(was_connected)} within {timeout_s:g} s")
 
@@ -130,40 +126,20 @@ class StoreClient:
         except OSError as error:
             return f"no store can be reached at {self.address} ({error.strerror or error})"
 
-    def _acquire_connection(self) -> Any:
-        import zmq
-
-        from lasgd.network.authentication import CURVE_BYTES, configure_client
-
+    def _acquire_connection(self) -> ClientConnection:
         with self._lock:
             if self._is_closed:
                 raise TimeoutError(f"the connection to the store at {self.address} was closed")
             if self._idle:
                 return self._idle.pop()
-            connection = self._context.socket(zmq.DEALER)
-        configure_client(connection, self._secret)
-        for option, value in (
-            (zmq.LINGER, 0),
-            (zmq.IMMEDIATE, 1),
-            (zmq.MAXMSGSIZE, MAX_FRAME_BYTES + CURVE_BYTES),
-            (zmq.RECONNECT_IVL, 20),
-            (zmq.RECONNECT_IVL_MAX, 500),
-            (zmq.CONNECT_TIMEOUT, 3000),
-            (zmq.HANDSHAKE_IVL, 3000),
-            (zmq.HEARTBEAT_IVL, 2000),
-            (zmq.HEARTBEAT_TIMEOUT, 5000),
-            (zmq.IPV6, 1),
-        ):
-            connection.setsockopt(option, value)
-        connection.connect(f"tcp://{self.address}")
-        return connection
+            return ClientConnection(self._context, self.address, self._secret, MAX_FRAME_BYTES)
 
-    def _release_connection(self, connection: Any, is_reusable: bool) -> None:
+    def _release_connection(self, connection: ClientConnection) -> None:
+        """Keeps the connection even after a timeout: its handshake may be slow, or the server may block new ones."""
         with self._lock:
-            if is_reusable and not self._is_closed:
-                self._idle.append(connection)
-                return
-        connection.close()
+            self._idle.append(connection)
+            if self._is_closed:
+                _close_all(self._idle)
 
 
 class SharedStore(dist.Store):
@@ -254,7 +230,7 @@ def _destroy_context(context: Any, idle: list[Any]) -> None:
 
 def _close_all(idle: list[Any]) -> None:
     while idle:
-        idle.pop().close(0)
+        idle.pop().socket.close(0)
 
 
 def _poll_timeout_ms(remaining_s: float) -> int:

@@ -1,4 +1,4 @@
-"""The authenticated ZeroMQ server that hosts the ranks' key-value store and other services, such as membership.
+"""The authenticated ZeroMQ server that hosts the ranks' key-value store, the relay, and services such as membership.
 
 A request consists of a header, an operation name and arguments. A reply consists of the request ID, a status, and the
 results or an error message. It may be sent long after the request. A client that loses its connection resends the
@@ -7,6 +7,7 @@ request with the same ID, which the server uses to avoid executing it twice.
 
 from __future__ import annotations
 
+import functools
 import socket
 import struct
 import sys
@@ -19,13 +20,17 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Protocol
 
+import zmq
+
 from lasgd.errors import ConfigurationError
 from lasgd.network import sockets
+from lasgd.network.authentication import CurveAuthenticator, send_routed
 from lasgd.network.key_value_service import KeyValueService, ReplyCallback, RequestRejected
+from lasgd.network.relay import DATA, ENVELOPE, HELLO, Relay
 from lasgd.network.secret import Secret
 
 REQUEST_HEADER = struct.Struct("<16sI")
-"""The header of a request: its ID and the client's timeout in milliseconds."""
+"""The header of a request: its ID, which begins with the client's name, and its timeout in milliseconds."""
 OK, REJECTED = b"ok", b"no"
 
 MAX_FRAME_BYTES = 2**16
@@ -96,10 +101,6 @@ class StoreServer:
         If `listener` is given, the server takes ownership of that socket instead of creating one. Raises
         ConfigurationError if the address cannot be used.
         """
-        import zmq
-
-        from lasgd.network.authentication import CURVE_BYTES, CurveAuthenticator
-
         try:
             listener = listener or sockets.listen(host, port)
         except OSError as error:
@@ -116,17 +117,9 @@ class StoreServer:
         self._context = zmq.Context(io_threads=1)
         self._authenticator = CurveAuthenticator(self._context, secret)
         self._router = self._context.socket(zmq.ROUTER)
-        for option, value in (
-            (zmq.LINGER, 200),
-            (zmq.MAXMSGSIZE, MAX_FRAME_BYTES + CURVE_BYTES),
-            (zmq.RCVHWM, 100),
-            (zmq.SNDHWM, 1000),
-            (zmq.HEARTBEAT_IVL, 5000),
-            (zmq.HEARTBEAT_TIMEOUT, 20_000),
-            (zmq.IPV6, 1),
-        ):
-            self._router.setsockopt(option, value)
-        self._authenticator.bind(self._router, listener)
+        self._router.setsockopt(zmq.RCVHWM, 100)
+        self._authenticator.bind(self._router, listener, MAX_FRAME_BYTES)
+        self._relay = Relay(functools.partial(send_routed, self._router), self._report)
         self._authenticator.start()
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
         self._thread = threading.Thread(target=self._serve, name="lasgd-store", daemon=True)
@@ -146,8 +139,6 @@ class StoreServer:
         self.close()
 
     def _serve(self) -> None:
-        import zmq
-
         poller = zmq.Poller()
         for source in (self._router, self._wakeup_reader):
             poller.register(source, zmq.POLLIN)
@@ -163,10 +154,16 @@ class StoreServer:
                 last_tick_s = now_s
                 self._tick(now_s)
         self._wakeup_reader.close()
-        self._router.close()
+        self._router.close(linger=200)
         self._context.term()
 
+    def _report(self, event: str, name: bytes) -> None:
+        """Passes an observation of the relay to the service that handles it, as if it were a request."""
+        if service := self._handlers.get(event.encode()):
+            service.handle_request(event, [name.hex().encode()], lambda _: None)
+
     def _tick(self, now_s: float) -> None:
+        self._call_guarded(lambda: self._relay.tick(now_s))
         for service in self._services:
             self._call_guarded(lambda service=service: service.tick(now_s))
         for request_id in [request_id for request_id, request in self._pending.items() if request.deadline_s < now_s]:
@@ -182,12 +179,15 @@ class StoreServer:
                 print(f"lasgd: the store server continues after an error:\n{traceback.format_exc()}", file=sys.stderr)
 
     def _handle_request(self) -> None:
-        import zmq
-
-        route, *fields = join_frames(self._router.recv_multipart(zmq.NOBLOCK))
+        route, *frames = self._router.recv_multipart(zmq.NOBLOCK)
+        if len(frames[0]) >= ENVELOPE.size and ENVELOPE.unpack_from(frames[0])[2] in (DATA, HELLO):
+            self._relay.forward(route, frames, time.monotonic())
+            return
+        fields = join_frames(frames)
         if not 2 <= len(fields) <= MAX_FIELDS or len(fields[0]) != REQUEST_HEADER.size:
             return  # malformed: there is no request ID to reply to
         request_id, timeout_ms = REQUEST_HEADER.unpack(fields[0])
+        self._relay.observe(route, request_id[:8], time.monotonic())
         if request_id in self._pending:
             self._pending[request_id].route = route  # resent, possibly over a new connection
             return
@@ -228,4 +228,4 @@ class StoreServer:
 
     def _send(self, route: bytes, request_id: bytes, fields: list[bytes]) -> None:
         """Sends a reply to a client. ZeroMQ drops it if the client has disconnected or reads too slowly."""
-        self._router.send_multipart(split_frames([route, request_id, *fields]))
+        send_routed(self._router, split_frames([route, request_id, *fields]))

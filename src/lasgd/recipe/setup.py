@@ -23,7 +23,6 @@ from lasgd.recipe.models import build_model, check_model, check_single_images
 from lasgd.recipe.settings import MAY_DIFFER, TrainSettings
 from lasgd.run_folder.records import LinkEmulation
 from lasgd.transport.base import TransportFactory
-from lasgd.transport.gloo_transport import GlooTransport
 
 DIGITS_EPOCHS, DEFAULT_EPOCHS = 60.0, 10.0  # the default budget
 
@@ -109,14 +108,15 @@ def budget(settings: TrainSettings, data: ImageSplits | None) -> int | None:
 
 
 def transport_factory(settings: TrainSettings, link_emulation: LinkEmulation, model: nn.Module) -> TransportFactory:
-    """Returns the factory for Gloo transports, with added delays if slow links are emulated in user space."""
+    """Returns the factory for transports, with added delays if slow links are emulated in user space."""
     condition, in_user_space = settings.condition, link_emulation == "user space"
+    factory = AveragingConfig(ddp=make_algorithm(settings).averages_gradients).transport_factory
     if condition.round_s is None and not in_user_space:
-        return GlooTransport
+        return factory
     layout = FlatLayout(model)
     spec = condition if in_user_space else ClusterSpec(round_s=condition.round_s)
     link = EmulatedLink(spec, settings.world_size, layout.size * layout.dtype.itemsize)
-    return lambda *arguments: DelayedTransport(GlooTransport(*arguments), link)
+    return lambda *arguments: DelayedTransport(factory(*arguments), link)
 
 
 def wait_connected(

@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 
 from lasgd.errors import PeerError
+from lasgd.network.messenger import Contact, Messenger
 from lasgd.transport.base import Transport
 
 
@@ -24,6 +25,10 @@ class Rendezvous(ABC):
         """Whether this rank's model is synchronized with the run. The runtime sets it."""
         self.is_complete = False
         """Whether all members are known to have the final average."""
+        self.messenger: Messenger | None = None
+        """In an elastic run, this process's connections to the others, which outlive a generation."""
+        self.contacts: dict[int, Contact] = {}
+        """The messengers of the members by rank. Until a joining rank is admitted, those that have the model."""
         self.on_peer_lost: Callable[[], None] = lambda: None
         """Called from a background thread when the current generation has lost a member."""
 

@@ -10,6 +10,7 @@ from typing import TypeVar
 from torch import Tensor
 
 from lasgd.errors import PeerError
+from lasgd.network.messenger import LinkStatus
 from lasgd.rendezvous.base import Rendezvous, StaticRendezvous
 from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.transport.base import Rows, Transport
@@ -88,6 +89,12 @@ class RankGroup:
         """The payload bytes that this rank has sent for averaging, across all membership changes."""
         transport = self._transport
         return self._earlier_bytes_sent + (0 if transport is None else transport.bytes_sent)
+
+    def links(self) -> dict[int, LinkStatus]:
+        """Returns the route, round trip and rate of the link to each other member. Empty with Gloo. Thread-safe."""
+        transport, members = self._transport, self.members
+        links = transport.links() if transport is not None and transport.world_size == len(members) else {}
+        return {members[index]: link for index, link in links.items()}
 
     def wait_next_generation(self) -> None:
         """Reconnects to the ranks that are available now. Raises PeerError if the run cannot continue."""

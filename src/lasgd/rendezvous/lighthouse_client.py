@@ -18,14 +18,18 @@ from typing import Any
 import torch.distributed as dist
 
 from lasgd.errors import ConfigurationError, PeerError, format_ranks
+from lasgd.network.messenger import Contact
 from lasgd.network.secret import Secret
 from lasgd.network.sockets import parse_address
 from lasgd.network.store_client import SharedStore, StoreClient
 from lasgd.rendezvous.base import Rendezvous
+from lasgd.rendezvous.eviction_timeout import MAX_EVICTION_S, EvictionTimeout
 from lasgd.transport.base import Transport, TransportFactory, TransportOptions
+from lasgd.transport.selection import create_messenger
 
 HEARTBEAT_INTERVAL_S = 0.2
 REQUEST_TIMEOUT_S = 2.0
+"""The minimum timeout of a request. On a slow link it is the eviction timeout."""
 VALUE_TIMEOUT_S = 10.0
 """The timeout for reading and writing values in the store, which may be large."""
 CONNECT_TIMEOUT_S = 5.0
@@ -64,6 +68,10 @@ def allocate_rank(lighthouse: StoreClient, should_retry: Callable[[], bool] = bo
         return int(reply["rank"]), str(reply.get("version", "of an older version"))
 
 
+def _contacts(reply: dict[str, Any]) -> dict[int, Contact]:
+    return {rank: Contact(*contact) for rank, contact in zip(reply["members"], reply["contacts"], strict=True)}
+
+
 class LighthouseRendezvous(Rendezvous):
     """Sends heartbeats to the lighthouse (the membership server) and reconnects whenever ranks join or leave."""
 
@@ -87,9 +95,11 @@ class LighthouseRendezvous(Rendezvous):
             )
         super().__init__(rank, (rank,))
         self.address, self._secret, self._run_number = address, secret, run_number
-        self._factory, self._resumes, self._process_id = factory, resumes, os.urandom(8).hex()
+        self._factory, self._resumes, self._eviction = factory, resumes, EvictionTimeout()
+        self.messenger = self._messenger = create_messenger(address, secret, uses_fixed_port=not run_number)
+        name = self._name = self._messenger.contact.name
         # Heartbeats keep their own connection, so they need no handshake while the server is flooded with them.
-        self._client, self._heartbeat_client = StoreClient(address, secret), StoreClient(address, secret)
+        self._client, self._heartbeat_client = (StoreClient(address, secret, name=name) for _ in range(2))
         self._store = SharedStore(self._client, timeout_s=VALUE_TIMEOUT_S)
         self._startup_values: dict[str, bytes] = {}
         self._stored_values: dict[str, bytes] = {}
@@ -98,6 +108,7 @@ class LighthouseRendezvous(Rendezvous):
         self._assigned = ""  # the latest generation that this rank was assigned to, even if connecting failed
         self._stored_generations: deque[str] = deque(maxlen=1000)
         self._is_ending = False
+        self._heartbeat_sent_s = time.monotonic()
         self._closed = threading.Event()
         threading.Thread(target=self._send_heartbeats, name="lasgd-heartbeat", daemon=True).start()
 
@@ -113,6 +124,7 @@ class LighthouseRendezvous(Rendezvous):
             self.rank = reply["rank"]
             if reply.get("is_running"):
                 self.is_joining, self.members = True, (reply["members"][0], self.rank)
+                self.contacts = _contacts(reply)
                 return None
             try:
                 return self._connect(reply)
@@ -160,13 +172,14 @@ class LighthouseRendezvous(Rendezvous):
         self._closed.set()
         self._heartbeat_client.close()
         self._notify("leave")
+        self._messenger.close()
         self._client.close()
 
     def _wait_assignment(self, deadline_s: float, **fields: Any) -> dict[str, Any]:
         """Polls the membership server until it assigns this rank to a set of members, and returns that reply."""
         while not self._closed.is_set():
             try:
-                reply = self._request(self._client, "next_generation", **fields)
+                reply = self._request(self._client, "next_generation", contact=self._messenger.contact, **fields)
             except (TimeoutError, PeerError) as error:
                 if time.monotonic() > deadline_s:
                     raise PeerError(f"{error}. Is the run's lighthouse at {self.address} running?") from error
@@ -190,14 +203,19 @@ class LighthouseRendezvous(Rendezvous):
         self._assigned, self._max_rank = generation, max(self._max_rank, *members)
         self._stored_generations.append(generation)
         store = dist.PrefixStore(f"generation/{generation}", self._store)
-        options = TransportOptions(fail_fast=True, route_to=parse_address(self.address)[0])
+        contacts, host = _contacts(assignment), parse_address(self.address)[0]
+        options = TransportOptions(
+            fail_fast=True, route_to=host, messenger=self._messenger, contacts=[*contacts.values()], channel=generation
+        )
+        timeout_s = CONNECT_TIMEOUT_S + self._eviction.extension_s
         try:
-            transport = self._factory(store, members.index(self.rank), len(members), CONNECT_TIMEOUT_S, options)
+            transport = self._factory(store, members.index(self.rank), len(members), timeout_s, options)
         except PeerError as error:
             if error.unreachable_ranks:
                 self._report_unreachable([members[index] for index in error.unreachable_ranks])
             raise
         self.members, self.generation, self.is_change_requested = members, generation, False
+        self.contacts = contacts
         if not self.has_model and not self.is_joining:
             for topic, value in self._startup_values.items():  # other ranks may have to repeat these exchanges
                 transport.publish(topic, value, REQUEST_TIMEOUT_S)
@@ -214,11 +232,17 @@ class LighthouseRendezvous(Rendezvous):
 
     def _request(self, client: StoreClient, command: str, **fields: Any) -> dict[str, Any]:
         """Sends a request with this rank's full status, from which a restarted membership server rebuilds its state."""
-        status = {"name": self._process_id, "rank": self.rank, "max_rank": self._max_rank, "resumes": self._resumes}
+        status = {"name": self._name, "rank": self.rank, "max_rank": self._max_rank, "resumes": self._resumes}
         status |= {"generation": self.generation, "assigned": self._assigned, "run_number": self._run_number}
         status |= {"has_model": self.has_model, "is_ending": self._is_ending, "is_complete": self.is_complete}
         status["machine"] = os.environ.get("LASGD_MACHINE", "")
-        return json.loads(client.request(command, json.dumps(status | fields).encode(), timeout_s=REQUEST_TIMEOUT_S)[0])
+        # After an outage, the heartbeats' connection may recover seconds later than the one that carries this request.
+        eviction_s = self._eviction.timeout_s(time.monotonic() - self._heartbeat_sent_s)
+        payload = json.dumps(status | {"timeout_s": round(eviction_s, 2)} | fields, separators=(",", ":")).encode()
+        timeout_s = (
+            MAX_EVICTION_S if client is self._heartbeat_client else REQUEST_TIMEOUT_S + self._eviction.extension_s
+        )
+        return json.loads(client.request(command, payload, timeout_s=timeout_s)[0])
 
     def _notify(self, command: str, **fields: Any) -> None:
         with contextlib.suppress(TimeoutError, PeerError):  # heartbeats, or their absence, convey the same later
@@ -228,8 +252,16 @@ class LighthouseRendezvous(Rendezvous):
         logged = ""
         while not self._closed.wait(HEARTBEAT_INTERVAL_S):
             try:
-                generation = self.generation
-                reply = self._request(self._heartbeat_client, "heartbeat")
+                generation, previous_s, self._heartbeat_sent_s = (
+                    self.generation,
+                    self._heartbeat_sent_s,
+                    time.monotonic(),
+                )
+                links = {rank: self._messenger.link(contact.name) for rank, contact in self.contacts.items()}
+                since_s = min(1.0, self._heartbeat_sent_s - previous_s)
+                heard = [rank for rank, link in links.items() if link.route == "direct" and link.silent_s < since_s]
+                reply = self._request(self._heartbeat_client, "heartbeat", heard=heard)
+                self._eviction.record(time.monotonic() - self._heartbeat_sent_s, time.monotonic())
                 if generation == self.generation:
                     self.is_change_requested = reply["is_change_requested"]
                     if reply["has_failed"]:

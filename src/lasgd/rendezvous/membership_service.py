@@ -5,9 +5,11 @@ the next generation, and the server sends them the same member list. The command
 
     allocate_rank     reserves a rank for a process that is about to start
     next_generation   waits for the next generation; the first one waits for all initial members
-    heartbeat         reports that the sender is alive; the reply says whether a membership change is pending
+    heartbeat         reports that the sender and the peers it hears are alive; the reply announces a change
     unreachable       reports ranks that the sender cannot connect to
     leave             deregisters the sender
+    alive             reports, from the relay, that traffic has arrived from a process
+    disconnected      reports, from the relay, that all connections of a process are closed
     end               reports that training has finished, so that no more ranks are admitted
 
 In a network partition the largest connected set continues, and the other ranks are retried with exponential backoff.
@@ -18,18 +20,20 @@ after a restart it rebuilds its state from the heartbeats.
 from __future__ import annotations
 
 import json
+import math
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import lasgd
 from lasgd.network.key_value_service import ReplyCallback, RequestRejected
+from lasgd.rendezvous.eviction_timeout import MAX_EVICTION_S, MIN_EVICTION_S
 
-HEARTBEAT_TIMEOUT_S = 1.2
-"""A rank is evicted after this long without a heartbeat."""
+HEARTBEAT_TIMEOUT_S = MIN_EVICTION_S
+"""A rank is evicted after this long without a sign of life, unless its measured delays call for more."""
 
 STARTUP_HEARTBEAT_TIMEOUT_S = 10.0
 """The same between connecting and training, when loading models and data can block a rank's other threads."""
@@ -62,6 +66,8 @@ class _RegisteredProcess:
     rank: int  # -1 until one is assigned
     last_seen_s: float
     generation: str = ""  # the latest one that it was assigned to, if any
+    timeout_s: float = 0.0  # the eviction timeout that it has derived from its delays
+    contact: Sequence[str] = ()  # of its messenger
     has_model: bool = False
     is_ending: bool = False  # it knows that training has finished
     is_complete: bool = False  # it knows that all members have the final average
@@ -75,7 +81,10 @@ class _RegisteredProcess:
 class MembershipService:
     """Tracks ranks by their heartbeats and decides which ones average together. Runs on the store server's thread."""
 
-    operations: Collection[str] = ("allocate_rank", "next_generation", "heartbeat", "unreachable", "leave", "end")
+    operations: Collection[str] = (
+        *("allocate_rank", "next_generation", "heartbeat", "unreachable", "leave", "end"),
+        *("alive", "disconnected"),
+    )
 
     def __init__(
         self,
@@ -90,7 +99,7 @@ class MembershipService:
         """The number of machines that the start of the run still waits for. Any thread may read this attribute."""
         self.left: frozenset[int] = frozenset()
         """The ranks that have deregistered. Any thread may read this attribute."""
-        self._ready_s = now_s() + (0.0 if is_new else HEARTBEAT_TIMEOUT_S)
+        self._started_s, self._ready_s = now_s(), now_s() + (0.0 if is_new else HEARTBEAT_TIMEOUT_S)
         self._rank_requests: list[ReplyCallback] = []
         self._begin_run(0, initial_size)
 
@@ -102,6 +111,7 @@ class MembershipService:
         self._next_rank = 0
         self._unreachable_pairs: dict[frozenset[int], tuple[float, float]] = {}  # retry time and backoff
         self._members: list[int] = []  # of the current generation
+        self._contacts: list[Sequence[str]] = []  # of those members
         self._has_failed = False  # the current generation has lost a member
         self._is_complete = False  # all members have the final average
         self._is_resumed = False  # ranks with checkpoints are about to restart the run
@@ -114,10 +124,15 @@ class MembershipService:
         self._first_request_s: float | None = None  # the first request of an initial member
 
     def handle_request(self, operation: str, arguments: list[bytes], answer: ReplyCallback) -> None:
-        """Handles a command. Except for `allocate_rank`, its argument is the sender's status as a JSON object."""
+        """Handles a command. Its argument is the sender's status as a JSON object, or a name from the relay."""
         if operation == "allocate_rank":
             self._rank_requests.append(answer)
             self._allocate_ranks()
+            return
+        if operation in ("alive", "disconnected"):
+            if process := self._processes.get(arguments[0].decode()):
+                process.last_seen_s = self._now_s() if operation == "alive" else -math.inf
+            answer([b"{}"])
             return
         status = json.loads(arguments[0])
         name, rank, generation = str(status["name"]), int(status["rank"]), str(status["generation"])
@@ -145,6 +160,13 @@ class MembershipService:
         else:
             process = self._processes.get(name) or self._register(name, rank, generation)
             process.last_seen_s = self._now_s()
+            process.timeout_s = min(MAX_EVICTION_S, float(status.get("timeout_s", 0.0)))
+            process.contact = status.get("contact") or process.contact or (name,)
+            if generation and not self._generation:  # after a restart, distant members need longer to reconnect
+                self._ready_s = max(self._ready_s, self._started_s + process.timeout_s)
+            for other in self._processes.values() if (heard := set(status.get("heard", ()))) else ():
+                if other.rank in heard and other.last_seen_s > -math.inf:
+                    other.last_seen_s = process.last_seen_s
             process.has_model, process.is_complete = bool(status.get("has_model")), bool(status.get("is_complete"))
             process.is_ending, process.machine = bool(status.get("is_ending")), str(status.get("machine", ""))
             self.has_ended |= process.is_ending
@@ -167,7 +189,7 @@ class MembershipService:
         reachable, is_training = self._reachable(), any(process.has_model for process in self._processes.values())
         timeout_s = HEARTBEAT_TIMEOUT_S if is_training or not self._generation else STARTUP_HEARTBEAT_TIMEOUT_S
         for name, process in list(self._processes.items()):
-            if now_s - process.last_seen_s > timeout_s:
+            if now_s - process.last_seen_s > max(timeout_s, process.timeout_s):
                 self._evict(name)
                 self._has_failed |= (
                     bool(process.generation) and process.generation == self._generation and process in reachable
@@ -202,7 +224,12 @@ class MembershipService:
         self._decide()
 
     def _assignment(self, process: _RegisteredProcess) -> dict[str, Any]:
-        return {"generation": self._generation, "rank": process.rank, "members": self._members}
+        return {
+            "generation": self._generation,
+            "rank": process.rank,
+            "members": self._members,
+            "contacts": self._contacts,
+        }
 
     def _evict(self, name: str) -> None:
         if self._processes.pop(name, None) is not None and not any(
@@ -258,7 +285,7 @@ class MembershipService:
         if not self._is_ready:
             return
         self._count_machines()
-        with_model = sorted(process.rank for process in self._processes.values() if process.has_model)
+        with_model = dict(sorted((each.rank, each.contact) for each in self._processes.values() if each.has_model))
         reachable = self._reachable()
         initial_size = self._initial_size - len(self._lost) - (len(self._processes) - len(reachable))
         self._reject(reachable)
@@ -271,7 +298,8 @@ class MembershipService:
             if process.answer is not None and process.rank < 0:
                 process.rank, self._next_rank = self._next_rank, self._next_rank + 1
             if process.is_starting and with_model:  # it checks its settings and then requests again
-                _reply(process, {"is_running": True, "rank": process.rank, "members": with_model})
+                running = {"members": list(with_model), "contacts": list(with_model.values())}
+                _reply(process, {"is_running": True, "rank": process.rank, **running})
         waiting = [process for process in reachable if process.answer is not None]
         if not waiting:
             return
@@ -324,20 +352,22 @@ class MembershipService:
 
     def _must_wait(self, waiting: list[_RegisteredProcess], reachable: list[_RegisteredProcess]) -> bool:
         """Returns whether a membership change should wait for members that may still be in an averaging round."""
-        if not any(process.answer is None and process.generation == self._generation for process in reachable):
+        if not (late := [each for each in reachable if each.answer is None and each.generation == self._generation]):
             return False
+        rejoin_s = REJOIN_TIMEOUT_S + 2 * max(0.0, *(process.timeout_s - MIN_EVICTION_S for process in late))
         now_s, members = (
             self._now_s(),
             [process for process in waiting if process.generation and process.generation == self._generation],
         )
         # Once one member has left a round, the others follow soon. A joining rank waits for the whole round.
         return now_s - min(process.requested_s for process in waiting) < MAX_ROUND_S and not any(
-            now_s - process.requested_s >= REJOIN_TIMEOUT_S for process in members
+            now_s - process.requested_s >= rejoin_s for process in members
         )
 
     def _begin_generation(self, members: list[_RegisteredProcess]) -> None:
         self._generation, self._has_failed = os.urandom(8).hex(), False
-        self._members = sorted(process.rank for process in members)
+        members = sorted(members, key=lambda process: process.rank)
+        self._members, self._contacts = [each.rank for each in members], [each.contact for each in members]
         for process in members:
             process.generation = self._generation
             _reply(process, self._assignment(process))

@@ -32,7 +32,7 @@ from lasgd.network.store_server import StoreServer
 from lasgd.transport.base import Transport, TransportFactory, TransportOptions
 from lasgd.transport.failure_reports import STORE_ERRORS, STORE_TIMEOUT_S, call_with_timeout
 from lasgd.transport.gloo_process_group import first_line
-from lasgd.transport.gloo_transport import GlooTransport
+from lasgd.transport.selection import TransportSelector
 
 _call_numbers = itertools.count(1)  # equal on all ranks, which rendezvous in the same order
 
@@ -51,12 +51,16 @@ class RendezvousInfo(NamedTuple):
     store: dist.Store
     hosts_store: bool
     """Whether the store's server runs in this process and exits with it."""
+    relay: tuple[str, Secret] | None = None
+    """The address and the secret of that server."""
 
 
-def wait_transport(timeout_s: float, factory: TransportFactory = GlooTransport) -> Transport:
+def wait_transport(timeout_s: float, factory: TransportFactory | None = None) -> Transport:
     """Returns a transport over all ranks that the environment defines. Raises ConfigurationError or PeerError."""
-    rank, world_size, store, hosts_store = wait_rendezvous(timeout_s)
-    return factory(store, rank, world_size, timeout_s, TransportOptions(hosts_store))
+    rank, world_size, store, hosts_store, relay = wait_rendezvous(timeout_s)
+    return (factory or TransportSelector())(
+        store, rank, world_size, timeout_s, TransportOptions(hosts_store, relay=relay)
+    )
 
 
 def wait_rendezvous(timeout_s: float) -> RendezvousInfo:
@@ -79,7 +83,9 @@ def wait_rendezvous(timeout_s: float) -> RendezvousInfo:
         hosts_store = rank == 0
     if (address, secret) not in _clients:
         _clients[address, secret] = SharedStore(StoreClient(address, secret, waits_for_restart=False))
-    return RendezvousInfo(rank, world_size, dist.PrefixStore(prefix, _clients[address, secret]), hosts_store)
+    return RendezvousInfo(
+        rank, world_size, dist.PrefixStore(prefix, _clients[address, secret]), hosts_store, (address, secret)
+    )
 
 
 @dataclass(frozen=True)

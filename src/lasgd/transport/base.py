@@ -15,6 +15,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lasgd.errors import PeerError
+from lasgd.network.messenger import Contact, LinkStatus, Messenger
+from lasgd.network.secret import Secret
 
 Rows = Tensor | Sequence[Tensor]
 """One flat tensor per rank: the rows of a matrix, or a list of tensors that may differ in size and be empty."""
@@ -32,6 +34,14 @@ class TransportOptions:
     """A host whose route selects the local address. The default is MASTER_ADDR."""
     cores: int | None = None
     """The CPU cores that the ranks of this transport share on this host. The default is all usable cores."""
+    relay: tuple[str, Secret] | None = None
+    """In a static run, the address and the secret of the store's server, which can relay messages."""
+    messenger: Messenger | None = None
+    """In an elastic run, this process's messenger, which outlives the transport."""
+    contacts: Sequence[Contact] = ()
+    """The messengers of all ranks, in rank order, if `messenger` is set."""
+    channel: str = ""
+    """A name that is equal on all ranks, and that no other transport of the `messenger` has."""
 
 
 @runtime_checkable
@@ -85,6 +95,10 @@ class Transport(Protocol):
 
     def wait_p2p(self, timeout_s: float) -> P2PTransport:
         """Opens the channels for point-to-point messages. The caller closes them."""
+        ...
+
+    def links(self) -> dict[int, LinkStatus]:
+        """Returns the state of the link to each other rank, if the transport measures it. Thread-safe."""
         ...
 
     def abort(self) -> None:

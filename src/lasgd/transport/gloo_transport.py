@@ -1,4 +1,4 @@
-"""The default transport, which runs torch.distributed's Gloo backend on CPU memory.
+"""The transport within a host or cluster, which runs torch.distributed's Gloo backend on CPU memory.
 
 Each transport has its own Gloo process group and key prefix in the store. Gloo matches collectives by their order, so
 the background thread must never share a process group with the user's code.
@@ -7,10 +7,10 @@ the background thread must never share a process group with the user's code.
 from __future__ import annotations
 
 import functools
+import json
 import logging
 import os
 import secrets
-import socket
 import time
 from collections.abc import Callable
 from typing import Any
@@ -19,16 +19,16 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lasgd.errors import ConfigurationError, PeerError, format_ranks
+from lasgd.errors import PeerError
 from lasgd.extras import require
 from lasgd.network import interfaces
+from lasgd.network.messenger import Contact, LinkStatus, Messenger
+from lasgd.network.secret import Secret
 from lasgd.processes.cpu_cores import usable_cores
 from lasgd.transport.base import P2PTransport, Rows, TransportOptions
 from lasgd.transport.connectivity import wait_unreachable_pairs
 from lasgd.transport.cost import ring_bytes_sent
-from lasgd.transport.failure_reports import STORE_ERRORS, FailureReports, call_with_timeout
 from lasgd.transport.gloo_process_group import (
-    POLL_INTERVAL_S,
     GlooDDPProcessGroup,
     GlooProcessGroup,
     connections_per_peer,
@@ -36,73 +36,52 @@ from lasgd.transport.gloo_process_group import (
     megabytes,
     with_timeout,
 )
+from lasgd.transport.store_exchange import StoreExchange
+from lasgd.transport.zmq_p2p import ZmqP2PTransport
 
 MAX_CONNECT_ATTEMPTS = 5
 """How often the ranks try to connect when an unauthenticated client takes a peer's connection."""
-KEYS_PER_REQUEST = 16
 AUTHENTICATION_TIMEOUT_S = 10.0
-MAX_STORE_OUTAGE_S = 10.0
-"""An exchange fails early if the store does not respond for this long."""
 
 
 class GlooTransport:
     """Implements `Transport` with a dedicated Gloo process group. The class itself is a `TransportFactory`."""
 
     def __init__(
-        self, store: dist.Store, rank: int, world_size: int, timeout_s: float, options: TransportOptions | None = None
+        self,
+        store: dist.Store,
+        rank: int,
+        world_size: int,
+        timeout_s: float,
+        options: TransportOptions | None = None,
+        registered: StoreExchange | None = None,
     ):
-        """Connects to all other ranks. Raises PeerError, or ConfigurationError if rank or world size conflict."""
+        """Connects to all other ranks. Raises PeerError, or ConfigurationError if rank or world size conflict.
+
+        Pass `registered` if this rank has already registered in the store.
+        """
         options = options or TransportOptions()
         self.rank, self.world_size = rank, world_size
-        self.failure_reports = FailureReports(store, rank, world_size, options.hosts_store, options.fail_fast)
+        exchange = registered or StoreExchange(store, rank, world_size, options)
+        self.failure_reports, self.wait_exchange, self.publish = (
+            exchange.failure_reports,
+            exchange.wait_exchange,
+            exchange.publish,
+        )
         self.address = interfaces.LOOPBACK
         """The IP address at which the other ranks reach this one."""
         self._store, self._context = store, f"rank {rank} of {world_size}"
         self._bytes_sent, self._num_connections = 0, 1
         self._has_left = False
         self._gradient_group: GlooDDPProcessGroup | None = None
-        try:
-            self._wait_registered(timeout_s)
+        with exchange.reporting_errors():
+            if registered is None:
+                exchange.wait_registered(timeout_s)
             if world_size > 1:
                 self._wait_addresses(options, timeout_s)
                 if options.fail_fast:
                     self._wait_connectivity(timeout_s)
             self._process_group = self._wait_process_group("gloo", timeout_s)
-        except (PeerError, ConfigurationError) as error:
-            if not self._has_left:
-                self.failure_reports.leave(str(error))
-            raise
-
-    def _wait_registered(self, timeout_s: float) -> None:
-        """Claims this rank in the store. Raises ConfigurationError if it is taken or world sizes differ.
-
-        A surplus process reports no failure, because the other ranks may be complete and training already.
-        """
-        identity = f"process {os.getpid()} on {socket.gethostname()} {os.urandom(8).hex()}"
-        begin_s = time.monotonic()
-
-        def register() -> tuple[str, str]:
-            holder = self._store.compare_set(f"joining/{self.rank}", "", identity)
-            first = self._store.compare_set("world_size", "", f"{self.world_size} {self.rank}")
-            return holder.decode(), first.decode()
-
-        try:
-            holder, first = call_with_timeout(register, timeout_s)
-        except STORE_ERRORS as error:
-            raise self._exchange_error("joining", begin_s) from error
-        if holder != identity:
-            self._has_left = True
-            raise ConfigurationError(
-                f"{self._context}: RANK={self.rank} is taken by {holder.rsplit(' ', 1)[0]}. "
-                "Each process needs its own RANK, and each run its own MASTER_PORT"
-            )
-        world_size, first_rank = map(int, first.split())
-        if world_size != self.world_size:
-            self._has_left = self.rank >= world_size
-            raise ConfigurationError(
-                f"ranks disagree on WORLD_SIZE: rank {first_rank} has {world_size}, rank {self.rank} has "
-                f"{self.world_size}. Start all ranks with the same WORLD_SIZE"
-            )
 
     def _wait_addresses(self, options: TransportOptions, timeout_s: float) -> None:
         """Exchanges IP addresses, authentication keys and core counts, and chooses the address to listen on."""
@@ -225,51 +204,6 @@ class GlooTransport:
         begin_s = time.monotonic()
         return self._process_group.wait_all(self._process_group.start(start, name, timeout_s), name, begin_s, timeout_s)
 
-    def wait_exchange(self, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
-        """All-gathers a short byte string through the store. Polls, because `Store.wait` logs a timeout warning."""
-        keys = [f"{topic}/{rank}" for rank in range(self.world_size)]
-        begin_s = responded_s = time.monotonic()
-        deadline_s, interval_s = begin_s + timeout_s, 0.002
-        self.publish(topic, value, timeout_s)
-        try:
-            while not (is_complete := self.failure_reports.has_keys(*keys, timeout_s=deadline_s - time.monotonic())):
-                now_s = time.monotonic()
-                if is_complete is not None:
-                    responded_s = now_s
-                if now_s > min(deadline_s, responded_s + MAX_STORE_OUTAGE_S) or self.failure_reports.has_failure():
-                    raise self._exchange_error(topic, begin_s)
-                time.sleep(interval_s)
-                interval_s = min(POLL_INTERVAL_S / 2, 1.5 * interval_s)
-            return call_with_timeout(lambda: self._read_values(keys), deadline_s - time.monotonic())
-        except STORE_ERRORS as error:
-            raise self._exchange_error(topic, begin_s) from error
-
-    def _read_values(self, keys: list[str]) -> list[bytes]:
-        batches = (keys[begin : begin + KEYS_PER_REQUEST] for begin in range(0, len(keys), KEYS_PER_REQUEST))
-        return [b"" if value == b"-" else value for batch in batches for value in self._store.multi_get(batch)]
-
-    def publish(self, topic: str, value: bytes, timeout_s: float) -> None:
-        """Writes this rank's value for `topic` to the store, without waiting for other ranks. Raises PeerError."""
-        begin_s = time.monotonic()
-        stored: Any = value or b"-"
-        try:
-            call_with_timeout(lambda: self._store.set(f"{topic}/{self.rank}", stored), timeout_s)
-        except STORE_ERRORS as error:
-            raise self._exchange_error(topic, begin_s) from error
-
-    def _exchange_error(self, topic: str, begin_s: float) -> PeerError:
-        context, after = f"{self._context}: {topic}", f"after {time.monotonic() - begin_s:.3g} s"
-        store_host = "the host of the store, rank 0 or its launcher,"
-        missing = self.failure_reports.missing_ranks(topic)
-        if missing is None:
-            return PeerError(f"{context}: {store_host} does not answer {after}; silent: 0. Check that it is running")
-        if self.rank in missing:  # not even this rank's own value was stored
-            return PeerError(f"{context}: {store_host} has ended; its log may show the reason")
-        return PeerError(
-            f"{context}: nothing from {format_ranks(missing)} {after}.{self.failure_reports.exit_reasons()} "
-            "Start all ranks, with the same WORLD_SIZE and MASTER_ADDR, within the timeout"
-        )
-
     def wait_gradient_group(self, timeout_s: float) -> GlooDDPProcessGroup:
         """Opens a second process group for DDP's gradient all-reduces."""
         store, group = dist.PrefixStore("gradients", self._store), self._wait_process_group("gradients", timeout_s)
@@ -277,12 +211,21 @@ class GlooTransport:
         return self._gradient_group
 
     def wait_p2p(self, timeout_s: float) -> P2PTransport:
-        """Opens point-to-point channels over ZeroMQ. Raises ConfigurationError without the extra `gossip`."""
+        """Opens encrypted point-to-point channels. Raises ConfigurationError without the extra `gossip`."""
         require("gossip", "an algorithm with point-to-point messages")
-        from lasgd.transport.zmq_p2p import ZmqP2PTransport
+        secret = Secret(self.wait_exchange("p2p secret", secrets.token_hex(32).encode(), timeout_s)[0].decode())
+        messenger = Messenger(secret, self.address)
+        try:
+            rows = self.wait_exchange("p2p", json.dumps(messenger.contact).encode(), timeout_s)
+        except BaseException:
+            messenger.close(flush=False)
+            raise
+        contacts = [Contact(*json.loads(row)) for row in rows]
+        return ZmqP2PTransport(messenger, contacts, "p2p", owns_messenger=True)
 
-        exchange = functools.partial(self.wait_exchange, "p2p", timeout_s=timeout_s)
-        return ZmqP2PTransport(self.rank, self.world_size, self.address, exchange)
+    def links(self) -> dict[int, LinkStatus]:
+        """Returns an empty dict, because Gloo does not measure its connections."""
+        return {}
 
     @property
     def bytes_sent(self) -> int:

@@ -206,6 +206,10 @@ class ScriptedTransport:
         """Raises ConfigurationError, because DDP needs a real process group."""
         raise ConfigurationError("ddp=True needs a transport with a process group, not the scripted one")
 
+    def links(self) -> dict[int, Any]:
+        """Returns an empty dict, because nothing is measured."""
+        return {}
+
     def abort(self) -> None:
         """Makes the pending collective fail."""
         self.leave()

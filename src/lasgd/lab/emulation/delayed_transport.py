@@ -74,7 +74,7 @@ class DelayedTransport:
             transport.address,
         )
         self.wait_exchange, self.publish = transport.wait_exchange, transport.publish
-        self.abort, self.leave = transport.abort, transport.leave
+        self.abort, self.leave, self.links = transport.abort, transport.leave, transport.links
 
     @property
     def bytes_sent(self) -> int:

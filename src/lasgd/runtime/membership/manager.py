@@ -76,7 +76,9 @@ class MembershipManager:
         votes = [[name in self._unfrozen, self._unfrozen.get(name, False)] for name in layout.frozen]
         table, timeout_s = torch.tensor(votes, dtype=torch.float64), self._timeout_s
         try:
-            self._group.wait_all_reduce(table, torch.empty(0), policy.round_timeout_s(timeout_s, EXCHANGE_TIMEOUT_S))
+            self._group.wait_all_reduce(
+                table.view(-1), torch.empty(0), policy.round_timeout_s(timeout_s, EXCHANGE_TIMEOUT_S)
+            )
         except PeerError as error:
             return policy.on_lost_rank(error)  # the reconfiguration gives all members the same layout
         rows = zip(layout.frozen, table.tolist(), strict=True)

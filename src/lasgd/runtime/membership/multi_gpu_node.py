@@ -105,13 +105,13 @@ class MultiGpuNode:
     def wait_groups(self, config: AveragingConfig) -> tuple[Transport, RankGroup]:
         """Returns a transport within this node, and the group of ranks with the same local rank on all nodes."""
         timeout_s, node_rank, local_rank = config.start_timeout_s, self.nodes.index(self.ranks), self.local_rank
-        _, _, store, hosts_store = wait_rendezvous(timeout_s)
+        _, _, store, hosts_store, relay = wait_rendezvous(timeout_s)
         intra_store, options = dist.PrefixStore(f"node/{node_rank}", store), TransportOptions(hosts_store)
         intra_node = GlooTransport(intra_store, local_rank, len(self.ranks), timeout_s, options)
         try:
             inter_store = dist.PrefixStore(f"local_rank/{local_rank}", store)
-            options = TransportOptions(cores=max(1, usable_cores() // ranks_sharing_cores()))
-            inter_node = config.transport(inter_store, node_rank, len(self.nodes), timeout_s, options)
+            options = TransportOptions(cores=max(1, usable_cores() // ranks_sharing_cores()), relay=relay)
+            inter_node = config.transport_factory(inter_store, node_rank, len(self.nodes), timeout_s, options)
         except BaseException as error:
             intra_node.leave(str(error))
             raise

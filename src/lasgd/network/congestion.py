@@ -1,0 +1,83 @@
+"""Delay-based congestion control, which limits the bytes in flight so that router buffers stay short.
+
+TCP alone fills a router's buffer, and every heartbeat then waits behind seconds of bulk data. The window here grows
+while the one-way delay is near its recent minimum, and shrinks when a queue builds up:
+
+    window <- window + acknowledged * clamp((target - queueing delay) / round trip, -1/2, 1)
+
+Source: S. Shalunov et al., "Low Extra Delay Background Transport (LEDBAT)", RFC 6817. Differences: the target grows
+with the round trip and the minimum is forgotten within seconds, so that competing traffic cannot starve the sender.
+"""
+
+from __future__ import annotations
+
+import math
+
+MIN_WINDOW_BYTES, INITIAL_WINDOW_BYTES, MAX_WINDOW_BYTES = 2**13, 2**15, 2**25
+TARGET_DELAY_S = 0.1
+"""The accepted queueing delay, in addition to one round trip."""
+DRAIN_INTERVAL_S = 10.0
+"""A long transfer pauses this often for one round trip, so that its own queue never counts as the minimum delay."""
+RATE_WINDOW_S = 5.0
+
+
+class RecentRange:
+    """The minimum and the maximum of the samples of the last one to two periods. Both are 0 without samples."""
+
+    def __init__(self, period_s: float):
+        self.min = self.max = 0.0
+        self._period_s, self._end_s = period_s, -math.inf
+        self._current: tuple[float, ...] = ()
+
+    def add(self, sample: float, now_s: float) -> None:
+        """Records a sample that was taken at `now_s`."""
+        if now_s > self._end_s:
+            self.min, self.max = self._current or (sample, sample)
+            self._current, self._end_s = (), now_s + self._period_s
+        self._current = min((sample, *self._current)), max((sample, *self._current))
+        self.min, self.max = min(self.min, sample), max(self.max, sample)
+
+
+class CongestionWindow:
+    """Measures the round trip and the rate of the path to one peer, and decides how many bytes may be in flight."""
+
+    def __init__(self) -> None:
+        self.size_bytes = float(INITIAL_WINDOW_BYTES)
+        self.round_trip_s = 0.0
+        """The moving average of the round trip, including queueing. It is 0 until it has been measured."""
+        self._drained_s = self._acknowledged_s = self._busy_s = self._delivered_bytes = self._queueing_s = 0.0
+        self.change_path(MAX_WINDOW_BYTES)
+
+    def change_path(self, max_bytes: int) -> None:
+        """Forgets the measured delays, and limits the window to `max_bytes`."""
+        self.round_trips, self._delays = RecentRange(DRAIN_INTERVAL_S + 1), RecentRange(DRAIN_INTERVAL_S + 1)
+        self._max_bytes, self.size_bytes = max_bytes, min(self.size_bytes, max_bytes)
+
+    @property
+    def bytes_per_s(self) -> float:
+        """The recent delivery rate while there was data to send, without latency. It is 0 until it is known."""
+        return self._delivered_bytes / self._busy_s if self._busy_s else 0.0
+
+    def allows(self, in_flight_bytes: int, now_s: float) -> bool:
+        """Returns whether another packet may be sent."""
+        if not in_flight_bytes:
+            self._drained_s = now_s
+        return in_flight_bytes < self.size_bytes and now_s - self._drained_s < DRAIN_INTERVAL_S
+
+    def add_delays(self, round_trip_s: float, one_way_s: float, now_s: float) -> None:
+        """Records the delays of a packet. `one_way_s` may include a constant offset between the two clocks."""
+        self.round_trip_s += (round_trip_s - self.round_trip_s) * (0.125 if self.round_trip_s else 1.0)
+        self.round_trips.add(round_trip_s, now_s)
+        self._delays.add(one_way_s, now_s)
+        self._queueing_s = one_way_s - self._delays.min
+
+    def acknowledge(self, n_bytes: int, sent_s: float, is_limiting: bool, now_s: float) -> None:
+        """Records the arrival of `n_bytes`, sent from `sent_s` on. The window grows only if it `is_limiting`."""
+        base_s = self.round_trips.min
+        gain = min(1.0, max(-0.5, (TARGET_DELAY_S + base_s - self._queueing_s) / (base_s + self._queueing_s + 1e-3)))
+        if is_limiting or gain < 0:  # the additive term makes the flows that share a link converge to equal windows
+            size = self.size_bytes + n_bytes * (gain + MIN_WINDOW_BYTES / 4 / self.size_bytes)
+            self.size_bytes = min(self._max_bytes, max(MIN_WINDOW_BYTES, size))
+        decay = math.exp((self._acknowledged_s - now_s) / RATE_WINDOW_S)
+        self._busy_s = decay * self._busy_s + max(1e-5, now_s - max(self._acknowledged_s, sent_s + base_s))
+        self._delivered_bytes, self._acknowledged_s = decay * self._delivered_bytes + n_bytes, now_s

@@ -1,0 +1,328 @@
+"""Encrypted messages between the processes of a run, which need only outgoing TCP connections.
+
+Each process connects to the relay and to its peers, and accepts their connections. Packets for a peer take a direct
+connection in either direction while one works, and otherwise the relay. ZeroMQ provides the connections and their
+encryption (CURVE). See docs/design/0027-encrypted-transport.md.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import logging
+import os
+import socket
+import threading
+import time
+from collections import deque
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+
+import zmq
+
+from lasgd.errors import ConfigurationError
+from lasgd.network import sockets
+from lasgd.network.authentication import CurveAuthenticator, send_routed
+from lasgd.network.congestion import MAX_WINDOW_BYTES
+from lasgd.network.connection import ClientConnection
+from lasgd.network.message_stream import MAX_CHUNK_BYTES, Message, MessageStream, OutgoingMessage, Priority
+from lasgd.network.relay import DATA, ENVELOPE, HELLO, NO_NAME, UNREACHABLE
+from lasgd.network.secret import Secret
+from lasgd.network.store_server import MAX_FRAME_BYTES
+
+KEEPALIVE_S, BUSY_KEEPALIVE_S = 1.0, 0.25
+"""The longest time without a packet on a route; the second applies while data is unacknowledged."""
+STALE_S = 2.5
+"""A direct connection is avoided after this long, plus three round trips, without a packet."""
+FORGET_S = 600.0
+"""The queues of a peer are discarded after it has been silent for this long."""
+MAX_RELAYED_WINDOW_BYTES = 2**23
+"""The maximum bytes in flight from one process to another through the relay, which bounds the relay's memory."""
+TICK_MS, IDLE_TICK_MS = 50, 250
+MAX_CLOSED_CHANNELS = 256
+
+_RELAY, _OUTGOING = b"relay", b"outgoing"  # any other route is ZeroMQ's ID of an accepted connection
+
+
+class Contact(NamedTuple):
+    """What other processes need to reach a messenger."""
+
+    name: str
+    address: str = ""
+    """The `host:port` for direct connections, which may be unreachable."""
+    host: str = ""
+    """An ID that is equal for processes that share a loopback interface."""
+
+
+class LinkStatus(NamedTuple):
+    """The state of the link to one peer. The measurements are 0 until they are known."""
+
+    route: Literal["direct", "relay", "none"] = "none"
+    round_trip_s: float = 0.0
+    bytes_per_s: float = 0.0
+    """The recent rate of sending to this peer, while there was data to send."""
+    silent_s: float = 0.0
+    """The time since the latest packet from the peer."""
+    is_closed: bool = False
+    """Whether the peer was reachable and all its connections have been closed since."""
+    stalled_s: float = 0.0
+    """The time since data last moved to or from the peer."""
+    max_round_trip_s: float = 0.0
+
+
+@dataclass
+class _Peer:
+    stream: MessageStream
+    heard_s: float
+    has_answered: bool = False
+    connection: ClientConnection | None = None
+    route: bytes = b""
+    heard_by_route: dict[bytes, float] = field(default_factory=dict)  # only routes that are open
+    sent_by_route: dict[bytes, float] = field(default_factory=dict)
+
+
+class Messenger:
+    """Sends reliable, congestion-controlled messages to other processes by name. All methods are thread-safe.
+
+    A background thread owns the sockets. A message is addressed by a `channel`, which can be closed, and a `key`.
+    """
+
+    def __init__(self, secret: Secret, host: str, relay: str | None = None, port: int = 0, announced: str = ""):
+        """Listens on `host` and `port`, and connects to the store server at `relay`. Raises ConfigurationError.
+
+        `announced` is the `host:port` at which peers reach the listening socket, if a port mapping changes it.
+        """
+        try:
+            listener = sockets.listen(host, port)
+        except OSError as error:
+            address, reason = sockets.format_address(host, port), error.strerror or error
+            raise ConfigurationError(f"cannot listen at {address} for the other ranks: {reason}") from error
+        address = announced or sockets.format_address(*listener.getsockname()[:2])
+        self.contact = Contact(os.urandom(8).hex(), address, host_id())
+        self._secret, self._context = secret, zmq.Context(io_threads=1)
+        self._listener = self._context.socket(zmq.ROUTER)
+        authenticator = CurveAuthenticator(self._context, secret)
+        authenticator.bind(self._listener, listener, MAX_CHUNK_BYTES)
+        authenticator.start()
+        self._relay = ClientConnection(self._context, relay, secret, MAX_FRAME_BYTES) if relay else None
+        self._changed = threading.Condition()  # guards everything below
+        self._peers: dict[str, _Peer] = {}
+        self._addresses: dict[str, str] = {}
+        self._inbox: dict[tuple[str, str], deque[Message]] = {}
+        self._closed_channels: deque[str] = deque(maxlen=MAX_CLOSED_CHANNELS)
+        self._is_closed = self._is_awake = False
+        self._relay_sent_s = 0.0
+        self._wakeup_reader, self._wakeup_writer = socket.socketpair()
+        self._thread = threading.Thread(target=self._run, name="lasgd-messenger", daemon=True)
+        self._thread.start()
+
+    def add(self, contact: Contact) -> None:
+        """Begins to connect to another messenger. With a relay this is optional, because a name is enough."""
+        with self._changed:
+            self._addresses[contact.name] = contact.address
+            if contact.name != self.contact.name:
+                self._peer(contact.name)
+                self._wake()
+
+    def send(
+        self, name: str, channel: str, key: str, data: Any, priority: Priority = Priority.NORMAL
+    ) -> threading.Event:
+        """Queues the byte buffer `data` without blocking. It must not change until the returned event is set."""
+        message = OutgoingMessage(channel, key, memoryview(data))
+        with self._changed:
+            if self._is_closed or name == self.contact.name:
+                self._deliver(Message(name, channel, key, len(message.data), [bytes(data)]))
+                message.is_copied.set()
+            else:
+                self._peer(name).stream.queues[priority].append(message)
+                self._wake()
+        return message.is_copied
+
+    def wait_receive(self, channel: str, key: str, timeout_s: float, source: str | None = None) -> Message | None:
+        """Returns the oldest such message from `source` (None: from anyone), or None after the timeout or `close`."""
+
+        def find() -> Message | None:
+            return next((each for each in self._inbox.get((channel, key), ()) if source in (None, each.source)), None)
+
+        with self._changed:
+            self._changed.wait_for(lambda: self._is_closed or find(), timeout_s)
+            if (message := find()) is not None:
+                queue = self._inbox[channel, key]
+                del queue[next(index for index, each in enumerate(queue) if each is message)]
+                if not queue:
+                    del self._inbox[channel, key]
+            return message
+
+    def close_channel(self, channel: str) -> None:
+        """Discards the messages of `channel` that are not sent yet or not read yet, and those that arrive later."""
+        with self._changed:
+            self._closed_channels.append(channel)
+            self._inbox = {address: queue for address, queue in self._inbox.items() if address[0] != channel}
+            for peer in self._peers.values():
+                peer.stream.cancel(channel)
+
+    def link(self, name: str) -> LinkStatus:
+        """Returns the state of the link to the messenger `name`."""
+        with self._changed:
+            if (peer := self._peers.get(name)) is None:
+                return LinkStatus()
+            window, now_s = peer.stream.window, time.monotonic()
+            route = "none" if peer.route not in peer.heard_by_route else "relay" if peer.route == _RELAY else "direct"
+            is_closed, stalled_s = peer.has_answered and not peer.heard_by_route, now_s - peer.stream.progress_s
+            measured = window.round_trip_s, window.bytes_per_s, now_s - peer.heard_s
+            return LinkStatus(route, *measured, is_closed, stalled_s, window.round_trips.max)
+
+    def close(self, flush: bool = True) -> None:
+        """Closes all connections. With `flush`, first waits while responsive peers receive what is queued."""
+        with self._changed:
+            while flush and not self._is_closed and any(map(_is_flushing, self._peers.values())):
+                self._changed.wait(0.01)
+            self._is_closed = True
+            self._wake()
+            self._changed.notify_all()
+        self._thread.join(STALE_S)
+
+    def _peer(self, name: str) -> _Peer:
+        if name not in self._peers:
+            self._peers[name] = _Peer(MessageStream(name), time.monotonic())
+        return self._peers[name]
+
+    def _wake(self) -> None:
+        if not self._is_awake:
+            self._is_awake = True
+            self._wakeup_writer.send(b"w")
+
+    def _deliver(self, message: Message) -> None:
+        if not self._is_closed and message.channel not in self._closed_channels:
+            self._inbox.setdefault((message.channel, message.key), deque()).append(message)
+            self._changed.notify_all()
+
+    # Called on the background thread
+
+    def _run(self) -> None:
+        self._poller, has_logged = zmq.Poller(), False
+        for source in (self._wakeup_reader, self._listener, *([self._relay.socket] if self._relay else [])):
+            self._poller.register(source, zmq.POLLIN)
+        while not self._is_closed:
+            is_busy = any(not peer.stream.is_idle or not peer.has_answered for peer in list(self._peers.values()))
+            ready = dict(self._poller.poll(TICK_MS if is_busy else IDLE_TICK_MS))
+            try:
+                with self._changed:
+                    if ready.pop(self._wakeup_reader.fileno(), None) and not self._is_closed:
+                        self._wakeup_reader.recv(1)
+                        self._is_awake = False
+                    for source in ready:
+                        self._receive_packets(source)
+                    self._send_packets(time.monotonic())
+            except Exception:  # a malformed packet must not cut this process off
+                if not has_logged:
+                    logging.getLogger("lasgd").exception("the messenger's thread continues after an error")
+                has_logged = True
+        for source, _ in self._poller.sockets:
+            source.close()
+        with self._changed:
+            self._wakeup_writer.close()
+        self._context.term()
+
+    def _receive_packets(self, source: zmq.Socket) -> None:
+        for _ in range(256):  # so that one fast sender cannot delay the acknowledgements
+            if not source.get(zmq.EVENTS) & zmq.POLLIN:
+                return
+            frames = [frame.buffer for frame in source.recv_multipart(zmq.NOBLOCK, copy=False)]
+            route = _RELAY if self._relay and source is self._relay.socket else _OUTGOING
+            route = bytes(frames.pop(0)) if source is self._listener else route
+            packet, now_s = bytes(frames[0]), time.monotonic()
+            name, destination, kind = ENVELOPE.unpack_from(packet.ljust(ENVELOPE.size))
+            if destination.hex() != self.contact.name:
+                continue  # a probe of the relay, or a peer has dialed a private address that exists twice
+            peer, packet = self._peer(name.hex()), packet[ENVELOPE.size :]
+            if kind == UNREACHABLE:
+                peer.heard_by_route.pop(_RELAY, None)
+                continue
+            if route not in peer.heard_by_route:
+                peer.sent_by_route.pop(route, None)  # a new route is confirmed at once
+            peer.heard_s, peer.heard_by_route[route], peer.has_answered = now_s, now_s, True
+            if kind == HELLO:
+                self._addresses[name.hex()] = packet.decode()
+            elif (message := peer.stream.receive(packet, frames[1:], now_s)) is not None:
+                self._deliver(message)
+
+    def _send_packets(self, now_s: float) -> None:
+        has_relay = self._relay is not None and self._relay.wait_connected()
+        is_receiving = any(now_s - peer.stream.received_s < KEEPALIVE_S for peer in self._peers.values())
+        for name, peer in list(self._peers.items()):
+            if now_s - peer.heard_s > FORGET_S:
+                self._forget(name, peer)
+                continue
+            if peer.connection is None and self._addresses.get(name):
+                peer.connection = ClientConnection(self._context, self._addresses[name], self._secret, MAX_CHUNK_BYTES)
+                self._poller.register(peer.connection.socket, zmq.POLLIN)
+            hello = {route for route in peer.heard_by_route if route != _RELAY}
+            if peer.connection is not None and peer.connection.wait_connected():
+                hello.add(_OUTGOING)
+            else:
+                peer.heard_by_route.pop(_OUTGOING, None)
+            if not has_relay:
+                peer.heard_by_route.pop(_RELAY, None)
+            has_changed = self._select_route(peer, has_relay, now_s)
+            for route in hello - {peer.route} | ({_RELAY} if has_changed and peer.route == _RELAY else set()):
+                if now_s - peer.sent_by_route.get(route, 0.0) > KEEPALIVE_S:
+                    self._transmit(peer, route, HELLO, self.contact.address.encode(), b"", now_s)
+            if peer.route:
+                interval_s = KEEPALIVE_S if peer.stream.is_idle else BUSY_KEEPALIVE_S
+                is_due = has_changed or now_s - peer.sent_by_route.get(peer.route, 0.0) > interval_s
+                for header, content in peer.stream.packets(now_s, is_receiving, is_due):
+                    self._transmit(peer, peer.route, DATA, header, content, now_s)
+        if has_relay and now_s - self._relay_sent_s > KEEPALIVE_S:  # registers the name, and is a sign of life
+            self._transmit(_Peer(MessageStream(NO_NAME.hex()), now_s), _RELAY, HELLO, b"", b"", now_s)
+        if not has_relay:
+            self._relay_sent_s = 0.0
+
+    def _select_route(self, peer: _Peer, has_relay: bool, now_s: float) -> bool:
+        """Chooses a direct connection that works, or else the relay. Returns whether the route has changed."""
+        direct = {route: heard_s for route, heard_s in peer.heard_by_route.items() if route != _RELAY}
+        since_s = now_s - STALE_S - 3 * peer.stream.window.round_trips.max
+        route = (
+            peer.route if direct.get(peer.route, 0.0) > since_s else max(direct, key=direct.__getitem__, default=b"")
+        )
+        if has_relay and direct.get(route, 0.0) <= since_s:
+            route = _RELAY
+        if route == peer.route:
+            return False
+        peer.route = route
+        peer.stream.window.change_path(MAX_RELAYED_WINDOW_BYTES if route == _RELAY else MAX_WINDOW_BYTES)
+        return True
+
+    def _transmit(self, peer: _Peer, route: bytes, kind: bytes, header: bytes, content: bytes, now_s: float) -> None:
+        """Hands a packet to ZeroMQ without blocking. If that drops it, the peer asks for it again."""
+        size, view = MAX_FRAME_BYTES if route == _RELAY else MAX_CHUNK_BYTES, memoryview(content)
+        envelope = ENVELOPE.pack(bytes.fromhex(self.contact.name), bytes.fromhex(peer.stream.peer), kind)
+        frames = [envelope + header, *(view[begin : begin + size] for begin in range(0, len(view), size))]
+        peer.sent_by_route[route] = now_s
+        self._relay_sent_s = now_s if route == _RELAY else self._relay_sent_s
+        if connection := {_RELAY: self._relay, _OUTGOING: peer.connection}.get(route):
+            with contextlib.suppress(zmq.Again):
+                connection.socket.send_multipart(frames, zmq.NOBLOCK, copy=False)
+        elif not send_routed(self._listener, [route, *frames]):
+            peer.heard_by_route.pop(route, None)
+
+    def _forget(self, name: str, peer: _Peer) -> None:
+        del self._peers[name]
+        if peer.connection is not None:
+            self._poller.unregister(peer.connection.socket)
+            peer.connection.socket.close()
+
+
+def _is_flushing(peer: _Peer) -> bool:
+    silent_s, round_trip_s = time.monotonic() - peer.heard_s, peer.stream.window.round_trips.max
+    is_open = bool(peer.heard_by_route) or not peer.has_answered
+    return is_open and not peer.stream.is_idle and silent_s < STALE_S + 5 * round_trip_s
+
+
+def host_id() -> str:
+    """Returns an ID of this machine and network namespace. IP addresses cannot serve, because NAT repeats them."""
+    parts = [socket.gethostname()]
+    with contextlib.suppress(OSError):
+        parts += [Path("/proc/sys/kernel/random/boot_id").read_text(), os.readlink("/proc/self/ns/net")]
+    return hashlib.blake2b(" ".join(parts).encode(), digest_size=8).hexdigest()

@@ -1,0 +1,70 @@
+"""The server side of the relay, which forwards packets between processes that cannot connect to each other.
+
+A packet's first frame begins with the names of its source and its destination. The relay stores nothing: the senders
+limit the bytes in flight, and repeat what is lost. It also observes which processes are alive.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+ENVELOPE = struct.Struct("<8s8s5s")
+"""The start of a packet: source, destination and kind. It is longer than the header of a store request."""
+NO_NAME = bytes(8)
+DATA, HELLO, UNREACHABLE = b"data ", b"hello", b"gone "
+"""The kinds of packets: part of a message stream, the sender's address, and the relay's report of a missing name."""
+
+PROBE_AFTER_S = 0.3
+"""The connections of a process that has been silent for this long are tested, to find out if they are closed."""
+MAX_CONNECTIONS_PER_NAME = 8
+
+
+@dataclass
+class _Client:
+    seen_s: float = 0.0
+    is_reported: bool = False
+    relay_route: bytes = b""
+    routes: list[bytes] = field(default_factory=list)  # the most recently used first
+
+
+class Relay:
+    """Forwards packets by name and tracks each named process's connections. Runs on the store server's thread."""
+
+    def __init__(self, send: Callable[[Sequence[Any]], bool], report: Callable[[str, bytes], None]):
+        """`send(frames)` returns False if the connection `frames[0]` is closed.
+
+        `report(event, name)` is called with "alive" after traffic from a process, and with "disconnected" when its last
+        connection has closed.
+        """
+        self._send, self._report = send, report
+        self._clients: dict[bytes, _Client] = {}
+
+    def observe(self, route: bytes, name: bytes, now_s: float) -> _Client:
+        """Records that a message of the process `name` has arrived over the connection `route`."""
+        client = self._clients.setdefault(name, _Client()) if name != NO_NAME else _Client()
+        client.seen_s, client.is_reported = now_s, False
+        client.routes = [route, *(other for other in client.routes if other != route)][:MAX_CONNECTIONS_PER_NAME]
+        return client
+
+    def forward(self, route: bytes, frames: Sequence[Any], now_s: float) -> None:
+        """Forwards a packet that has arrived over the connection `route`, or tells the sender that this failed."""
+        source, destination, _ = ENVELOPE.unpack_from(frames[0])
+        self.observe(route, source, now_s).relay_route = route
+        client = self._clients.get(destination)
+        if destination != NO_NAME and not (client and client.relay_route and self._send([client.relay_route, *frames])):
+            self._send([route, ENVELOPE.pack(destination, source, UNREACHABLE)])
+
+    def tick(self, now_s: float) -> None:
+        """Reports the processes that were active since the last call, and those whose connections are all closed."""
+        for name, client in list(self._clients.items()):
+            if not client.is_reported:
+                client.is_reported = True
+                self._report("alive", name)
+            elif now_s - client.seen_s > PROBE_AFTER_S:
+                client.seen_s = now_s
+                if not any(self._send([route, b""]) for route in client.routes):
+                    del self._clients[name]
+                    self._report("disconnected", name)

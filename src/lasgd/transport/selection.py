@@ -1,0 +1,127 @@
+"""Chooses between Gloo, which is for one host or cluster, and the encrypted ZeroMQ transport."""
+
+from __future__ import annotations
+
+import ipaddress
+import json
+import logging
+import os
+import time
+from dataclasses import dataclass, replace
+
+import torch.distributed as dist
+
+from lasgd.errors import ConfigurationError, PeerError
+from lasgd.network import interfaces
+from lasgd.network.messenger import Contact, Messenger, host_id
+from lasgd.network.secret import Secret
+from lasgd.network.sockets import format_address, parse_address
+from lasgd.transport.base import Transport, TransportOptions
+from lasgd.transport.connectivity import wait_unreachable_pairs
+from lasgd.transport.gloo_transport import GlooTransport
+from lasgd.transport.store_exchange import StoreExchange
+from lasgd.transport.zmq_transport import ZmqTransport
+
+TRANSPORTS = ("auto", "gloo", "zeromq")
+MAX_CLUSTER_ROUND_TRIP_S = 0.005
+"""A rank whose requests to the store take longer than this is not in the same cluster as the store."""
+
+_logged: set[str] = set()
+
+
+@dataclass(frozen=True)
+class TransportSelector:
+    """The default `TransportFactory`. All ranks choose the same transport, and one log line names it.
+
+    "auto" chooses Gloo if all ranks are on one host, or if a static run is inside a cluster: its ranks have private
+    addresses, reach each other, and are close to the store. In every other case the traffic is encrypted.
+    """
+
+    name: str = "auto"
+
+    def __call__(
+        self, store: dist.Store, rank: int, world_size: int, timeout_s: float, options: TransportOptions
+    ) -> Transport:
+        """Connects to the other ranks. Raises PeerError, or ConfigurationError if the ranks' settings conflict."""
+        if options.contacts:
+            is_local = len({contact.host for contact in options.contacts}) == 1
+            if self.name == "zeromq" or (self.name == "auto" and not is_local):
+                _log_choice("zeromq", is_local, world_size)
+                return ZmqTransport(rank, options)
+            _log_choice("gloo", is_local, world_size)
+            return GlooTransport(store, rank, world_size, timeout_s, options)
+        exchange = StoreExchange(store, rank, world_size, options)
+        with exchange.reporting_errors():
+            exchange.wait_registered(timeout_s)
+            if options.relay is not None and self._wait_needs_zeromq(exchange, options.relay[0], timeout_s):
+                messenger = create_messenger(*options.relay)
+                try:
+                    rows = exchange.wait_exchange("contact", json.dumps(messenger.contact).encode(), timeout_s)
+                except BaseException:
+                    messenger.close(flush=False)
+                    raise
+                contacts = [Contact(*json.loads(row)) for row in rows]
+                return ZmqTransport(rank, replace(options, messenger=messenger, contacts=contacts), owns_messenger=True)
+        return GlooTransport(store, rank, world_size, timeout_s, options, exchange)
+
+    def _wait_needs_zeromq(self, exchange: StoreExchange, store_address: str, timeout_s: float) -> bool:
+        address = interfaces.local_address(parse_address(store_address)[0], interfaces.configured_interface())
+        is_near = ipaddress.ip_address(address).is_private and any(_is_fast(exchange) for _ in range(3))
+        rows = exchange.wait_exchange(
+            "joining the run", json.dumps([self.name, host_id(), is_near]).encode(), timeout_s
+        )
+        names, hosts, are_near = zip(*map(json.loads, rows), strict=True)
+        if len(set(names)) > 1:
+            raise ConfigurationError(f"ranks disagree on transport: they have {', '.join(names)}. Choose one for all")
+        is_local, name = len(set(hosts)) == 1, self.name
+        if name == "auto":
+            is_cluster = is_local or (
+                all(are_near)
+                and not wait_unreachable_pairs(
+                    lambda topic, value: exchange.wait_exchange(topic, value, timeout_s), exchange.rank, address
+                )
+            )
+            name = "gloo" if is_cluster else "zeromq"
+        _log_choice(name, is_local, exchange.world_size, is_leader=exchange.rank == 0)
+        return name == "zeromq"
+
+
+def _is_fast(exchange: StoreExchange) -> bool:
+    begin_s = time.monotonic()
+    exchange.failure_reports.has_failure()
+    return time.monotonic() - begin_s < MAX_CLUSTER_ROUND_TRIP_S
+
+
+def _log_choice(name: str, is_local: bool, world_size: int, is_leader: bool = True) -> None:
+    text = "ZeroMQ, encrypted and authenticated" if name == "zeromq" else "Gloo, not encrypted"
+    if name == "gloo":
+        text += ", on loopback" if is_local else ". Outside a trusted network, set LASGD_TRANSPORT=zeromq"
+    if world_size > 1 and is_leader and text not in _logged:
+        _logged.add(text)
+        logging.getLogger("lasgd").log(logging.INFO if is_local else logging.WARNING, f"transport: {text}")
+
+
+def create_messenger(relay: str, secret: Secret, uses_fixed_port: bool = True) -> Messenger:
+    """Returns a messenger that uses the store server at `relay`, and listens on the address of the route to it.
+
+    LASGD_PEER_PORT fixes the listening port, and LASGD_PEER_ADDRESS is the HOST:PORT to announce for it. The local rank
+    is added to both ports. Raises ConfigurationError.
+    """
+    offset, port, announced = (os.environ.get(name) for name in ("LOCAL_RANK", "LASGD_PEER_PORT", "LASGD_PEER_ADDRESS"))
+    try:
+        offset = int(offset or 0)
+        port = int(port) + offset if port else 0
+        announced = (
+            format_address(parse_address(announced)[0], parse_address(announced)[1] + offset) if announced else ""
+        )
+    except ValueError:
+        raise ConfigurationError(
+            f"LASGD_PEER_PORT should be a number and LASGD_PEER_ADDRESS HOST:PORT, got {port!r} and {announced!r}"
+        ) from None
+    try:
+        host = interfaces.local_address(parse_address(relay)[0], interfaces.configured_interface())
+    except PeerError:
+        if interfaces.configured_interface():
+            raise
+        host = interfaces.LOOPBACK  # the caller's requests report that the server is unreachable
+    return Messenger(secret, host, relay, port, announced) if uses_fixed_port else Messenger(secret, host, relay)

@@ -1,0 +1,24 @@
+"""Messengers on loopback around one relay, for the tests of the encrypted transport."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+from lasgd.network.messenger import Messenger
+from lasgd.network.secret import Secret
+from lasgd.network.store_server import StoreServer
+
+SECRET = Secret.generate()
+UNREACHABLE = "127.0.0.1:1"
+"""An announced address that refuses connections, as that of a host behind NAT does."""
+
+
+@contextlib.contextmanager
+def messengers(count: int, is_relayed: bool = False) -> Iterator[list[Messenger]]:
+    with StoreServer("127.0.0.1", 0, SECRET) as server, contextlib.ExitStack() as stack:
+        announced = UNREACHABLE if is_relayed else ""
+        created = [Messenger(SECRET, "127.0.0.1", server.address, announced=announced) for _ in range(count)]
+        for messenger in created:
+            stack.callback(messenger.close, flush=False)
+        yield created
