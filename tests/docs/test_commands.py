@@ -13,6 +13,7 @@ from documents import DOCUMENTS, ROOT, blocks, text_of
 
 from lasgd.cli.app import app
 from lasgd.cli.compare import ComparisonOptions, build_plan
+from lasgd.cli.run import build_parser
 from lasgd.cli.settings_validation import check_settings, check_simulation
 from lasgd.errors import LasgdError
 from lasgd.extras import EXTRAS
@@ -31,6 +32,10 @@ COMMANDS = [
 
 def check_lasgd(arguments: list[str]) -> None:
     """Parses as the command does, and looks for options that cannot work together; starts nothing."""
+    if arguments[0] == "run":
+        if (command := build_parser().parse_args(arguments[1:]).command)[0] != "train.py":  # the reader's own
+            check_script(command)
+        return
     if arguments[-1] == "--help":
         app.parse_args([*arguments[:-1]], exit_on_error=False, print_error=False)
         return
@@ -107,7 +112,7 @@ def test_a_command_shown_is_understood(document, line, command):
 
 
 def test_every_page_with_a_multi_host_command_sets_the_secret():
-    multi_host = {document for document, _, command in COMMANDS if re.search("--nnodes|--join", command)}
+    multi_host = {document for document, _, command in COMMANDS if re.search(r"--nnodes|--join \S+:\d", command)}
     assert multi_host <= {document for document, _, command in COMMANDS if "LASGD_SECRET=" in command}
 
 

@@ -7,6 +7,7 @@ import sys
 import threading
 import time
 from contextlib import ExitStack, suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -29,6 +30,7 @@ def machine(monkeypatch, tmp_path):
     for name in ("LASGD_SECRET", "LASGD_SECRET_FILE", "LASGD_INVITATION"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr("lasgd.launcher.invitation.STARTUP_RETRIES", 0)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").touch()
 
@@ -104,6 +106,15 @@ def test_a_port_in_use_is_named(capsys, command):
 def test_the_invitation_of_another_run_is_rejected_without_waiting_for_a_timeout():
     with host() as lighthouse, pytest.raises(ConfigurationError, match="belongs to another run"):
         lighthouse.local._replace(secret=SECRET).wait_checked(timeout_s=1000)
+
+
+def test_a_machine_waits_briefly_for_a_lighthouse_that_starts_at_the_same_time(monkeypatch):
+    monkeypatch.setenv("LASGD_SECRET", "0123456789abcdef" * 4)
+    monkeypatch.setattr("lasgd.launcher.invitation.STARTUP_RETRIES", 1)
+    with ExitStack() as stack:
+        port, clock = free_port(), SimpleNamespace(sleep=lambda _: stack.enter_context(host(port=port)))
+        monkeypatch.setattr("lasgd.launcher.invitation.time", clock)
+        assert Invitation.wait_given(f"127.0.0.1:{port}")
 
 
 def test_a_port_on_which_nothing_answers_is_no_lighthouse():

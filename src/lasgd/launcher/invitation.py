@@ -10,6 +10,7 @@ import contextlib
 import os
 import re
 import socket
+import time
 import zlib
 from typing import NamedTuple
 
@@ -20,6 +21,7 @@ from lasgd.network.sockets import parse_address
 
 INVITATION = re.compile(r"lasgd-(\d[\w.+]*)-([A-Z2-7]{20,})")
 MAX_FILE_BYTES = 2**14
+STARTUP_RETRIES = 3  # the first machine may have been started at the same time
 PROBE_TIMEOUT_S = 8.0
 """The timeout of one round trip. It allows for router buffers of 2 s in both directions, and for lost packets."""
 
@@ -82,7 +84,7 @@ class Invitation(NamedTuple):
         check_version(self.version, "the invitation is from")
         problem = f"no lighthouse can be reached at {self.address}"
         try:
-            with socket.create_connection(parse_address(self.address), timeout_s) as probe:
+            with _wait_connected(self.address, timeout_s) as probe:
                 problem = f"{self.address} accepts connections, but no lighthouse answers there"
                 if probe.recv(1) != b"\xff":  # the first byte of ZeroMQ's greeting
                     raise OSError("another program, or a port mapping that leads nowhere")
@@ -104,6 +106,14 @@ class Invitation(NamedTuple):
                 f"the lighthouse at {self.address} rejects this invitation or secret, which belongs to another run. "
                 "Get the current invitation from the first machine"
             )
+
+
+def _wait_connected(address: str, timeout_s: float) -> socket.socket:
+    for _ in range(STARTUP_RETRIES):
+        with contextlib.suppress(ConnectionRefusedError):
+            return socket.create_connection(parse_address(address), timeout_s)
+        time.sleep(1.0)
+    return socket.create_connection(parse_address(address), timeout_s)
 
 
 def check_version(version: str, subject: str) -> None:

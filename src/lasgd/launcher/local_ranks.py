@@ -115,13 +115,13 @@ class RankLauncher:
         node, state, error = self._nodes[status.rank], self.state(status.rank), status.error
         first, was_training, failure = self.local_ranks[node[0]], state == "training", f"{state} {status.description}"
         is_transient = error.kind in TRANSIENT_ERRORS if error else status.code < 0 or was_training
-        if status.rank in self.lost or self._has_failed or (self.supervisor.is_ending and is_transient):
+        if status.rank in self.lost or self._has_failed or (self.supervisor.is_ending and status.code < 0):
             return not self._has_failed
         self.lost.update(node)
         for rank in node:
             self.supervisor.signal_rank(rank, signal.SIGKILL)
         may_help = (is_transient or (was_training and not status.is_lasgd_error)) and state != "finished"
-        may_help &= self._last_failures.get(first) != failure
+        may_help &= self._last_failures.get(first) != failure and not self.supervisor.is_ending
         self._last_failures[first] = "" if is_transient and was_training else failure
         new_rank = self.start_rank(first, was_training) if may_help and self._restarts_left else None
         self._restarts_left -= new_rank is not None
