@@ -49,7 +49,7 @@ def distributions(extra: str) -> set[str]:
     found = set()
     for requirement in PROJECT["optional-dependencies"][extra]:
         name, nested = re.fullmatch(r"([\w-]+)(?:\[([\w,]+)\])?.*", requirement).groups()
-        found |= {d for part in nested.split(",") for d in distributions(part)} if nested else {name.lower()}
+        found |= {d for part in nested.split(",") for d in distributions(part)} if name == "lasgd" else {name.lower()}
     return found
 
 

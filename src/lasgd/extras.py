@@ -20,6 +20,7 @@ EXTRAS = {
     "wandb": ("wandb",),
     "accelerate": ("accelerate",),
     "lightning": ("lightning", "torchmetrics"),
+    "ray": ("ray",),
     "transformers": ("accelerate", "transformers"),
 }
 """The import names of the packages in each pip extra. The base install needs only torch, numpy and zmq."""
@@ -37,7 +38,7 @@ def require(extra: str, feature: str) -> None:
             )
 
 
-TESTED_VERSIONS = {"accelerate": "1.16.0", "lightning": "2.6.6", "transformers": "5.27.1"}
+TESTED_VERSIONS = {"accelerate": "1.16.0", "lightning": "2.6.6", "ray": "2.61.0", "transformers": "5.27.1"}
 """The framework versions that the integrations are tested with. They rely on private APIs that may change."""
 
 
