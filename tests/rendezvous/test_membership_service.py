@@ -75,6 +75,7 @@ class Rank:
     def beat(self) -> dict[str, bool]:
         heard = []
         word = {"name": self.name, "rank": self.rank, "generation": self.generation, "has_model": bool(self.generation)}
+        word["machine"] = self.machine
         self.server.service.handle_request("heartbeat", [json.dumps(word).encode()], heard.extend)
         return json.loads(heard[0])
 
@@ -156,6 +157,20 @@ def test_the_start_waits_without_a_limit_for_all_machines_and_then_for_all_of_th
     first.ask("next_generation", is_starting=True)
     assert server.service.missing_machines == 0 and not first.generation
     assert start("b/2").members == first.members == (0, 1, 2)
+
+
+def test_a_restarted_server_starts_no_second_run_while_a_distant_member_is_still_reconnecting():
+    server = Server(initial_size=1)
+    member = server.rank()
+    member.ask("next_generation", is_starting=True)
+    server.service, member.is_alive = MembershipService(now_s=lambda: server.now_s, recovery_s=20.0), False
+    new = server.rank()
+    new.ask("next_generation", is_starting=True)
+    server.pass_s(10.0)
+    assert not new.generation
+    member.is_alive = True
+    server.pass_s(HEARTBEAT_TIMEOUT_S + 0.3)
+    assert new.rank == 1 and not new.generation
 
 
 def test_founders_that_start_long_after_the_server_are_waited_for_as_well():

@@ -67,14 +67,9 @@ def _run(options: argparse.Namespace, stack: ExitStack) -> int:
         raise ConfigurationError(f"{problem}. Expected: lasgd run [--join INVITATION] SCRIPT [ARGUMENTS]")
     if (options.ranks is not None and options.ranks < 1) or (options.max_restarts or 0) < 0:
         raise ConfigurationError("--ranks should be at least 1, and --max-restarts at least 0")
-    given = {name: value for name in vars(LighthouseOptions()) if (value := getattr(options, name)) is not None}
     lighthouse = Invitation.wait_given(options.join, options.address)
-    if lighthouse is None:
-        words = ["--within-node", "sync"] * (options.within_node == "sync") + ["-m"] * options.module + command
-        template = f"lasgd run --join {{}} {shlex.join(words)}"
-        lighthouse = stack.enter_context(Lighthouse(LighthouseOptions(**given), template, command[0]))
 
-    import torch  # after the checks, because it takes seconds
+    import torch  # it takes seconds, and would stall a running lighthouse
 
     from lasgd.launcher.local_ranks import RankLauncher
 
@@ -82,6 +77,11 @@ def _run(options: argparse.Namespace, stack: ExitStack) -> int:
     gpus = [visible.split(",")[index] if visible else str(index) for index in range(torch.cuda.device_count())]
     count = options.ranks or len(gpus) or 1
     node_size = count if options.within_node == "sync" else 1
+    if lighthouse is None:
+        given = {name: value for name in vars(LighthouseOptions()) if (value := getattr(options, name)) is not None}
+        words = ["--within-node", "sync"] * (options.within_node == "sync") + ["-m"] * options.module + command
+        template = f"lasgd run --join {{}} {shlex.join(words)}"
+        lighthouse = stack.enter_context(Lighthouse(LighthouseOptions(**given), template, command[0]))
     argv = (sys.executable, "-P", "-m", "lasgd.processes.rank_process", "-m" if options.module else "--", *command)
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lasgd-")))
 

@@ -24,9 +24,11 @@ from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
 from lasgd.processes.safe_output import print_line
 from lasgd.processes.signals import InterruptCounter
-from lasgd.rendezvous.membership_service import MembershipService
+from lasgd.rendezvous.membership_service import HEARTBEAT_TIMEOUT_S, MembershipService
 
 POLL_INTERVAL_S = 0.2
+RECOVERY_S = 20.0
+"""How long a restarted lighthouse waits for the ranks that it served. Otherwise it could start a second run."""
 SILENT_RANKS_TIMEOUT_S = 120.0
 """How long a lighthouse without ranks of its own waits for the others to return, unless they have left."""
 
@@ -61,6 +63,7 @@ class Lighthouse(contextlib.AbstractContextManager):
         key = hashlib.sha256(os.fsencode(f"{os.getcwd()} {name} {options.port}")).hexdigest()[:12]
         cache, supplied = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), Secret.from_environment()
         self._file = options.invitation_file or Path(cache, "lasgd", f"invitation-{key}")
+        self._marker = Path(cache, "lasgd", f"serving-{key}")  # exists while ranks depend on this lighthouse
         stored = Invitation.read(str(self._file), "--invitation-file") if self._file.exists() else None
         secret = supplied or (stored.secret if stored else Secret.generate())
         port = options.port or (sockets.parse_address(stored.address)[1] if stored else 0)
@@ -79,13 +82,16 @@ class Lighthouse(contextlib.AbstractContextManager):
         address = sockets.format_address(announced[1].strip("[]") or host, int(announced[2] or port))
         with listener:
             self._announce(Invitation(address, secret), command, stores=not supplied or bool(options.invitation_file))
-            self.service = MembershipService(ranks, is_new=not (stored or supplied), machines=options.machines)
+            recovery_s = RECOVERY_S if os.path.exists(self._marker) else HEARTBEAT_TIMEOUT_S
+            is_new, machines = not (stored or supplied), options.machines
+            self.service = MembershipService(ranks, is_new=is_new, machines=machines, recovery_s=recovery_s)
             self._server, self._status = StoreServer(host, port, secret, [self.service], listener), ""
 
     def __exit__(self, *_: object) -> None:
         self._server.close()
         if self.service.has_ended:  # the next run gets a new secret
             self._file.unlink(missing_ok=True)
+            self._mark(False)
 
     def report(self) -> None:
         """Prints the members, or the number of machines that are still missing, if that has changed."""
@@ -94,6 +100,7 @@ class Lighthouse(contextlib.AbstractContextManager):
         status = status or (f"waiting for {format_count(missing, 'more machine')}" if missing else "")
         if status not in ("", self._status) and not self.service.has_ended:
             self._status = status
+            self._mark(bool(members))
             print_line(f"{time.strftime('%H:%M:%S')}  {status}")
 
     def serve_others(self, local_ranks: Collection[int]) -> None:
@@ -106,8 +113,13 @@ class Lighthouse(contextlib.AbstractContextManager):
                         print_line("the lighthouse keeps serving the other machines; Ctrl-C or SIGTERM stops it")
                     others, seen_s = present, time.monotonic()
                 elif service.has_ended or others <= service.left or time.monotonic() - seen_s > SILENT_RANKS_TIMEOUT_S:
-                    return
+                    return self._mark(False)
                 time.sleep(POLL_INTERVAL_S)
+
+    def _mark(self, is_serving: bool) -> None:
+        with contextlib.suppress(OSError):
+            self._marker.parent.mkdir(0o700, parents=True, exist_ok=True)
+            (self._marker.touch if is_serving else self._marker.unlink)()
 
     def _announce(self, invitation: Invitation, command: str, stores: bool) -> None:
         """Prints the command for the other machines. It includes the secret only if that is new, on a terminal."""

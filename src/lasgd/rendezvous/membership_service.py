@@ -92,14 +92,18 @@ class MembershipService:
         now_s: Callable[[], float] = time.monotonic,
         is_new: bool = False,
         machines: int = 1,
+        recovery_s: float = HEARTBEAT_TIMEOUT_S,
     ):
-        """The start waits for `initial_size` ranks and `machines` machines. Pass `is_new` unless this may restart."""
+        """The start waits for `initial_size` ranks and `machines` machines.
+
+        Unless it `is_new`, the service first waits up to `recovery_s` for the members of a run in progress.
+        """
         self._now_s, self._machines = now_s, machines
         self.missing_machines = 0
         """The number of machines that the start of the run still waits for. Any thread may read this attribute."""
         self.left: frozenset[int] = frozenset()
         """The ranks that have deregistered. Any thread may read this attribute."""
-        self._started_s, self._ready_s = now_s(), now_s() + (0.0 if is_new else HEARTBEAT_TIMEOUT_S)
+        self._started_s, self._ready_s = now_s(), now_s() + (0.0 if is_new else recovery_s)
         self._rank_requests: list[ReplyCallback] = []
         self._begin_run(0, initial_size)
 
@@ -163,7 +167,8 @@ class MembershipService:
             process.timeout_s = min(MAX_EVICTION_S, float(status.get("timeout_s", 0.0)))
             process.contact = status.get("contact") or process.contact or (name,)
             if generation and not self._generation:  # after a restart, distant members need longer to reconnect
-                self._ready_s = max(self._ready_s, self._started_s + process.timeout_s)
+                ready_s = min(self._ready_s, process.last_seen_s + HEARTBEAT_TIMEOUT_S)
+                self._ready_s = max(ready_s, self._started_s + process.timeout_s)
             for other in self._processes.values() if (heard := set(status.get("heard", ()))) else ():
                 if other.rank in heard and other.last_seen_s > -math.inf:
                     other.last_seen_s = process.last_seen_s
