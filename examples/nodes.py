@@ -2,6 +2,7 @@
 
 torchrun --nnodes 2 --nproc-per-node 8 ... nodes.py     two nodes; set LASGD_SECRET on both
 torchrun --nproc-per-node 4 nodes.py --per-node 2       emulates two nodes on one machine
+lasgd run --within-node sync nodes.py                   an elastic run, which other machines can join
 """
 
 import argparse
@@ -65,7 +66,7 @@ for epoch in averaging.epochs(args.epochs):
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-    top1 = accuracy(averaging.mean_model())  # collective within a node: each rank holds a shard of the mean
+    top1 = accuracy(averaging.mean_model())  # collective within a node, whose first rank holds the mean
     if averaging.rank == 0:
         print(f"epoch {epoch + 1}: {top1:.1%} test accuracy")
 dist.destroy_process_group()

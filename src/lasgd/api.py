@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 import lasgd
 from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
-from lasgd.checkpoint.checkpointer import AutomaticCheckpoints, Checkpointer, is_sharded
+from lasgd.checkpoint.checkpointer import AutomaticCheckpoints, Checkpointer
 from lasgd.config import AveragingConfig, check_budget
 from lasgd.core.flat_layout import FlatLayout
 from lasgd.core.outer_momentum import MIN_FRAGMENTS, check_momentum, default_outer_settings
@@ -122,10 +122,12 @@ def attach(
     spec = registry.find(algorithm, config.algorithm_settings)
     config = replace(config, wire=spec.wire(config.wire))
     wrapped = model = cast(nn.Module, combine_models(model))
-    node = MultiGpuNode.wait_detected(wrapped, config.start_timeout_s, config.broadcast_buffers)
-    check_algorithm(spec, config, group, has_nodes=node is not None)
+    node = MultiGpuNode.wait_detected(wrapped, config)
+    check_algorithm(spec, config, group, node)
+    is_follower = node is not None and node.is_follower
     if node is not None:
-        model, batch_size = node.module, batch_size * len(node.ranks)
+        model, batch_size = node.module, sum(node.wait_gathered("batch_size", batch_size))
+    averaged = model if node is None else node.averaged
     check_model(model, optimizers)
     check_trackers(trackers)
     can_weight = check_weighting(weighting, spec, adapt_steps, optimizers)
@@ -136,24 +138,30 @@ def attach(
         config = replace(config, checkpoints=DEFAULT_CHECKPOINTS, checkpoint_every_s=DEFAULT_CHECKPOINT_EVERY_S)
 
     with ExitStack() as cleanup:
-        node_transport = None
         if node is not None:
-            node_transport, group = node.wait_groups(config)
-            _on_error(cleanup, node_transport.leave)
-        if not isinstance(group, RankGroup):
-            group = connect(config, resumes=saves) if group is None else RankGroup.from_transport(group)
-        _on_error(cleanup, group.leave)
+            _on_error(cleanup, node.transport.leave)
+        if group is None and not is_follower:
+            group = node.wait_static_group(config) if node and not config.lighthouse else connect(config, resumes=saves)
+        if group is not None:
+            group = group if isinstance(group, RankGroup) else RankGroup.from_transport(group)
+            _on_error(cleanup, group.leave)
+        if node is not None and node.weights is not None:
+            group = node.wait_introduced(group, config)
+        assert group is not None
         world_size = group.policy.planned_world_size(group.world_size)
         adapts = adapt_steps and spec.supports_outer_momentum and world_size > 1
         # Only lasgd can add parameters later. The other algorithms average all that might be trained.
         optimized = optimizer_parameters(optimizers) if spec.supports_fragments and node is None else None
-        layout = FlatLayout(model if node is None else node.local_shard, optimized, config.broadcast_buffers)
-        layouts = [layout] if node is None else list(map(FlatLayout, node.trainable_shards))
-        spec = _resolve_momentum(spec, config, optimizers, layouts, world_size, adapts)
+        layout = FlatLayout(averaged, optimized, config.broadcast_buffers)
+        # A very small model cannot be split into the number of fragments that outer momentum needs.
+        possible = MIN_FRAGMENTS if node and node.local_rank else len(layout.cut(MIN_FRAGMENTS))
+        spec = _resolve_momentum(spec, config, optimizers, possible, world_size, adapts)
         # A joining rank would derive other values, from another world size or from a later point of a schedule.
         derived = json.dumps(asdict(spec.settings) if adapts else {}).encode()
         if (initial := group.rendezvous.share_startup_value("outer", derived)) and adapts:
             spec = registry.find(spec.name, {**json.loads(initial), **(config.algorithm_settings or {})})
+        if node is not None and adapts:
+            spec = registry.find(spec.name, node.wait_gathered("momentum", asdict(spec.settings))[0])
         replica = (GradientSyncedReplica if config.ddp else Replica)(
             layout,
             RankCounters(batch_size, group.rank),
@@ -165,34 +173,39 @@ def attach(
         settings = schedule | _shared_settings(spec, config, adapt_steps) | {"weighting": weighting}
         run_settings = _training_settings(model, optimizers, batch_size) | settings
         if recorder is not None:
-            recorder.open(group, config.lighthouse or "", run_settings)
+            recorder.open(group, node.rank if node else group.rank, config.lighthouse or "", run_settings)
             _on_error(cleanup, lambda _: recorder.release())
         settings["run"] = "checkpoints" if saves else run is not None
-        batch_sizes = wait_initial_sync(group, settings, batch_size, model, replica.layout, config.start_timeout_s)
-        if samples is not None:
+        batch_sizes = dict.fromkeys(group.members, batch_size)
+        if not is_follower:
+            batch_sizes = wait_initial_sync(group, settings, batch_size, averaged, layout, config.start_timeout_s)
+        if node is not None:
+            node.wait_members(group)  # a lost rank may have changed the members
+        if samples is not None and not is_follower:
             check_budget(f"samples: {samples:,}", samples, group.world_size, min(batch_sizes.values()))
         fragments = spec.fragments(config.fragments)
         run_state = SharedRunState(group.world_size, fragments=fragments, min_fragments=spec.min_fragments, **schedule)
         run_state.members = group.members
-        node_sync = None
-        if node is not None and node_transport is not None:
-            node_sync = IntraNodeSync(node, node_transport, replica, run_state, timeout_s)
-        rebalances = spec.supports_elastic and node is None and weighting != "shard"
-        shared_data = SharedData(run_state, replica.counters, batch_sizes) if rebalances else None
-        context = RankContext(spec, config, timeout_s, group, replica, run_state, shared_data)
+        shared_data = None
+        if spec.supports_elastic and weighting != "shard" and (node is None or node.weights is not None):
+            shared_data = SharedData(run_state, replica.counters, batch_sizes, group.policy.survives_lost_rank, node)
+        context = RankContext(spec, config, timeout_s, group, replica, run_state, shared_data, is_follower)
+        node_sync = None if node is None else IntraNodeSync(node, context)
         runtime = RankRuntime(context, wrapped, optimizers, node_sync, adapts)
-        if world_size > 1:
+        if world_size > 1 and not is_follower:
             runtime.set_weighting(weighting, model, can_weight)
         averaging = Averaging(runtime)
         _on_error(cleanup, averaging.close)
         if recorder is not None:
-            recorder.bind(averaging, model)
+            recorder.bind(averaging, node.weights.whole if node and node.weights else model)
             runtime.components.append(recorder)
         for tracker in trackers:
             target = (None, run_settings) if recorder is None else (recorder.folder, recorder.settings)
             averaging.metrics_logger.add_sink(TrackerSink(tracker, averaging, *target))
         if group.is_joining:
             averaging.wait_joined(config.start_timeout_s)
+        if node_sync is not None:
+            node_sync.wait_attached()
         if saves and recorder is not None:
             _wait_resumed(runtime, averaging, recorder, model)
         if group.policy.survives_lost_rank and (state_file := os.environ.get(STATE_FILE)):
@@ -225,21 +238,18 @@ def connect(config: AveragingConfig | None = None, *, resumes: bool = False) -> 
 def _wait_resumed(runtime: RankRuntime, averaging: Averaging, recorder: lasgd.Recorder, model: nn.Module) -> None:
     """Makes the run save checkpoints in its folder, and resumes from the newest one of any rank. Collective."""
     warn = recorder.warnings.add
-    if is_sharded(model):
-        warn("run= saves no checkpoints of a fully_shard model. Use torch.distributed.checkpoint: examples/sharded.py")
+    if averaging.node is not None and averaging.node.weights is None:
+        warn("in a static run, run= saves no checkpoints of a fully_shard model. See examples/sharded.py")
         return
     objects = {f"optimizer {index}" if index else "optimizer": each for index, each in enumerate(runtime.optimizers)}
-    with ExitStack() as stack:
-        group = None if averaging.node is None else connect(averaging.config)
-        if group is not None:
-            stack.callback(group.leave)
-        folder, objects = recorder.folder / "checkpoints", {"model": model, **objects}
-        checkpointer = Checkpointer(folder, averaging, objects, group=group, is_leader=recorder.is_leader, warn=warn)
-        averaging.checkpointer = checkpointer
-        # It precedes the recorder, so that the checkpoint of a stopped run is complete when run.json says so.
-        runtime.components.insert(runtime.components.index(recorder), AutomaticCheckpoints(checkpointer, averaging))
-        if checkpointer.resume() and recorder.is_leader():
-            logging.getLogger("lasgd").warning(f"{recorder.folder}: resuming at {averaging.progress:.1%} of the budget")
+    folder, objects = recorder.folder / "checkpoints", {"model": model, **objects}
+    checkpointer = averaging.checkpointer = Checkpointer(
+        folder, averaging, objects, is_leader=recorder.is_leader, warn=warn
+    )
+    # It precedes the recorder, so that the checkpoint of a stopped run is complete when run.json says so.
+    runtime.components.insert(runtime.components.index(recorder), AutomaticCheckpoints(checkpointer, averaging))
+    if checkpointer.resume() and recorder.is_leader():
+        logging.getLogger("lasgd").warning(f"{recorder.folder}: resuming at {averaging.progress:.1%} of the budget")
 
 
 def _on_error(stack: ExitStack, release: Callable[[str], None]) -> None:
@@ -251,7 +261,7 @@ def _resolve_momentum(
     spec: Algorithm,
     config: AveragingConfig,
     optimizers: Sequence[Optimizer],
-    layouts: Sequence[FlatLayout],
+    possible_fragments: int,
     world_size: int,
     adapts: bool,
 ) -> Algorithm:
@@ -263,9 +273,7 @@ def _resolve_momentum(
     if not adapts:
         spec.check_momentum(max((param_group.get("momentum", 0.0) for param_group in param_groups), default=0))
         return spec
-    # A very small model cannot be split into the number of fragments that outer momentum needs.
-    possible = min((len(layout.cut(MIN_FRAGMENTS)) for layout in layouts), default=MIN_FRAGMENTS)
-    fragments = config.fragments if possible == MIN_FRAGMENTS else possible
+    fragments = config.fragments if possible_fragments == MIN_FRAGMENTS else possible_fragments
     settings = default_outer_settings(param_groups, world_size, fragments, config.algorithm_settings)
     spec = registry.find(spec.name, settings)
     if "outer_momentum" in (config.algorithm_settings or {}):  # otherwise each group limits its own

@@ -16,13 +16,7 @@ from lasgd.core.replica_health import NodeHealth
 from lasgd.core.status_header import HEADER_COLUMNS
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.membership.intra_node_sync import NodeSyncIntervalTuner
-from lasgd.runtime.membership.multi_gpu_node import (
-    ModelShard,
-    _check_equal_sizes,
-    _local_tensors,
-    _partition,
-    _with_placeholder,
-)
+from lasgd.runtime.membership.multi_gpu_node import _check_equal_sizes, _local_shards
 from training_runs import free_port
 from warm_python import server
 
@@ -119,11 +113,11 @@ def test_ranks_of_a_node_have_the_same_model_after_every_step_and_all_have_it_at
     assert told[0]["after"] != told[2]["after"], "nodes do not wait for each other"
     assert len({rank["end"] for rank in told}) == 1
     assert len({rank["mean"] for rank in told}) == 1
+    assert [rank["members"] for rank in told] == [[0, 2]] * 4
+    assert [rank["sick"] for rank in told[::2]] == [[0], [0]]
     model = 4 * (6 * 32 + 32 + 4 * 32 + 32 + 1)
-    cycles = [rank["rounds"] / FRAGMENTS for rank in told[:2]]
-    headers = sum(2 * 8 * HEADER_COLUMNS * rank["rounds"] for rank in told[:2])
-    sent = sum(rank["sent"] for rank in told[:2]) - headers
-    assert sent < 1.1 * model * max(cycles), "one model per node and cycle, not one per rank"
+    sent = sum(rank["sent"] for rank in told[:2]) - 2 * 8 * HEADER_COLUMNS * told[0]["rounds"]
+    assert sent < 1.1 * model * told[0]["rounds"] / FRAGMENTS, "one model per node and cycle, not one per rank"
 
 
 @pytest.mark.parametrize("kind", ["sharded", "sharded, without buffers"])
@@ -132,11 +126,11 @@ def test_the_shards_of_a_model_are_averaged_with_the_same_shards_of_other_nodes(
     assert_they_learnt_although_one_held_nan(told)
     assert [rank["end"] for rank in told[:2]] == [rank["end"] for rank in told[2:]]
     assert told[0]["end"] != told[1]["end"]
+    assert [rank["members"] for rank in told] == [[0, 2], [1, 3], [0, 2], [1, 3]]
+    assert [rank["sick"] for rank in told] == [[0], [1], [0], [1]], "the whole node takes the others' mean"
 
 
 def assert_they_learnt_although_one_held_nan(told: list[dict]) -> None:
-    assert [rank["members"] for rank in told] == [[0, 2], [1, 3], [0, 2], [1, 3]]
-    assert [rank["sick"] for rank in told] == [[0], [1], [0], [1]], "the whole node takes the others' mean"
     assert all(rank["samples"] >= 4 * 8 * STEPS for rank in told)
     assert len({rank["error"] for rank in told}) == 1
     assert told[0]["error"] < LEARNT
@@ -160,37 +154,13 @@ def test_a_rank_that_is_sick_shows_nothing_before_its_whole_node_can():
     assert [who.allows_merge(is_healthy=True) for who in NodeHealth] == [True, True, False, True]
 
 
-@pytest.mark.parametrize("n", [1, 2, 3, 8])
-def test_the_ranks_of_a_node_have_about_equal_shares_and_the_first_has_the_buffers(n):
-    model = nn.Sequential(
-        *[layer for width in range(20, 40) for layer in (nn.Linear(width, width + 1), nn.BatchNorm1d(width + 1))]
-    )
-    shares = _partition(_local_tensors(model), n)
-    sizes = [sum(tensor.numel() for tensor in share.values()) for share in shares]
-    assert sum(sizes) == sum(tensor.numel() for tensor in model.state_dict().values())
-    assert max(sizes) < 1.1 * sum(sizes) / n
-    assert all(isinstance(tensor, nn.Parameter) for share in shares[1:] for tensor in share.values())
-
-
-def test_what_is_frozen_is_nobodys_work():
-    backbone, head = nn.Sequential(nn.Linear(50, 50), nn.BatchNorm1d(50), nn.Linear(50, 50)), nn.Linear(50, 10)
-    backbone.requires_grad_(False)
-    shares = _partition(_local_tensors(nn.Sequential(backbone, head)), 3)
-    trainable = [sorted(name for name, tensor in share.items() if tensor.requires_grad) for share in shares]
-    assert sorted(trainable) == [[], ["1.bias"], ["1.weight"]]
-    assert sum(map(len, shares)) == 11, "each tensor has its place"
-
-
 def test_a_rank_with_nothing_to_train_averages_a_single_zero():
-    like = nn.Parameter(torch.ones(3, dtype=torch.bfloat16))
-    frozen = {"frozen": nn.Parameter(torch.ones(3), requires_grad=False)}
-    layout = FlatLayout(ModelShard(_with_placeholder(frozen, like)))
+    model = nn.Linear(3, 3, bias=False)
+    assert [slot.name for slot in FlatLayout(_local_shards(model, True)).slots] == ["weight"]
+    layout = FlatLayout(_local_shards(model.requires_grad_(False), True))
     assert (layout.size, layout.slots[0].tensor().tolist(), len(layout.frozen)) == (1, [0.0], 1)
-    assert _with_placeholder({"weight": like}, like) == {"weight": like}
 
 
-def test_nodes_with_different_numbers_of_ranks_are_refused():
-    with pytest.raises(
-        ConfigurationError, match=r"ranks 3, 4 are 2, ranks 0, 1, 2 are 3\. Start the same number of ranks on every"
-    ):
+def test_sharded_nodes_with_different_numbers_of_ranks_are_refused_in_a_static_run():
+    with pytest.raises(ConfigurationError, match=r"ranks 3, 4 are 2, ranks 0, 1, 2 are 3\. With fully_shard, start"):
         _check_equal_sizes(((0, 1, 2), (3, 4)))

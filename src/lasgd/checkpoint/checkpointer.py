@@ -14,13 +14,13 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from lasgd.checkpoint import node_state
 from lasgd.checkpoint.selection import CheckpointSelector
 from lasgd.checkpoint.stateful import RngState, as_stateful, cpu_bytes, plain_state
 from lasgd.checkpoint.storage import ShardStorage, list_shards, load_shard
 from lasgd.checkpoint.transfer import wait_gather
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.rendezvous.group import RankGroup
 from lasgd.run_folder.file_utils import BackgroundWriter
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.checkpoint_resharding import is_healthy
@@ -52,7 +52,8 @@ class Checkpointer:
 
     Each rank writes its own shard, because replicas differ. In an elastic run, where any rank may be lost, the leader
     writes a single shard instead. Any shard is enough to resume from. An old checkpoint is deleted once all ranks have
-    saved a newer one without NaN or Inf. A failed write causes a warning and does not stop training.
+    saved a newer one without NaN or Inf. A failed write causes a warning and does not stop training. The leader of a
+    multi-GPU node writes one shard for all its ranks.
 
     Args:
         folder: The directory for the checkpoints. Hosts need not share it.
@@ -62,7 +63,6 @@ class Checkpointer:
             wrapper. If the number of ranks changes, the model becomes the mean of the saved replicas, and each other
             object gets the state of one saved rank. To choose that state itself, an object can define
             `reshard_state_dict(states, index)`, which receives the states of all saved ranks and this rank's index.
-        group: All ranks of the run, from `lasgd.connect`. Required only if a node has several synchronous ranks.
         is_leader: Returns whether this rank writes the single shard of an elastic run. Defaults to the lowest rank.
         warn: Called with a message, from any thread, when a checkpoint is skipped. Defaults to the "lasgd" logger.
     """
@@ -73,21 +73,24 @@ class Checkpointer:
         averaging: Averaging,
         objects: Mapping[str, Any],
         *,
-        group: RankGroup | None = None,
         is_leader: Callable[[], bool] | None = None,
         warn: Callable[[str], None] | None = None,
     ):
         if not isinstance(objects, Mapping) or not isinstance(objects.get("model"), torch.nn.Module):
             raise ConfigurationError("Checkpointer needs a dict of objects, with a torch.nn.Module named 'model'")
-        if is_sharded(objects["model"]):
-            raise ConfigurationError("save a fully_shard model with torch.distributed.checkpoint: examples/sharded.py")
-        if averaging.node is not None and group is None:
-            raise ConfigurationError("with several ranks per node, Checkpointer needs group=lasgd.connect()")
-        self._folder, self._averaging, self._group = Path(folder), averaging, group or averaging.group
+        self._node = node = averaging.node
+        if node is not None:
+            if node.weights is None:
+                raise ConfigurationError(
+                    "in a static run, save a fully_shard model with torch.distributed.checkpoint: examples/sharded.py"
+                )
+            objects = {**objects, "model": node.weights.whole}
+        self._is_follower = node is not None and node.is_follower
+        self._folder, self._averaging, self._group = Path(folder), averaging, averaging.group
         self._objects: dict[str, Any] = {}
         self._loaded: dict[str, Any] | None = None  # after resuming: what objects that are registered later need
         self.register(objects)
-        self._objects["rng"] = RngState(next(objects["model"].parameters()).device, averaging)
+        self._objects["rng"] = RngState(next(averaging.model.parameters()).device, averaging)
         self._is_leader = is_leader or (lambda: averaging.rank == averaging.run_state.members[0])
         self._warn = warn or logging.getLogger("lasgd").warning
         self._writer = BackgroundWriter(self._warn)
@@ -116,7 +119,7 @@ class Checkpointer:
     def register(self, objects: Mapping[str, Any]) -> None:
         """Adds objects to all later checkpoints. After `resume`, it restores them. Call it before the first step."""
         for name, value in objects.items():
-            if name in ("averaging", "rng", "version", "attempt", "writer", "initial_lrs", *self._objects):
+            if name in ("averaging", "rng", "version", "attempt", "writer", "initial_lrs", "followers", *self._objects):
                 raise ConfigurationError(f"the name {name!r} is already used in checkpoints; choose another one")
             self._objects[name] = as_stateful(name, value)
         if self._loaded is not None:
@@ -149,10 +152,14 @@ class Checkpointer:
         averaging.counters.saved_checkpoint = self._last_saved  # the next round sends it to the other ranks
         if averaging.counters.local_steps and self._loaded:
             self._loaded = {}
-        if (trigger := self._trigger()) == self._last_trigger:
+        has_departed = averaging.run_state.end is EndReason.DEPARTED  # a node has saved when it agreed to leave
+        if (trigger := self._trigger()) == self._last_trigger or (has_departed and self._node is not None):
             return
         self._last_trigger, number = trigger, trigger[0]
         overrides = {"checkpoint": number}
+        collected = {} if self._node is None else node_state.wait_collected(self._node, averaging, self._objects)
+        if self._is_follower:
+            return
         if self._group.policy.shards_checkpoints:
             storage = ShardStorage(self._folder, self._group.members.index(self._group.rank), self._group.world_size)
         elif self._is_leader() and averaging.run_state.samples >= self._samples_on_disk:
@@ -164,7 +171,7 @@ class Checkpointer:
         timeout_s = FINAL_QUEUE_TIMEOUT_S if averaging.finished else 0.0
         try:
             if (timeout_s or not self._writer.is_full) and self._writer.wait_submit(
-                self._prepare_write(storage, number, overrides), timeout_s
+                self._prepare_write(storage, number, overrides, collected), timeout_s
             ):
                 return
             self._warn(f"checkpoint {number} was skipped: the disk is still busy with earlier ones")
@@ -175,10 +182,12 @@ class Checkpointer:
         """Returns a value that changes when a checkpoint is due. A leaving rank saves too, as it may be the last."""
         return self._averaging.checkpoint_due, self._averaging.counters.is_leaving
 
-    def _prepare_write(self, storage: ShardStorage, number: int, overrides: dict[str, Any]) -> Callable[[], None]:
+    def _prepare_write(
+        self, storage: ShardStorage, number: int, overrides: dict[str, Any], collected: dict[str, Any]
+    ) -> Callable[[], None]:
         """Copies the state or writes it to the page cache, and returns the job that completes the checkpoint."""
         averaging, begin_s = self._averaging, time.monotonic()
-        states = {name: stateful.state_dict() for name, stateful in self._objects.items()}
+        states = {name: stateful.state_dict() for name, stateful in self._objects.items()} | collected
         copies, durable = cpu_bytes(states) <= MAX_COPIED_BYTES, averaging.durable_checkpoint
         shard = plain_state(states, copies) | {"attempt": self._attempt, "writer": averaging.rank}
         shard["initial_lrs"] = self._initial_lrs
@@ -211,41 +220,58 @@ class Checkpointer:
         averaging, source = self._averaging, self._folder if folder is None else Path(folder)
         if averaging.has_joined:
             self._attempt = os.urandom(8).hex()
-            self._resume_after_joining(source)
+            if shard := self._wait_distributed({} if self._is_follower else self._read_after_joining(source)):
+                self._restore(shard, [name for name in self._objects if name not in ("model", "rng")])
+                averaging.load_loop_state(shard.pop("averaging"))
+                self._loaded = shard
             return False
-        self._attempt = wait_gather(self._group, os.urandom(8).hex(), averaging.config.start_timeout_s)[0]
-        selector = CheckpointSelector(source, self._folder, self._group, averaging, self._objects)
-        if (selected := selector.wait_selected()) is None:
+        warnings: list[str] = []
+        if not (shard := self._wait_distributed({} if self._is_follower else self._wait_selected(source, warnings))):
             if folder is not None:
                 raise ConfigurationError(f"{folder} has no checkpoint to resume from")
             return False
-        number, shard = selected
-        self._restore(shard, list(self._objects))
-        del shard["model"]
+        self._restore(shard, [name for name in self._objects if name != "model" or not self._is_follower])
+        if self._node is not None and self._node.weights is not None:
+            self._node.weights.wait_distributed(self._node.weights.tensors())
+        shard.pop("model", None)
         if (saved_lrs := shard.get("initial_lrs", self._initial_lrs)) != self._initial_lrs:
-            selector.warnings.append(
+            warnings.append(
                 f"the script sets the learning rates {', '.join(self._initial_lrs)}, but the resumed run began with "
                 f"{', '.join(saved_lrs)} and keeps its own. To train with other values, use another folder"
             )
             self._initial_lrs = saved_lrs
-        averaging.load_state_dict(shard.pop("averaging") | {"checkpoint": selector.max_number})
-        averaging.run_state.durable_checkpoint = averaging.counters.saved_checkpoint = number
-        self._last_trigger, self._last_saved, self._loaded = self._trigger(), number, shard
+        averaging.load_state_dict(shard.pop("averaging"))
+        averaging.run_state.durable_checkpoint = averaging.counters.saved_checkpoint = self._last_saved
+        self._last_trigger, self._loaded = self._trigger(), shard
         self._must_resume &= source.resolve() != self._folder.resolve()
-        for warning in selector.warnings if self._group.rank == self._group.members[0] else ():
+        for warning in warnings if averaging.rank == self._group.members[0] else ():
             self._warn(warning)
         return True
 
-    def _resume_after_joining(self, folder: Path) -> None:
+    def _wait_distributed(self, shard: dict[str, Any]) -> dict[str, Any]:
+        return shard if self._node is None else node_state.wait_distributed(self._node, shard, self._objects)
+
+    def _wait_selected(self, folder: Path, warnings: list[str]) -> dict[str, Any]:
+        """Returns this rank's shard of the checkpoint that all ranks agree on, or an empty dict. Adds to `warnings`."""
+        self._attempt = wait_gather(self._group, os.urandom(8).hex(), self._averaging.config.start_timeout_s)[0]
+        selector = CheckpointSelector(folder, self._folder, self._group, self._averaging, self._objects)
+        if (selected := selector.wait_selected()) is None:
+            return {}
+        self._last_saved, shard = selected
+        warnings += selector.warnings
+        return shard | {"averaging": shard["averaging"] | {"checkpoint": selector.max_number}}
+
+    def _read_after_joining(self, folder: Path) -> dict[str, Any]:
+        """Returns the newest shard on this rank's disk without its model, or an empty dict if it is unusable."""
         averaging, run_state = self._averaging, self._averaging.run_state
         if not (files := [file for file in list_shards(folder) if not file.problem]):
-            return
+            return {}
         newest = max(files, key=lambda file: file.samples)
         try:
             shard = load_shard(newest.path(folder))
         except ConfigurationError as error:
             self._warn(f"the optimizer and the other objects of this rank start anew: {error}")
-            return
+            return {}
         state = shard.pop("averaging")
         if state["layout"] != averaging.replica.initial_layout.digest():
             raise ConfigurationError(f"the checkpoint in {folder} belongs to another model. Use another folder")
@@ -256,14 +282,11 @@ class Checkpointer:
                 f"{newest.samples:,}. It is kept until the run has caught up. To resume from it, stop all ranks and "
                 "start them together"
             )
-            return
+            return {}
         del shard["model"]
-        if is_healthy(shard):
-            self._restore(shard, [name for name in self._objects if name not in ("model", "rng")])
-            is_own = shard["writer"] not in run_state.members or shard["writer"] == averaging.rank
-            loaders = state["loaders"] if is_own else estimate_states([state["loaders"]], 1)
-            averaging.load_loop_state(state | {"loaders": loaders})
-            self._loaded = shard
+        is_own = shard["writer"] not in run_state.members or shard["writer"] == averaging.rank
+        loaders = state["loaders"] if is_own else estimate_states([state["loaders"]], 1)
+        return shard | {"averaging": state | {"loaders": loaders}} if is_healthy(shard) else {}
 
     def _restore(self, shard: Mapping[str, Any], names: Sequence[str]) -> None:
         for name in names:
@@ -323,8 +346,3 @@ class AutomaticCheckpoints(RuntimeComponent):
         if self._averaging.run_state.end is EndReason.DEPARTED:
             self._checkpointer.save_if_due()
         self._checkpointer.close()
-
-
-def is_sharded(model: torch.nn.Module) -> bool:
-    """Returns whether `fully_shard` has sharded the model."""
-    return any(hasattr(parameter, "device_mesh") for parameter in model.parameters())

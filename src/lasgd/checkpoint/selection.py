@@ -117,8 +117,8 @@ class CheckpointSelector:
         ]
         if unreadable and (candidate.num_shards > len(candidate.holders) or not candidate.attempt):
             return {}, unreadable
-        if not is_exact and (averaging.node is not None or not averaging.algorithm.shares_run_state):
-            kind = averaging.algorithm.name if averaging.node is None else "multi-rank nodes"
+        if not is_exact and not averaging.algorithm.shares_run_state:
+            kind = averaging.algorithm.name
             return {}, [f"checkpoints of {kind} cannot be resharded, so they need all shards and as many ranks"]
         problems: list[str] = []
         paths = self._wait_paths(candidate)
@@ -182,6 +182,7 @@ class CheckpointSelector:
             shard[name] = self._objects[name].reshard_state_dict(custom[name], self._index)
         if len(paths) < candidate.num_shards and self._index == 0:
             shard["averaging"]["samples"] += max(0, int(candidate.samples) - sum(state["samples"] for state in states))
+        shard.pop("followers", None)  # the states of one node's ranks must not be copied to another node
         shard["averaging"]["loaders"] = self._loader_states(candidate, states)
         return shard
 

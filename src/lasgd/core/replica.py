@@ -85,8 +85,8 @@ class Replica:
         """Called on the communicator thread with each mean to which this rank has contributed."""
         self.node_health = NodeHealth.NONE
         """The combined health of the ranks that train this model synchronously within a node."""
-        self.may_merge = True
-        """False defers pending corrections, at steps after which the ranks of a node do not synchronize weights."""
+        self.may_merge: Callable[[ModelFragment], bool] | None = None
+        """If set, a merge is deferred unless it is true for every pending fragment, because a node is not ready."""
         self.is_in_use: Callable[[Tensor], bool] | None = None
         """If set, a merge skips the tensors for which it is true, and their corrections stay in the residual."""
         self.momentum_limit: Callable[[Tensor], float] | None = None
@@ -154,6 +154,11 @@ class Replica:
     def lacks_mean(self) -> bool:
         """True after `extend` until every fragment has been averaged."""
         return any(entry.lacks_mean for entry in self._states)
+
+    @property
+    def pending(self) -> list[ModelFragment]:
+        """The fragments that have a correction which is not applied yet."""
+        return [entry.views.fragment for entry in self._states if entry.is_pending]
 
     # Communicator thread
 
@@ -328,13 +333,13 @@ class Replica:
         """Applies all pending corrections to the model at a step boundary, without blocking or allocating."""
         if not any(entry.is_pending for entry in self._states):
             return
-        if not self.may_merge or not self.node_health.allows_merge(self.is_healthy):
+        if not self.node_health.allows_merge(self.is_healthy):
             return
         if not self._lock.acquire(blocking=self.node_health is NodeHealth.READY):
             self.deferred_merges += 1
             return
         try:
-            if self.is_frozen or self.is_recovering:
+            if self.is_frozen or self.is_recovering or (self.may_merge and not all(map(self.may_merge, self.pending))):
                 return
             has_recovered = all(entry.state is WeightMergeMode.REPLACEMENT for entry in self._states)
             self.fences.before_merge()

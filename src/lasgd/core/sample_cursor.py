@@ -30,6 +30,8 @@ class SampleCursor:
         self._counters, self._rank, self._latest = counters, counters.rank, schedule
         self.trained: Ranges = ()
         """Positions that this rank has trained on, sorted. It contains all that no round has confirmed yet."""
+        self.agree: Callable[[Ranges], Ranges] = lambda ranges: ranges
+        """Replaces the next positions with those of the leader, on the ranks of a multi-GPU node."""
         self._drawn: Ranges = ()  # sorted, including the trained ones
         self._untrained: Ranges = ()  # in the order drawn
         self._available: Ranges = ()  # in training order
@@ -52,7 +54,7 @@ class SampleCursor:
         """Returns the next `samples` positions of this rank, up to the first one that is not below `end`."""
         self._refill(samples)
         ranges = split(self._available, samples)[0]
-        return ranges if end == math.inf else split(ranges, covered_prefix(ranges, ((0, int(end)),)))[0]
+        return self.agree(ranges if end == math.inf else split(ranges, covered_prefix(ranges, ((0, int(end)),)))[0])
 
     def draw(self, samples: int, end: float = math.inf) -> Ranges:
         """Returns the same positions as `peek`, and takes them from the queue."""

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
-from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 
@@ -14,8 +12,7 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
-from lasgd import Averaging, MeanSnapshot, RankGroup
-from lasgd.core.flat_layout import FlatLayout
+from lasgd import RankGroup
 from lasgd.errors import ConfigurationError, format_count
 from lasgd.network.interfaces import interface_of
 from lasgd.recipe.settings import TrainSettings
@@ -93,27 +90,3 @@ def destroy_process_groups() -> None:
     with suppress(RuntimeError):  # the other ranks may have exited
         if dist.is_initialized():
             dist.destroy_process_group()
-
-
-class NodeMeanGatherer:
-    """Gathers the averaged model for each evaluation from the ranks of the first node, which each hold a shard."""
-
-    def __init__(self, averaging: Averaging, model: nn.Module, deliver: Callable[[MeanSnapshot], None]):
-        """Prepares the gathering of averaged models. Only rank 0 passes the results to `deliver`."""
-        self._averaging, self._model, self._deliver = averaging, model, deliver
-        self._last_evaluation = averaging.run_state.evaluation
-
-    def save_if_due(self) -> None:
-        """Gathers the averaged model if an evaluation is due. All ranks of the node must call it after every step."""
-        due = self._averaging.evaluation_due
-        if due <= self._last_evaluation or self._averaging.finished:
-            return
-        self._last_evaluation = due
-        weights = self._averaging.mean_weights()
-        if self._averaging.rank:
-            return
-        layout = FlatLayout(self._model)
-        vector = torch.empty(layout.size, dtype=layout.dtype)
-        for name, slot in layout.names(self._model).items():
-            vector[slot.begin : slot.end].copy_(weights[name].flatten())
-        self._deliver(MeanSnapshot(vector, self._averaging.run_state.samples, time.monotonic(), due))

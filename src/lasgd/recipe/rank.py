@@ -119,9 +119,7 @@ class RankTrainingRun:
         if self.moving_average is not None:
             objects["moving_average"] = self.moving_average
         folder, is_leader = self.out / "checkpoints", self.recorder.is_leader
-        self.checkpointer = Checkpointer(
-            folder, averaging, objects, group=self.group, is_leader=is_leader, warn=self.warn
-        )
+        self.checkpointer = Checkpointer(folder, averaging, objects, is_leader=is_leader, warn=self.warn)
         self.start = self.state.wait_restore(self.checkpointer, resume)
         self.snapshots = EvalSnapshotSaver(averaging, self.recorder, self.start.wall_s)
 
@@ -201,12 +199,8 @@ class RankTrainingRun:
         settings, averaging, callbacks = self.settings, self.averaging, []
         if settings.nodes is None:
             averaging.on_replica(self.snapshots.save_replica)
-            if self.recorder.can_lead() and not averaging.uses_p2p:
-                averaging.on_evaluation(self.snapshots.save_mean)
-        elif averaging.rank < settings.world_size // settings.nodes:
-            callbacks.append(
-                intra_node_ddp.NodeMeanGatherer(averaging, self.model, self.snapshots.save_mean).save_if_due
-            )
+        if self.recorder.can_lead() and not averaging.uses_p2p:
+            averaging.on_evaluation(self.snapshots.save_mean)
         if settings.faults:
             injector = RankFaultInjector(settings.faults, averaging.rank, self.out)
             callbacks.append(lambda: injector.at_boundary(self.model, averaging.run_state.round, averaging.counters))

@@ -165,7 +165,6 @@ def wait_attached(
         checkpoints=settings.checkpoints,
         checkpoint_every_s=settings.checkpoint_every_s if settings.checkpoints else 0.0,
         start_timeout_s=timeout_s,
-        keep_mean=settings.nodes is not None,
         must_match={k: v for k, v in settings.model_dump(mode="json").items() if k not in MAY_DIFFER},
         ddp=make_algorithm(settings).averages_gradients,
         lighthouse=settings.policy.lighthouse(os.environ.get("LASGD_LIGHTHOUSE", "")),

@@ -89,13 +89,13 @@ class Recorder(RuntimeComponent):
         self._is_complete = False
         self._write_lock = threading.Lock()  # the logging thread and the training thread both write to the folder
 
-    def open(self, group: RankGroup, run_id: str, settings: Mapping[str, Any]) -> None:
+    def open(self, group: RankGroup, rank: int, run_id: str, settings: Mapping[str, Any]) -> None:
         """Registers this rank in the run folder. `attach` calls it before the ranks synchronize their models.
 
         Raises ConfigurationError if the folder is used by another run or contains files that must not be overwritten.
         """
         self._group, self.settings = self._report_group or group, self.settings or dict(settings)
-        self._registration = RankFolderLock(self.folder, group.rank, run_id, validate=not self._managed)
+        self._registration = RankFolderLock(self.folder, rank, run_id, validate=not self._managed)
 
     def bind(self, averaging: Averaging, model: nn.Module) -> None:
         """Subscribes to the metrics, warnings and timeline events of `averaging`. `attach` calls it."""
@@ -114,7 +114,8 @@ class Recorder(RuntimeComponent):
 
     def can_lead(self) -> bool:
         """Returns whether this rank is the leader of the run folder or would take over from a lost leader."""
-        return self._group.policy.survives_lost_rank or self.is_leader()
+        is_member = self._averaging.rank == self._averaging.group.rank  # unlike the followers of a multi-GPU node
+        return is_member and (self._group.policy.survives_lost_rank or self.is_leader())
 
     def add(self, entry: LogEntry) -> None:
         """Writes the latest metrics to metrics.jsonl and progress.jsonl on the leader rank. Raises LasgdError."""

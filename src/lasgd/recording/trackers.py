@@ -98,7 +98,10 @@ def lower_ranks(averaging: Averaging) -> Sequence[int]:
 
     A joining rank, or one that averages only with a subgroup, lacks the full member list and assumes all are alive.
     """
-    if averaging.node is not None or (averaging.group.is_joining and not averaging.counters.local_steps):
+    node, is_new = averaging.node, averaging.group.is_joining and not averaging.counters.local_steps
+    if node is not None and node.is_follower:
+        return [averaging.group.rank]
+    if is_new or (node is not None and node.weights is None):
         return range(averaging.rank)
     return [rank for rank in averaging.run_state.members if rank < averaging.rank]
 

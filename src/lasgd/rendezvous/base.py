@@ -48,6 +48,10 @@ class Rendezvous(ABC):
         """Returns the rendezvous of the script's next run, or None if the launcher's environment defines that."""
         return None
 
+    def reserve_rank(self, requested: int) -> int:
+        """Returns a rank that is unique in the run for a follower of this rank, which is no member itself."""
+        return requested
+
     def announce_end(self) -> None:
         """Stops admitting ranks, because training has finished."""
         return None

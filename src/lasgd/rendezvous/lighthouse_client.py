@@ -161,6 +161,12 @@ class LighthouseRendezvous(Rendezvous):
             self._startup_values[topic] = value
         return None
 
+    def reserve_rank(self, requested: int) -> int:
+        """Returns `requested` if a launcher has reserved it after this rank, and otherwise a new rank."""
+        rank = requested if requested > self.rank else allocate_rank(self._client)[0]
+        self._max_rank = max(self._max_rank, rank)
+        return rank
+
     def announce_end(self) -> None:
         """Tells the membership server that training has finished, so that it admits no more ranks. Idempotent."""
         if not self._is_ending:

@@ -27,19 +27,18 @@ def check_arguments(samples: int | None, seconds: float | None, batch_size: int,
         raise ConfigurationError(f"config should be a lasgd.AveragingConfig, got {type(config).__name__}")
 
 
-def check_algorithm(algorithm: Algorithm, config: AveragingConfig, group: object, has_nodes: bool) -> None:
+def check_algorithm(algorithm: Algorithm, config: AveragingConfig, group: object, node: Any) -> None:
     """Raises ConfigurationError for an unsupported combination of algorithm, DDP, elasticity and multi-GPU nodes."""
     name, policy = algorithm.name, group.policy if isinstance(group, RankGroup) else config.policy
     if config.ddp and not algorithm.averages_gradients:
         raise ConfigurationError(f"ddp=True is for algorithms that average gradients, and {name} averages replicas")
     if not algorithm.supports_elastic:
         policy.require(MembershipPolicy.ABORT, f"{name} does not support elastic runs; remove the lighthouse")
-    if has_nodes:
+    if node is not None:
         if not algorithm.supports_fragments:
             raise ConfigurationError(f"{name} averages whole replicas; only lasgd averages nodes of several ranks")
-        if group is not None:
+        if group is not None and (node.local_rank or not config.lighthouse):
             raise ConfigurationError("nodes of several ranks create their own groups; remove the argument `group`")
-        policy.require(MembershipPolicy.ABORT, "nodes of several ranks cannot be elastic; remove the lighthouse")
 
 
 def combine_models(argument: Any) -> Any:

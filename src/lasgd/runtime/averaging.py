@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from lasgd.core.flat_layout import FlatLayout
 from lasgd.core.mean_collector import MeanSnapshot
 from lasgd.core.ranges import count
 from lasgd.core.rank_counters import IntervalCallback
@@ -30,7 +31,6 @@ from lasgd.runtime.data.batch_iterator import Batch, BatchIterator
 from lasgd.runtime.lifecycle.optimizer_hooks import OptimizerHooks
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.runtime.mean_model import MeanModelProvider
-from lasgd.runtime.membership.intra_node_sync import NodeRunState
 from lasgd.runtime.monitoring.collective_guard import CollectiveGuard
 from lasgd.runtime.monitoring.stats import TrainingStats
 from lasgd.runtime.monitoring.usage_checks import DuplicateBatchDetector, LocalScheduleCheck
@@ -88,9 +88,10 @@ class Averaging:
         self._hooks = OptimizerHooks(optimizers, self._before_step, self._after_step, self.algorithm.averages_gradients)
         self._first_batch = DuplicateBatchDetector(model, self.counters, self._ensure_started)
         self._schedule_check = LocalScheduleCheck(optimizers[0], functools.partial(context.scalars.reduce, op="mean"))
-        index = self.group.members.index(self.rank)
+        index = self.group.members.index(self.group.rank)
+        whole = self.node.weights.whole if self.node and self.node.weights else model
         self._reshard = functools.partial(
-            reshard, rank=index, world_size=self.world_size, model=model, layout=self.replica.initial_layout
+            reshard, rank=index, world_size=self.world_size, model=whole, layout=self.replica.initial_layout
         )
         self._loop = BatchIterator(
             runtime.loop_state, self.counters, self._on_batch, self.wait_end, context.shared_data
@@ -102,9 +103,10 @@ class Averaging:
         self._recovery_callbacks: list[Callable[[], None]] = []
         for optimizer in optimizers:
             _attached[optimizer] = weakref.ref(self)
-        self.replica.on_recovery = self._reset_optimizers
-        if runtime.node_sync is not None:
-            runtime.node_sync.on_recovery(self._reset_optimizers)
+        if runtime.node_sync is None:
+            self.replica.on_recovery = self._reset_optimizers
+        else:
+            runtime.node_sync.reset_optimizers = self._reset_optimizers
         # Closing at exit notifies the other ranks, and joins threads that could abort a finalized interpreter.
         self._at_exit = functools.partial(_close_at_exit, weakref.ref(self))
         atexit.register(self._at_exit)
@@ -164,12 +166,12 @@ class Averaging:
 
     @property
     def rank(self) -> int:
-        """The rank of this process."""
-        return self.group.rank
+        """The rank of this process, which is unique in the run. A multi-GPU node is a member under its leader's."""
+        return self.group.rank if self.node is None else self.node.rank
 
     @property
     def world_size(self) -> int:
-        """The current number of ranks that average together."""
+        """The current number of ranks that average together, in which a multi-GPU node counts once."""
         return self.group.world_size
 
     @property
@@ -305,7 +307,8 @@ class Averaging:
 
     def wait_joined(self, timeout_s: float) -> None:
         """Waits until this joining rank has received the model. Raises PeerError after `timeout_s` without progress."""
-        self.replica.rejoin(self.replica.cycle_position, Health.JOINING)
+        if not self._context.is_follower:  # which gets the model from its leader afterwards
+            self.replica.rejoin(self.replica.cycle_position, Health.JOINING)
         self.start()
         self._runtime.communicator.begin()
         idle_timer = NoProgressTimeout(timeout_s, self.run_state.round)
@@ -346,11 +349,12 @@ class Averaging:
         """Makes this rank leave an elastic run, for example before a preemption. Safe to call in a signal handler.
 
         `finished` becomes true immediately. Finishing then waits until the whole model has been averaged, so that the
-        other ranks receive this rank's progress. Raises ConfigurationError in a static run.
+        other ranks receive this rank's progress. Raises ConfigurationError in a static run. A multi-GPU node
+        leaves as a whole, within a few steps.
         """
         message = "only a rank of an elastic run can leave alone; stop() ends the run for all ranks"
         self.group.policy.require(MembershipPolicy.CONTINUE, message)
-        self.counters.is_leaving = True
+        self._runtime.leave()
         self._runtime.communicator.begin()
 
     def _ensure_started(self) -> None:
@@ -358,12 +362,21 @@ class Averaging:
             self.start()
 
     def _shard(self) -> tuple[int, int]:
-        ranks = self.run_state.members if self.node is None else [rank for node in self.node.nodes for rank in node]
-        return (sorted(ranks).index(self.rank) if self.rank in ranks else 0), len(ranks)
+        members, node = self._runtime.loop_state.members, self.node
+        if node is not None and not self.config.lighthouse:
+            return self.rank, sum(map(len, node.nodes))
+        index = members.index(self.group.rank) if self.group.rank in members else 0
+        local_rank, size = (0, 1) if node is None else (node.local_rank, len(node.ranks))
+        return index * size + local_rank, len(members) * size
 
     def _on_idle(self) -> None:
         self._on_batch(None)
         self._runtime.communicator.begin()
+        self._wait_node()
+
+    def _wait_node(self) -> None:
+        if self._runtime.node_sync is not None:
+            self._runtime.node_sync.wait_synchronized()
 
     def _on_batch(self, batch: Any) -> None:
         if self._lifecycle.phase is LifecyclePhase.CLOSED:
@@ -378,6 +391,8 @@ class Averaging:
         if os.getpid() != self._pid:
             return  # a forked worker inherits the hooks, not the averaging
         self._ensure_started()
+        if self._runtime.node_sync is not None:
+            self._runtime.node_sync.wait_collected(is_first_step=True)
         self._runtime.steps.gradient_done()
 
     def _after_step(self, skipped: int) -> None:
@@ -405,11 +420,12 @@ class Averaging:
 
     def _is_over(self) -> bool:
         self._lifecycle.raise_failure()
+        self._wait_node()
         return self.finished
 
     @torch.no_grad()
     def _reset_optimizers(self) -> None:
-        if self.counters.local_steps:  # a rank that is new to the run loses nothing
+        if self.counters.local_steps and not self._context.is_follower:  # a rank that is new to the run loses nothing
             health = self.replica.reset_reason
             logging.getLogger("lasgd").warning(
                 f"{self._lifecycle.where}: this rank {'missed rounds' if health.is_joining else health.description}. "
@@ -474,7 +490,13 @@ class Averaging:
         """Returns whether the averaged tensors have the same SHA-256 on all ranks. Collective, after `wait_end`."""
         digest = self.replica.layout.content_digest().encode()
         self._digests += 1
-        return len(set(self.group.wait_exchange(f"digest/{self._digests}", digest, timeout_s))) == 1
+        is_equal = len(set(self.group.wait_exchange(f"digest/{self._digests}", digest, timeout_s))) == 1
+        if self.node is None:
+            return is_equal
+        is_whole = self.node.weights is not None and not self.node.weights.is_sharded
+        own = FlatLayout(self.node.module, None, self.config.broadcast_buffers).content_digest() if is_whole else ""
+        rows = self.node.wait_gathered("wait_identical", [is_equal, own])
+        return all(row == [True, own] for row in rows)
 
     def close(self, reason: str | None = None) -> None:
         """Leaves the run immediately and removes all hooks. Errors on other ranks quote `reason`. Idempotent."""
@@ -555,7 +577,14 @@ class Averaging:
             )
         if self.counters.local_steps or self._lifecycle.phase not in (LifecyclePhase.READY, LifecyclePhase.RUNNING):
             raise ConfigurationError("load_state_dict comes before the first local step")
-        self._state.wait_loaded(state)
+        if self._runtime.node_sync is not None:
+            self._runtime.node_sync.wait_collected()
+        if self._context.is_follower:
+            self.counters.resume(state["local_steps"], state["samples"], 0, state["elapsed_s"])
+        else:
+            self._state.wait_loaded(state)
+        if self.node is not None:  # the leader has agreed on the epoch with the other nodes
+            self._loop.load_state(state | self.node.wait_gathered("load_state_dict", self._loop.epoch_state())[0])
         self._on_resumed()
 
     @property
@@ -589,9 +618,8 @@ class Averaging:
         self._loop.load_state(state)
 
     def _on_resumed(self) -> None:
+        self._wait_node()
         reseed_after_resume(self.run_state.samples, self._seeded_state)
-        if isinstance(self._runtime.loop_state, NodeRunState):
-            self._runtime.loop_state.resume_from(self.run_state)
         self._skip_evaluations()
 
     def _skip_evaluations(self) -> None:

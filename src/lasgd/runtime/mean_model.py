@@ -52,7 +52,7 @@ class MeanModelProvider:
     def _state_of(self, model: nn.Module, vector: Tensor | None, copies_frozen: bool = False) -> dict[str, Tensor]:
         state = self._context.replica.layout.state_dict(model, vector, copies_frozen)
         if self._runtime.node_sync is not None:
-            self._runtime.node_sync.complete(model, state)
+            self._runtime.node_sync.complete(state, vector)
         return state
 
     def _wait_if_finished(self) -> bool:
@@ -68,7 +68,7 @@ class MeanModelProvider:
     def _wait_vector(self) -> Tensor | None:
         """Returns the latest mean, (D,), or None if the local model equals the mean, as before the first step."""
         context, communicator, name = self._context, self._runtime.communicator, self._context.algorithm.name
-        if self._wait_if_finished() or not communicator.has_begun:
+        if self._wait_if_finished() or not communicator.has_begun or context.is_follower:
             return None
         if context.algorithm.uses_p2p or not context.algorithm.shares_run_state:
             raise ConfigurationError(f"{name} has no mean of all replicas during training; evaluate this rank's model")

@@ -76,7 +76,7 @@ class RankRuntime:
         self.averager = (
             Averager(group, replica) if codec is None else QuantizedAverager(codec, group, replica, run_state)
         )
-        frozen = not_averaged(model, replica.layout)
+        frozen = not_averaged(model if node_sync is None else node_sync.node.averaged, replica.layout)
         membership = MembershipManager(group, replica, run_state, frozen, config.start_timeout_s)
         extends = algorithm.supports_fragments and node_sync is None
         self._trained = TrainedParameterMonitor(model, optimizers, replica, context.lifecycle, extends)
@@ -95,7 +95,7 @@ class RankRuntime:
         per_step = [
             self.ddp,
             self.communicator,
-            ParentWatchdog(replica.counters, group.rank),
+            ParentWatchdog(replica.counters, group.rank, self.leave if group.policy.survives_lost_rank else None),
             WeightLoadingMonitor(model, replica) if algorithm.communicate else None,
             self._trained,
             node_sync,
@@ -110,7 +110,9 @@ class RankRuntime:
         for monitor in (peer_stats.stall_detector, peer_stats.checksum_verifier):
             monitor.set_logger(group.rank, self._warn)
         self.min_ranks = MinRanksGuard(config.min_ranks, config.wait_for_ranks, self._warn)
-        membership.callbacks += [self.averager.set_members, peer_stats.set_members, self.min_ranks.set_members]
+        membership.callbacks += [self.averager.set_members, peer_stats.set_members]
+        step_callbacks = (node_sync or membership).callbacks  # the ranks of a node must react in the same step
+        step_callbacks.append(self.min_ranks.set_members)
         self.override: HyperparameterOverride | None = None
         if adapts_steps:  # its hooks must precede those of Averaging, which may raise an error after a step
             is_default = "outer_momentum" not in (config.algorithm_settings or {})
@@ -118,10 +120,14 @@ class RankRuntime:
             self.override = HyperparameterOverride(
                 optimizers, group.world_size, algorithm.outer_momentum, algorithm.boost, is_default, local
             )
-            replica.momentum_limit = self.override.outer_momentum_of
-            self.override.lr_scale = replica.lr_scale = lambda: self.loop_state.lr_scale(group.rank)
+            originals = node_sync.node.weights.originals if node_sync and node_sync.node.weights else {}
+            limit = self.override.outer_momentum_of
+            replica.momentum_limit = lambda parameter: limit(originals.get(id(parameter), parameter))
+            self.override.lr_scale = replica.lr_scale = lambda: (
+                run_state.lr_scale(group.rank) if node_sync is None else node_sync.lr_scale
+            )
             self.components.append(self.override)
-            membership.callbacks.append(self.override.set_members)
+            step_callbacks.append(self.override.set_members)
         self.shard_detector: ShardDetector | None = None
         if config.keep_mean:
             context.means.keep()
@@ -147,7 +153,7 @@ class RankRuntime:
         elif weighting == "auto" and not self.context.algorithm.is_synchronous:
             self.shard_detector = ShardDetector(self.context, model, can_weight, self._warn)
             self.components.append(self.shard_detector)
-        # The ranks of a node must keep equal gradients, but each knows the drift of only a part of the model.
+        # The ranks of a node must keep equal gradients, but only its leader knows the drift.
         if can_weight and (shards := self.context.run_state.shard_weighting) and self.node_sync is None:
             self.components.append(correction := DriftCorrection(self.optimizers, self.context.replica, shards))
             self.rounds.membership.callbacks.append(correction.set_members)
@@ -167,6 +173,14 @@ class RankRuntime:
         if not self.context.group.is_joining:
             self.min_ranks.set_members(self.context.group.members)
 
+    def leave(self) -> None:
+        """Marks this rank as leaving the run, or asks its node to leave. Signal-safe."""
+        counters = self.context.replica.counters
+        if self.node_sync is None or counters.has_left:
+            counters.is_leaving = True
+        else:
+            self.node_sync.wants_leave = True
+
     def wait_finished(self) -> None:
         """Keeps averaging without local steps until all ranks finish, then applies the final average. Idempotent."""
         algorithm, lifecycle, run_state = self.context.algorithm, self.context.lifecycle, self.context.run_state
@@ -176,7 +190,9 @@ class RankRuntime:
             raise ConfigurationError(
                 f"call wait_end between start and close; this averaging is {lifecycle.phase.value}"
             )
-        counters = self.context.replica.counters
+        counters, node_sync = self.context.replica.counters, self.node_sync
+        if node_sync is not None:
+            node_sync.wait_loop_ended()
         counters.has_left = True
         if not algorithm.shares_run_state:
             run_state.update_locally(counters)
@@ -193,11 +209,15 @@ class RankRuntime:
                 self._warn(f"{names[0]!r} changed too late in the run to be averaged, and differs between ranks")
             if self.ddp is not None:
                 self.ddp.wait_equal_buffers()
+        if node_sync is not None:
+            node_sync.wait_ended()
         self.has_finished = True
         counters.waited_s += max(0.0, (self.communicator.end_agreed_s or begin_s) - begin_s)
         if run_state.end is not EndReason.DEPARTED:
             for component in self.components:
                 component.wait_finalized()
+            if node_sync is not None:
+                node_sync.wait_synchronized()  # for the final values of `all_reduce`
         if (self.loop_state.end or run_state.end) is EndReason.LEFT:
             self._warn_of_unused_budget()
 
@@ -208,6 +228,8 @@ class RankRuntime:
         self.context.lifecycle.move("close")
         self.steps.close()
         self.context.group.leave(reason)  # this fails a pending collective, so that the communicator can exit
+        if self.node_sync is not None:
+            self.node_sync.node.transport.leave(reason)
         for component in self.components:
             component.wait_closed(JOIN_TIMEOUT_S)
 

@@ -15,7 +15,6 @@ from lasgd.errors import ConfigurationError
 from lasgd.runtime.data.local_loader import LocalLoaderCycle
 from lasgd.runtime.data.shared_data import SharedData
 from lasgd.runtime.data.shared_loader import SharedLoader
-from lasgd.runtime.membership.intra_node_sync import NodeRunState
 
 Batch = TypeVar("Batch")
 
@@ -32,7 +31,7 @@ class BatchIterator:
 
     def __init__(
         self,
-        run_state: SharedRunState | NodeRunState,
+        run_state: SharedRunState,
         counters: RankCounters,
         on_batch: Callable[[Any], None],
         wait_end: Callable[[], None],
@@ -69,8 +68,12 @@ class BatchIterator:
 
     def state(self) -> dict[str, Any]:
         """Returns the number of completed epochs and the position in the data, for a checkpoint."""
-        state = {"epochs_done": self._epochs_done, "is_within_epoch": self._is_within_epoch}
-        return state | {"loaders": self.loader_states(), "position": self.shared.state() if self.shared else {}}
+        position = self.shared.state() if self.shared else {}
+        return self.epoch_state() | {"loaders": self.loader_states(), "position": position}
+
+    def epoch_state(self) -> dict[str, Any]:
+        """Returns the number of completed epochs, and whether the next one has begun."""
+        return {"epochs_done": self._epochs_done, "is_within_epoch": self._is_within_epoch}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         """Restores the number of completed epochs and the position in this rank's own loaders from a checkpoint."""
@@ -175,8 +178,9 @@ class BatchIterator:
         """Returns a generator of batches. Only the first of several simultaneous loaders (`slot` 0) can be shared."""
         shared = None if slot or self.shared is None or self.shared.is_too_late else self.shared
         if slot not in self._wrapped or self._wrapped[slot][0] is not loader:
-            # A DistributedSampler is taken over only if it spans the run, and only if samples can be rebalanced.
-            world_size = 0 if shared is None else None if shared.schedule else self.shard()[1]
+            # A DistributedSampler is taken over only if samples can be rebalanced, and if it spans the run. In an
+            # elastic run it cannot, and would give every machine the same batches.
+            world_size = 0 if shared is None else None if shared.schedule or shared.is_elastic else self.shard()[1]
             if (previous := self._wrapped.get(slot, (None, None))[1]) is not None:
                 previous.close()
             self._wrapped[slot] = loader, SharedLoader.find(loader, world_size)

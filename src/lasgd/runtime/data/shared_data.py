@@ -16,6 +16,7 @@ from lasgd.errors import DataError, format_count
 from lasgd.runtime.data.fingerprint import differs
 from lasgd.runtime.data.local_loader import set_epoch
 from lasgd.runtime.data.shared_loader import SharedLoader
+from lasgd.runtime.membership.multi_gpu_node import MultiGpuNode
 
 WINDOW_STEPS = 8
 """Streams and orders that are not plain shuffles are divided among the ranks in windows of this many steps."""
@@ -29,8 +30,16 @@ REMEDY = "Resume with the original data and seed, or start a new run in another 
 class SharedData:
     """This rank's access to the dataset that all ranks share. The training thread owns it."""
 
-    def __init__(self, run_state: SharedRunState, counters: RankCounters, batch_sizes: Mapping[int, int]):
-        """`batch_sizes` has the samples per optimizer step of each initial member."""
+    def __init__(
+        self,
+        run_state: SharedRunState,
+        counters: RankCounters,
+        batch_sizes: Mapping[int, int],
+        is_elastic: bool = False,
+        node: MultiGpuNode | None = None,
+    ):
+        """`batch_sizes` has the samples per optimizer step of each initial member. A `node` divides its batches."""
+        self.is_elastic, self._node = is_elastic, node
         self.has_begun: Callable[[], bool] = lambda: False
         """Returns whether the first round may have started, after which it is too late to create a schedule."""
         self.cursor: SampleCursor | None = None
@@ -77,6 +86,9 @@ class SharedData:
                     window,
                 )
             self.cursor = SampleCursor(self._counters, lambda: run_state.sample_schedule)  # type: ignore[arg-type]
+        if (node := self._node) is not None:
+            loader.part, topic = (node.local_rank, len(node.ranks)), f"a batch of {loader.batch_size}"
+            self.cursor.agree = lambda ranges: tuple(map(tuple, node.wait_gathered(topic, ranges)[0]))
         if self._loader is not None and self._loader.dataset is not loader.dataset:
             self._summaries = None
         self._loader = loader
@@ -106,7 +118,7 @@ class SharedData:
     def has_batch(self, end: float) -> bool:
         """Returns whether this rank has another batch below position `end`, as of the latest round."""
         assert self._loader is not None and self.cursor is not None
-        needed = self._loader.batch_size if self._loader.drop_last else 1
+        needed = self._loader.draw_size if self._loader.drop_last else 1
         return self.cursor.untrained - self._yielded + count(self.cursor.peek(needed, end)) >= needed
 
     def step_done(self, skipped: int) -> None:

@@ -24,7 +24,7 @@ from torch.utils.data import (
 )
 from torch.utils.data._utils.pin_memory import pin_memory
 
-from lasgd.core.ranges import Ranges, count
+from lasgd.core.ranges import Ranges, count, split
 from lasgd.errors import DataError
 from lasgd.runtime.data.fingerprint import summarize
 from lasgd.runtime.data.local_loader import empty_loader_error, replace_in_loader, set_epoch
@@ -48,6 +48,8 @@ class SharedLoader:
         self.loader, self.dataset, self._seed = loader, loader.dataset, seed
         self.shard: tuple[int, int] = (0, 1)
         """The index and the number of the fixed shards, for algorithms that cannot rebalance samples."""
+        self.part: tuple[int, int] = (0, 1)
+        """The index and the number of the ranks of a multi-GPU node, which each load one part of every draw."""
         self.skip = 0
         """How many batches the next `__iter__` omits without loading them."""
         self._pass = 0
@@ -97,6 +99,11 @@ class SharedLoader:
             return not sampler.replacement and len(sampler) == len(sampler.data_source)
         return _is_distributed(sampler) and sampler.shuffle
 
+    @property
+    def draw_size(self) -> int:
+        """The positions per step, of all ranks of a node together."""
+        return self.batch_size * self.part[1]
+
     @functools.cached_property
     def order_hash(self) -> int:
         """A hash of the beginning of the first pass. It differs between ranks with different seeds or streams."""
@@ -123,19 +130,25 @@ class SharedLoader:
 
         `oldest` returns the lowest position that may still be drawn.
         """
-        draws = iter(lambda: draw(self.batch_size), ())
-        draws = (ranges for ranges in draws if count(ranges) == self.batch_size or not self.drop_last)
+        draws = iter(lambda: draw(self.draw_size), ())
+        draws = (ranges for ranges in draws if count(ranges) == self.draw_size or not self.drop_last)
         if self._stream is not None:
             for ranges in draws:
-                samples = self._stream.read(ranges, oldest())
+                samples = self._stream.read(self._own_part(ranges), oldest())
                 batch = self.loader.collate_fn(samples[0] if self.loader.batch_sampler is None else samples)
                 pins = self.loader.pin_memory and torch.cuda.is_available()
-                yield pin_memory(batch) if pins else batch, len(samples)
+                yield pin_memory(batch) if pins else batch, count(ranges)
             return
         sizes: deque[int] = deque()
-        self._indices.items = (sizes.append(count(ranges)) or self._index(ranges) for ranges in draws)
+        self._indices.items = (sizes.append(count(each)) or self._index(self._own_part(each)) for each in draws)
         for batch in self._copy:
             yield batch, sizes.popleft()
+
+    def _own_part(self, ranges: Ranges) -> Ranges:
+        """Returns this rank's part of a node's positions. If there are too few, it repeats the first part."""
+        index, parts = self.part
+        size = -(-count(ranges) // (parts * self._item_size)) * self._item_size
+        return split(split(ranges, index * size)[1] or ranges, size)[0]
 
     def close(self) -> None:
         """Stops the worker processes, which the garbage collector would stop only after a timeout."""

@@ -95,6 +95,8 @@ class Communicator(BackgroundComponent):
     # Called on the background thread
 
     def _run(self) -> None:
+        if self._context.is_follower:
+            return
         if self._coroutine is not None:
             self._drive(self._coroutine, self._handle)
         if self._coroutine is None or self._context.algorithm.uses_p2p:  # `compute` requests the final average

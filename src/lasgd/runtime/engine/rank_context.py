@@ -29,6 +29,8 @@ class RankContext:
     run_state: SharedRunState
     shared_data: SharedData | None = None
     """None if ranks take equally many steps or have their own data, so that no samples are rebalanced."""
+    is_follower: bool = False
+    """Whether this rank takes no part in rounds, because the leader of its multi-GPU node does."""
 
     def __post_init__(self) -> None:
         self.lifecycle = RunLifecycle(self.group.rank, self.run_state)

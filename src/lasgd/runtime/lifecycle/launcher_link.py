@@ -40,7 +40,10 @@ class LauncherLink(RuntimeComponent):
 
     def _request(self, signum: int, frame: object) -> None:
         self._signal = signum
-        self._min_ranks.pauses = False
+        if self._averaging.node is None:
+            self._min_ranks.pauses = False
+        else:  # the ranks of a node must end a pause together
+            self._averaging.leave()
 
     def _after_iteration(self) -> None:
         if not self._state and self._averaging.counters.local_steps >= STARTUP_STEPS:

@@ -1,100 +1,46 @@
 """Makes the ranks of a multi-GPU node act on averaging results at the same optimizer step.
 
 These ranks train synchronously, so one that left the loop early would block the others, and under DDP their weights
-must stay equal. They therefore exchange their status at step boundaries:
+and hyperparameters must stay equal. They therefore exchange their status at step boundaries:
 
-    end of the run, epochs, checkpoints    take effect when local rank 0 has received them
-    corrections                            are broadcast by the rank that has averaged the shard
-    recovery from divergence               involves all ranks of the node, which apply the mean in the same step
+    progress, members, checkpoints, the end    take effect on all ranks when local rank 0 has announced them
+    corrections                                are applied by the leader, which then distributes the changed tensors
+    requests to stop or leave                  count if any rank makes them
+    recovery from divergence                   involves all ranks of the node, which apply the mean in the same step
 
 If the exchange is slow compared with a step, it runs only every few steps, and corrections are deferred until then.
 """
 
 from __future__ import annotations
 
+import copy
 import math
 import statistics
 import time
 from collections import deque
-from collections.abc import Callable
-from dataclasses import dataclass
-from enum import IntEnum, auto
+from collections.abc import Callable, Container, Sequence
+from typing import Any
 
-import torch
-import torch.distributed as dist
-from torch import Tensor, nn
+from torch import Tensor
 
-from lasgd.core.flat_layout import FlatLayout, ModelFragment
-from lasgd.core.replica import Replica
+from lasgd.config import MAX_TIMEOUT_S
+from lasgd.core.flat_layout import ModelFragment, memory_key
 from lasgd.core.replica_health import NodeHealth
-from lasgd.core.run_state import EndReason, SharedRunState
+from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.membership.multi_gpu_node import MultiGpuNode
-from lasgd.transport.base import Transport
-
-BUFFER_BYTES = 25 * 2**20
-"""The bucket size of coalesced broadcasts."""
+from lasgd.runtime.membership.node_weights import wait_broadcast
 
 MAX_SYNC_OVERHEAD = 0.02
 """The fraction of training time that status exchanges within a node should not exceed."""
 MAX_SYNC_INTERVAL = 4
 """The maximum number of steps between two status exchanges."""
 
-END_REASONS = (None, *EndReason)
+REQUESTS = ("wants_stop", "wants_finish", "wants_abort")
+"""The flags of `RankCounters` that any rank sets for the whole node."""
 
-
-class NodeStatusField(IntEnum):
-    """The columns of the status table that the ranks of a node all-reduce."""
-
-    END = 0
-    PROGRESS = auto()
-    CHECKPOINT = auto()
-    DURABLE_CHECKPOINT = auto()
-    EVALUATION = auto()
-    WANTS_STOP = auto()
-    RECOVERY = auto()
-    HAS_RECOVERED = auto()
-    APPLIED_BEGIN = auto()
-    APPLIED_END = auto()
-    STEPS = auto()
-    LR_SCALE = auto()
-    HAS_FINAL_AVERAGE = auto()
-
-
-class ReplicaResetStage(IntEnum):
-    """The progress of a diverged rank in replacing its weights by the mean of the other ranks."""
-
-    NONE = 0
-    IN_PROGRESS = 1
-    READY = 2  # the rank has the complete mean and applies it once the whole node has
-
-
-NODE_HEALTH = {
-    frozenset({ReplicaResetStage.NONE}): NodeHealth.HEALTHY,
-    frozenset({ReplicaResetStage.READY}): NodeHealth.READY,
-}
-"""The health of a node whose ranks all report the same stage. In any other case the node is unhealthy."""
-
-
-@dataclass
-class NodeRunState:
-    """The progress of the run as all ranks of a node see it at the same optimizer step."""
-
-    end: EndReason | None = None
-    progress: float = 0.0
-    checkpoint: int = 0
-    durable_checkpoint: int = 0
-    evaluation: int = 0
-    scale: float = 0.0
-
-    def lr_scale(self, rank: int) -> float | None:
-        """Returns the factor of the node's learning rate if nodes are weighted by shard, and otherwise None."""
-        return self.scale or None
-
-    def resume_from(self, run_state: SharedRunState) -> None:
-        """Copies the run's progress into this node's view of it, after a checkpoint has been loaded."""
-        self.progress, self.evaluation = run_state.progress, run_state.evaluation
-        self.checkpoint, self.durable_checkpoint = run_state.checkpoint, run_state.durable_checkpoint
+LAST_ROUNDS = 3
+"""In so many rounds before the expected end, the leader's copy of a sharded model is kept entirely up to date."""
 
 
 class NodeSyncIntervalTuner:
@@ -126,123 +72,129 @@ class NodeSyncIntervalTuner:
 class IntraNodeSync(RuntimeComponent):
     """Synchronizes run progress and corrections among the ranks of a node. Runs on the training thread."""
 
-    def __init__(
-        self, node: MultiGpuNode, group: Transport, replica: Replica, run_state: SharedRunState, timeout_s: float
-    ):
-        """Takes ownership of `group`, the transport between the ranks of this node."""
-        self.agreed = NodeRunState()
-        self.node, self._group, self._replica, self._run_state = node, group, replica, run_state
-        self._timeout_s = timeout_s
-        self._layouts = [FlatLayout(shard) for shard in node.shards]
-        self._status = torch.zeros(group.world_size, len(NodeStatusField), dtype=torch.float64)
-        self._applied_begin, self._applied_end = math.inf, 0.0
-        self._has_recovered, self._reset = False, replica.on_recovery
-        replica.on_apply, replica.node_health = self._record_applied, NodeHealth.HEALTHY
+    def __init__(self, node: MultiGpuNode, context: RankContext):
+        """Takes ownership of the node's transport."""
+        self.node, self._context, self._replica = node, context, context.replica
+        self.agreed = context.run_state if node.is_follower else copy.deepcopy(context.run_state)
+        """The state of the run as all ranks of the node see it at this step."""
+        self.lr_scale: float | None = None
+        """The factor of the node's learning rate if nodes are weighted by shard."""
+        self.callbacks: list[Callable[[Sequence[int]], None]] = []
+        """Functions that are called with the members of the run, on all ranks at the same step."""
+        self.reset_optimizers: Callable[[], None] = lambda: None
+        self.wants_leave = False
+        self._applied: dict[str, None] = {}  # the names of the tensors that have changed since the latest exchange
+        self._has_recovered, self._is_current = False, False
+        self._replica.on_apply, self._replica.on_recovery = self._record_applied, self._record_recovery
+        if node.weights is None:
+            self._replica.node_health = NodeHealth.HEALTHY
         self._steps_left = 1  # until the next status exchange
         self._interval = NodeSyncIntervalTuner()
 
-    def on_recovery(self, reset: Callable[[], None]) -> None:
-        """Registers the function that resets the optimizers on all local ranks when one of them has recovered."""
-        self._reset = reset
-        self._replica.on_recovery = self._record_recovery
+    def wait_attached(self) -> None:
+        """Gives the followers the leader's initial model and state. Collective."""
+        self.node.wait_gathered("attach", None)  # the collectives of DDP may time out while the leader is joining
+        if (weights := self.node.weights) is not None:
+            weights.wait_distributed(weights.tensors())
+        self.wait_synchronized()
+
+    def wait_collected(self, is_first_step: bool = False) -> None:
+        """Updates the leader's copy of a sharded model, into which the script may have loaded weights. Collective."""
+        if self.node.weights is not None and not (is_first_step and self._is_current):
+            self.node.weights.wait_collected()
+        self._is_current |= is_first_step
 
     def step_done(self) -> None:
         """Exchanges the status with the other ranks of the node if that is due. Raises PeerError."""
         self._steps_left -= 1
         if not self._steps_left:
             self._interval.begin()
-            self._steps_left = self._synchronize()
+            self._steps_left = self.wait_synchronized(self._context.timeout_s)
             self._interval.end(self._steps_left)
-        self._replica.may_merge = self._steps_left == 1
 
-    def _synchronize(self) -> int:
-        """Exchanges the status within the node and applies it. Returns the number of steps until the next exchange."""
-        replica = self._replica
-        recovery = ReplicaResetStage.NONE
-        if not replica.is_healthy:
-            recovery = ReplicaResetStage.IN_PROGRESS if replica.is_recovering else ReplicaResetStage.READY
-        status = self._wait_status(
-            {
-                NodeStatusField.PROGRESS: self._run_state.progress,
-                NodeStatusField.CHECKPOINT: self._run_state.checkpoint,
-                NodeStatusField.DURABLE_CHECKPOINT: self._run_state.durable_checkpoint,
-                NodeStatusField.EVALUATION: self._run_state.evaluation,
-                NodeStatusField.WANTS_STOP: replica.counters.wants_stop,
-                NodeStatusField.RECOVERY: recovery,
-                NodeStatusField.HAS_RECOVERED: self._has_recovered,
-                NodeStatusField.APPLIED_BEGIN: self._applied_begin if self._applied_end else 0,
-                NodeStatusField.APPLIED_END: self._applied_end,
-                NodeStatusField.STEPS: self._interval.steps,
-                NodeStatusField.LR_SCALE: self._run_state.lr_scale(self.node.rank) or 0.0,
-            }
-        )
-        self._applied_begin, self._applied_end, self._has_recovered = math.inf, 0.0, False
-        leader = status[0]
-        self.agreed.end = END_REASONS[int(leader[NodeStatusField.END])]
-        self.agreed.scale = float(leader[NodeStatusField.LR_SCALE])
-        self.agreed.progress = float(leader[NodeStatusField.PROGRESS])
-        self.agreed.checkpoint, self.agreed.evaluation = (
-            int(leader[NodeStatusField.CHECKPOINT]),
-            int(leader[NodeStatusField.EVALUATION]),
-        )
-        self.agreed.durable_checkpoint = int(status[:, NodeStatusField.DURABLE_CHECKPOINT].min())
-        replica.counters.wants_stop = bool(status[:, NodeStatusField.WANTS_STOP].any())
-        replica.node_health = NODE_HEALTH.get(
-            frozenset(status[:, NodeStatusField.RECOVERY].tolist()), NodeHealth.UNHEALTHY
-        )
-        self._broadcast_changes(
-            [(int(row[NodeStatusField.APPLIED_BEGIN]), int(row[NodeStatusField.APPLIED_END])) for row in status]
-        )
-        if status[:, NodeStatusField.HAS_RECOVERED].any():
-            self._reset()
-        return int(status[:, NodeStatusField.STEPS].max())
+    def wait_synchronized(self, timeout_s: float = MAX_TIMEOUT_S) -> int:
+        """Applies pending corrections and exchanges the status. Returns the steps until the next exchange is due."""
+        node, replica, counters, run_state = self.node, self._replica, self._replica.counters, self._context.run_state
+        self._merge(timeout_s)
+        status: dict[str, Any] = {
+            "requests": [name for name in REQUESTS if getattr(counters, name)] + ["is_leaving"] * self.wants_leave,
+            "health": "HEALTHY" if replica.is_healthy else "UNHEALTHY" if replica.is_recovering else "READY",
+            "has_recovered": self._has_recovered,
+            "steps": self._interval.steps,
+        }
+        if not node.local_rank:
+            status |= {"run": run_state.state_dict(), "lr_scale": run_state.lr_scale(counters.rank)}
+            status |= {"applied": list(self._applied), "scalars": self._context.scalars.state()}
+        rows = node.wait_gathered("a step boundary", status, timeout_s)
+        self._applied, self._has_recovered, self.lr_scale = {}, False, rows[0]["lr_scale"]
+        self.agreed.load_state_dict(rows[0]["run"])
+        for callback in self.callbacks:
+            callback(self.agreed.members)
+        for name in {name for row in rows for name in row["requests"]}:
+            setattr(counters, name, True)
+        if node.is_follower:
+            self._context.group.rendezvous.members = tuple(self.agreed.members)
+            self._context.scalars.load_state(rows[0]["scalars"])
+        if node.weights is not None:
+            node.weights.wait_distributed(node.weights.tensors(rows[0]["applied"]))
+        else:
+            health, *others = {row["health"] for row in rows}
+            replica.node_health = NodeHealth.UNHEALTHY if others else NodeHealth[health]
+        if any(row["has_recovered"] for row in rows):
+            self.reset_optimizers()
+        return max(row["steps"] for row in rows)
 
-    def complete(self, model: nn.Module, state: dict[str, Tensor]) -> None:
-        """Under DDP, broadcasts each local rank's shard of the state dict `state` within the node. Collective."""
-        if len(self._layouts) > 1:
-            for source, layout in enumerate(self._layouts):
-                self._broadcast(source, [state[name] for name in layout.names(model)])
+    def _merge(self, timeout_s: float) -> None:
+        """Applies corrections. A copy of a sharded model is updated first, or distributing it would undo steps."""
+        node, replica = self.node, self._replica
+        current: Container[str] | None = None
+        if node.weights is not None and node.weights.is_sharded:
+            current = names = node.wait_gathered("a merge", [] if node.local_rank else self._due_names(), timeout_s)[0]
+            node.weights.wait_collected(names)
+        replica.may_merge = lambda fragment: current is None or all(rows.slot.name in current for rows in fragment.rows)
+        replica.merge()
+        replica.may_merge = lambda fragment: False
 
-    def wait_finalized(self) -> None:
-        """Broadcasts each rank's shard of the final average within the node. Collective."""
-        status = self._wait_status({NodeStatusField.HAS_FINAL_AVERAGE: self._run_state.has_final_average})
-        if status[:, NodeStatusField.HAS_FINAL_AVERAGE].all():
-            self._broadcast_changes([(0, layout.size) for layout in self._layouts])
-            if len(self._layouts) == 1:  # with fully_shard, buffers differ between the ranks
-                self._broadcast(0, [buffer for buffer in self.node.module.buffers() if buffer.is_floating_point()])
+    def _due_names(self) -> list[str]:
+        """Returns the tensors that have a pending correction, or that the next rounds will send."""
+        run_state, fragments, pending = self._context.run_state, self._replica.fragments, self._replica.pending
+        is_ending = run_state.progress * (1 + LAST_ROUNDS / max(1, run_state.round)) >= 1
+        first, n = self._replica.cycle_position[1] + 1, len(fragments) if is_ending else max(1, len(pending))
+        upcoming = [fragments[index % len(fragments)] for index in range(first, first + n)]
+        return list({rows.slot.name: None for fragment in pending + upcoming for rows in fragment.rows})
 
-    def close(self) -> None:
-        """Closes the transport within the node."""
-        self._group.leave()
+    def complete(self, state: dict[str, Tensor], vector: Tensor | None) -> None:
+        """Writes the leader's flat mean `vector` into `state`, a copy of the model's state dict. Collective."""
+        if (weights := self.node.weights) is None:
+            return
+        slots = () if vector is None else self._replica.layout.of(vector).slots
+        values = {} if vector is None else {s.name: vector[s.begin : s.end].view(s.tensor().shape) for s in slots}
+        names = self.node.wait_gathered("mean_weights", list(values))[0]
+        model = self.node.module.state_dict(keep_vars=True)
+        keys = {memory_key(tensor): key for key, tensor in model.items() if isinstance(tensor, Tensor)}
+        weights.wait_distributed({n: state[keys[memory_key(t)]] for n, t in weights.tensors(names).items()}, values)
 
-    def _wait_status(self, fields: dict[NodeStatusField, float]):
-        table = self._status.numpy()
-        table.fill(0.0)
-        row = table[self.node.local_rank]
-        row[NodeStatusField.END] = END_REASONS.index(self._run_state.end)
-        for column, value in fields.items():
-            row[column] = value
-        self._group.wait_all_reduce(self._status, _EMPTY, self._timeout_s)
-        return table
+    def wait_loop_ended(self) -> None:
+        """Passes the last local steps and requests to the leader, before it waits for the end of the run."""
+        self.node.wait_gathered("the end of the loop", None)
+        self.wait_collected()
+        self.wait_synchronized()
 
-    @torch.no_grad()
-    def _broadcast_changes(self, changed: list[tuple[int, int]]) -> None:
-        """Under DDP, broadcasts the range of elements that each local rank has `changed` in its shard."""
-        if len(self._layouts) > 1:
-            for source, (layout, (begin, end)) in enumerate(zip(self._layouts, changed, strict=True)):
-                if begin < end:
-                    self._broadcast(source, [rows.live().detach() for rows in layout.rows_within(begin, end)])
-
-    def _broadcast(self, source: int, tensors: list[Tensor]) -> None:
-        if tensors:
-            dist._broadcast_coalesced(self.node.process_group, tensors, BUFFER_BYTES, source)
+    def wait_ended(self) -> None:
+        """Distributes the final average, if there is one, and the final state of the run. Collective."""
+        node, names = self.node, [slot.name for slot in self._replica.layout.slots]
+        names = node.wait_gathered("the end of the run", names if self._context.run_state.has_final_average else [])[0]
+        for module in node.module.modules():
+            if hasattr(module, "unshard"):  # or fully_shard would keep using the parameters of an evaluation
+                module.reshard()  # type: ignore[operator]
+        if node.weights is not None:
+            node.weights.wait_distributed(node.weights.tensors(names))
+        elif names:  # with fully_shard, buffers differ between the ranks
+            wait_broadcast(filter(Tensor.is_floating_point, node.module.buffers()), node.process_group)
+        self.wait_synchronized()
 
     def _record_applied(self, fragment: ModelFragment) -> None:
-        self._applied_begin = min(self._applied_begin, fragment.begin)
-        self._applied_end = max(self._applied_end, fragment.end)
+        self._applied.update((rows.slot.name, None) for rows in fragment.rows)
 
     def _record_recovery(self) -> None:
         self._has_recovered = True
-
-
-_EMPTY = torch.empty(0)

@@ -1,59 +1,69 @@
-"""Hierarchical training on multi-GPU nodes: synchronous within a node, and averaged in the background across nodes.
+"""The ranks of a multi-GPU node, which train synchronously and take part in the run as one member.
 
                 local rank 0   local rank 1
     node 0      rank 0         rank 1          a row trains with DistributedDataParallel (DDP) or fully_shard
-    node 1      rank 2         rank 3          a column averages one shard of the model
+    node 1      rank 2
 
-With fully_shard, a rank averages its own shard. With DDP, the tensors are partitioned among the ranks of a node, which
-broadcast their corrections to each other (intra_node_sync.py). A rank without a trainable tensor averages a
-placeholder, so that it still takes part in every round.
+Local rank 0 is the node's leader. It averages the whole model like any other rank, and its followers copy its results
+(intra_node_sync.py). Only with fully_shard in a static run does every rank average its own shard, within its column.
+See docs/design/0029-elastic-nodes.md.
 """
 
 from __future__ import annotations
 
-import heapq
+import json
 import logging
-from collections.abc import Hashable, Mapping
-from dataclasses import dataclass
+import os
+from collections.abc import Hashable
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from lasgd.config import AveragingConfig
+from lasgd.config import MAX_TIMEOUT_S, AveragingConfig
 from lasgd.core.flat_layout import local_names, local_tensor, memory_key
-from lasgd.errors import ConfigurationError, format_ranks
+from lasgd.errors import ConfigurationError, PeerError, format_ranks
 from lasgd.processes.cpu_cores import ranks_sharing_cores, usable_cores
+from lasgd.rendezvous.base import StaticRendezvous
 from lasgd.rendezvous.group import RankGroup
 from lasgd.rendezvous.torchrun import is_single_host, wait_rendezvous, wait_transport
-from lasgd.transport.base import Transport, TransportOptions
+from lasgd.runtime.membership.node_weights import NodeWeights
+from lasgd.transport.base import TransportOptions
 from lasgd.transport.gloo_transport import GlooTransport
 
-PLACEHOLDER = "placeholder"
-"""The name of the dummy parameter in a shard that has nothing else to train."""
 
-
-@dataclass(frozen=True)
 class MultiGpuNode:
-    """The ranks of one machine that train synchronously, with DDP or fully_shard."""
+    """The ranks of one machine that train synchronously. All of them call its `wait_...` methods in the same order."""
 
-    module: nn.Module
-    """The model without its DDP wrapper."""
-    process_group: dist.ProcessGroup
-    """The process group that DDP or fully_shard uses within the node."""
-    nodes: tuple[tuple[int, ...], ...]
-    """The ranks of every node, ascending."""
-    rank: int
-    shards: tuple[ModelShard, ...]
-    """With DDP, the tensors that each rank of the node averages; with fully_shard, this rank's shard only."""
+    def __init__(self, module: nn.Module, process_group: dist.ProcessGroup, is_sharded: bool, config: AveragingConfig):
+        """Connects the ranks of the node. Collective over torch's default process group."""
+        timeout_s = config.start_timeout_s
+        self.process_group, self.module = process_group, module
+        """The model without its DDP wrapper."""
+        self.nodes = _wait_nodes(dist.get_process_group_ranks(process_group), timeout_s)
+        """The ranks of every node in torch's default process group. In an elastic run, that spans one machine."""
+        self.ranks = next(ranks for ranks in self.nodes if dist.get_rank() in ranks)
+        self.rank, self.local_rank = dist.get_rank(), self.ranks.index(dist.get_rank())
+        self.weights: NodeWeights | None = None
+        """Moves tensors between the leader and its followers. It is None if every rank averages its own shard."""
+        if is_sharded and not config.lighthouse:
+            _check_equal_sizes(self.nodes)
+            self.averaged = _local_shards(module, config.broadcast_buffers)
+        else:
+            self.weights = NodeWeights(module, process_group, is_sharded, config.broadcast_buffers)
+            self.averaged = _placeholder(nn.Module(), module) if self.is_follower else self.weights.whole
+        _, _, self._store, hosts_store, self._relay = wait_rendezvous(timeout_s)
+        store, options = dist.PrefixStore(f"node/{self.ranks[0]}", self._store), TransportOptions(hosts_store)
+        self.transport = GlooTransport(store, self.local_rank, len(self.ranks), timeout_s, options)
+        self._message_bytes = 1024
 
     @classmethod
-    def wait_detected(cls, model: nn.Module, timeout_s: float, broadcast_buffers: bool = True) -> MultiGpuNode | None:
+    def wait_detected(cls, model: nn.Module, config: AveragingConfig) -> MultiGpuNode | None:
         """Returns the node over whose ranks `model` is wrapped or sharded, or None. Collective if there is a node.
 
-        A wrapper over all ranks counts as a node only on a single host and with a device mesh. Raises the same
-        ConfigurationError on all ranks if nodes differ in size.
+        In a static run, a wrapper over all ranks counts as a node only on a single host and with a device mesh.
         """
         model = getattr(model, "_orig_mod", model)  # unwraps torch.compile
         if isinstance(model, DistributedDataParallel):
@@ -65,7 +75,7 @@ class MultiGpuNode:
             return None
         if process_group is None:
             return None
-        if (world_size := dist.get_world_size()) == dist.get_world_size(process_group):
+        if (world_size := dist.get_world_size()) == dist.get_world_size(process_group) and not config.lighthouse:
             if not (has_mesh and is_single_host(world_size)):
                 return None
             if dist.get_rank() == 0:
@@ -73,61 +83,71 @@ class MultiGpuNode:
                     "all ranks are on one node and wait for each other in every step, so nothing is averaged in the "
                     "background. With several nodes, or a mesh of smaller ones, lasgd averages between them"
                 )
-        nodes = _wait_nodes(dist.get_process_group_ranks(process_group), timeout_s)
-        _check_equal_sizes(nodes)
-        local = local_names(module, broadcast_buffers)
-        tensors = {name: tensor for name, tensor in _local_tensors(module).items() if name not in local}
-        shards = [tensors] if module is model else _partition(tensors, len(nodes[0]))
-        if trainable := [tensor for tensor in tensors.values() if tensor.requires_grad]:
-            shards = [_with_placeholder(shard, trainable[0]) for shard in shards]
-        return cls(module, process_group, nodes, dist.get_rank(), tuple(map(ModelShard, shards)))
+        return cls(module, process_group, module is model, config)
 
     @property
-    def ranks(self) -> tuple[int, ...]:
-        """The ranks of this node."""
-        return next(ranks for ranks in self.nodes if self.rank in ranks)
+    def is_follower(self) -> bool:
+        """Whether this rank averages nothing itself, because the node's leader does."""
+        return self.local_rank > 0 and self.weights is not None
 
-    @property
-    def local_rank(self) -> int:
-        """The index of this rank within its node."""
-        return self.ranks.index(self.rank)
+    def wait_static_group(self, config: AveragingConfig) -> RankGroup:
+        """Returns the group of the ranks that have this local rank on all nodes of a static run."""
+        store = dist.PrefixStore(f"local_rank/{self.local_rank}", self._store)
+        options = TransportOptions(cores=max(1, usable_cores() // ranks_sharing_cores()), relay=self._relay)
+        index, members = self.nodes.index(self.ranks), [ranks[self.local_rank] for ranks in self.nodes]
+        transport = config.transport_factory(store, index, len(members), config.start_timeout_s, options)
+        return RankGroup.from_transport(transport, members)
 
-    @property
-    def trainable_shards(self) -> list[ModelShard]:
-        """The model shards that contain trainable parameters."""
-        return [shard for shard in self.shards if PLACEHOLDER not in shard._parameters]
+    def wait_introduced(self, group: RankGroup | None, config: AveragingConfig) -> RankGroup:
+        """Returns the leader's `group`, or for a follower, a group without connections that has the leader's rank.
 
-    @property
-    def local_shard(self) -> ModelShard:
-        """The tensors that this rank averages with the other nodes."""
-        return self.shards[self.local_rank if len(self.shards) > 1 else 0]
+        In an elastic run, the followers get ranks that no other process has, for their seeds and their files.
+        """
+        ranks = self.wait_gathered("rank", int(os.environ.get("LASGD_RANK") or -1) if config.lighthouse else self.rank)
+        ranks = self.wait_gathered("connect", group and [group.rank, *map(group.rendezvous.reserve_rank, ranks[1:])])[0]
+        self.rank = ranks[self.local_rank]
+        if group is None:
+            alone = GlooTransport(dist.HashStore(), 0, 1, config.start_timeout_s)
+            group = RankGroup(StaticRendezvous(alone, ranks[:1]), config.policy)
+        self.wait_members(group)
+        return group
 
-    def wait_groups(self, config: AveragingConfig) -> tuple[Transport, RankGroup]:
-        """Returns a transport within this node, and the group of ranks with the same local rank on all nodes."""
-        timeout_s, node_rank, local_rank = config.start_timeout_s, self.nodes.index(self.ranks), self.local_rank
-        _, _, store, hosts_store, relay = wait_rendezvous(timeout_s)
-        intra_store, options = dist.PrefixStore(f"node/{node_rank}", store), TransportOptions(hosts_store)
-        intra_node = GlooTransport(intra_store, local_rank, len(self.ranks), timeout_s, options)
-        try:
-            inter_store = dist.PrefixStore(f"local_rank/{local_rank}", store)
-            options = TransportOptions(cores=max(1, usable_cores() // ranks_sharing_cores()), relay=relay)
-            inter_node = config.transport_factory(inter_store, node_rank, len(self.nodes), timeout_s, options)
-        except BaseException as error:
-            intra_node.leave(str(error))
-            raise
-        return intra_node, RankGroup.from_transport(inter_node, [ranks[local_rank] for ranks in self.nodes])
+    def wait_members(self, group: RankGroup) -> None:
+        """Makes the group of a follower show the leader's members, and whether the node is joining."""
+        members, is_joining = self.wait_gathered("members", [group.members, group.is_joining])[0]
+        if self.is_follower:
+            group.rendezvous.members, group.rendezvous.is_joining = tuple(members), is_joining
 
+    def wait_gathered(self, topic: str, value: Any, timeout_s: float = MAX_TIMEOUT_S) -> list[Any]:
+        """Returns the JSON-serializable `value` of every rank of the node. Raises PeerError at once if one has exited.
 
-class ModelShard(nn.Module):
-    """A module that holds a subset of a model's parameters and buffers, sharing their names and memory."""
+        The default timeout allows for a leader that waits for other machines, with timeouts of its own.
+        """
+        payloads = self.wait_gathered_bytes(json.dumps([topic, value]).encode(), timeout_s)
+        topics, values = zip(*map(json.loads, payloads), strict=True)
+        if len(set(topics)) > 1:
+            raise ConfigurationError(
+                f"the ranks of this node are at different points of the script: {', '.join(topics)}. They must take "
+                "the same steps, use equal loaders, and all call mean_weights, load_state_dict and a Checkpointer"
+            )
+        return list(values)
 
-    def __init__(self, tensors: Mapping[str, Tensor]):
-        super().__init__()
-        for name, tensor in tensors.items():
-            if isinstance(tensor, nn.Parameter):  # with dots in their names, which register_parameter refuses
-                self._parameters[name] = tensor
-            else:
-                self._buffers[name] = tensor
+    def wait_gathered_bytes(self, payload: bytes, timeout_s: float = MAX_TIMEOUT_S) -> list[bytes]:
+        """Returns the `payload` of every rank. It takes one all-gather, unless a payload is larger than before."""
+        message, size = len(payload).to_bytes(8) + payload, self._message_bytes
+        while True:
+            chunk = torch.frombuffer(bytearray(message[:size].ljust(size)), dtype=torch.uint8)
+            received = torch.empty(len(self.ranks), size, dtype=torch.uint8)
+            try:
+                self.transport.wait_all_gather(chunk, received, timeout_s)
+            except PeerError as error:
+                raise PeerError(f"rank {self.rank} has lost another rank of its node: {error}") from error
+            rows = received.numpy()
+            ends = [8 + int.from_bytes(row[:8].tobytes()) for row in rows]
+            if max(ends) <= size:
+                return [row[8:end].tobytes() for row, end in zip(rows, ends, strict=True)]
+            size = max(ends)
+            self._message_bytes = min(2 * size, 2**16)
 
 
 def _wait_nodes(local_ranks: list[int], timeout_s: float) -> tuple[tuple[int, ...], ...]:
@@ -144,45 +164,28 @@ def _wait_nodes(local_ranks: list[int], timeout_s: float) -> tuple[tuple[int, ..
     return tuple(sorted({tuple(sorted(map(int, payload.split()))) for payload in payloads}))
 
 
-def _local_tensors(module: nn.Module) -> dict[str, Tensor]:
-    """Returns the model's parameters and persistent buffers, with tied ones once and DTensors as local shards.
+def _local_shards(module: nn.Module, broadcast_buffers: bool) -> nn.Module:
+    """Returns a module that shares the model's persistent buffers and this rank's shards of its parameters.
 
     The shards are captured once, because fully_shard swaps in unsharded parameters during the forward pass.
     """
-    tensors: dict[Hashable, tuple[str, Tensor]] = {}
+    shards, local = nn.Module(), local_names(module, broadcast_buffers)
+    seen: set[Hashable] = set()
     for name, tensor in module.state_dict(keep_vars=True).items():
-        if not isinstance(tensor, Tensor):  # a module's extra state
-            continue
-        local = local_tensor(tensor)
-        if isinstance(tensor, nn.Parameter) and local is not tensor:
-            local = nn.Parameter(local, tensor.requires_grad)
-        tensors.setdefault(memory_key(local), (name, local))
-    return dict(tensors.values())
+        if isinstance(tensor, Tensor) and name not in local and memory_key(tensor) not in seen:
+            seen.add(memory_key(tensor))
+            if isinstance(tensor, nn.Parameter):  # with dots in their names, which register_parameter refuses
+                shards._parameters[name] = nn.Parameter(local_tensor(tensor), tensor.requires_grad)
+            else:
+                shards._buffers[name] = tensor
+    return shards if any(p.requires_grad and p.numel() for p in shards.parameters()) else _placeholder(shards, module)
 
 
-def _partition(tensors: Mapping[str, Tensor], n: int) -> list[dict[str, Tensor]]:
-    """Partitions the trainable parameters into `n` shards of similar size.
-
-    The first shard also gets the frozen parameters and all buffers, because DDP broadcasts buffers from that rank.
-    """
-    trainable = [name for name, tensor in tensors.items() if tensor.requires_grad]
-    shards: list[dict[str, Tensor]] = [{} for _ in range(n)]
-    shards[0] = {name: tensor for name, tensor in tensors.items() if not tensor.requires_grad}
-    buffers = sum(tensor.numel() for tensor in shards[0].values() if not isinstance(tensor, nn.Parameter))
-    loads = [(0 if local_rank else buffers, local_rank) for local_rank in range(n)]
-    heapq.heapify(loads)
-    for name in sorted(trainable, key=lambda name: -tensors[name].numel()):
-        load, local_rank = loads[0]
-        shards[local_rank][name] = tensors[name]
-        heapq.heapreplace(loads, (load + tensors[name].numel(), local_rank))
+def _placeholder(shards: nn.Module, model: nn.Module) -> nn.Module:
+    """Adds a one-element parameter to a module that has nothing to train, on the device of `model`."""
+    device = next((parameter.device for parameter in model.parameters()), None)
+    shards.placeholder = nn.Parameter(torch.zeros(1, device=device))
     return shards
-
-
-def _with_placeholder(shard: dict[str, Tensor], like: Tensor) -> dict[str, Tensor]:
-    """Adds a one-element dummy parameter, with the dtype and device of `like`, to a shard with nothing trainable."""
-    if any(tensor.requires_grad and tensor.numel() for tensor in shard.values()):
-        return shard
-    return shard | {PLACEHOLDER: nn.Parameter(like.detach().new_zeros(1))}
 
 
 def _mesh_of(model: nn.Module) -> Any:
@@ -206,5 +209,5 @@ def _check_equal_sizes(nodes: tuple[tuple[int, ...], ...]) -> None:
         (few, smallest), *_, (many, largest) = sorted(sizes.items())
         raise ConfigurationError(
             f"nodes have different numbers of ranks: {format_ranks(smallest)} are {few}, {format_ranks(largest)} are "
-            f"{many}. Start the same number of ranks on every node"
+            f"{many}. With fully_shard, start the same number on every node, or make the run elastic"
         )

@@ -132,7 +132,8 @@ class CollectiveGuard:
         if not problems and not context.run_state.is_aborted:
             return
         path, rank = self.model_file, context.group.rank
-        if path is None and (context.group.policy.survives_lost_rank or rank == context.group.members[0]):
+        is_writer = context.group.policy.survives_lost_rank or rank == context.group.members[0]
+        if path is None and is_writer and not context.is_follower:
             path = Path(f"lasgd-model-{time.strftime('%Y%m%d-%H%M%S')}-rank-{rank}.pt").absolute()
             try:
                 torch.save(self._model.state_dict(), path)

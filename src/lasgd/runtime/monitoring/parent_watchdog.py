@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Callable
 
 from lasgd.core.rank_counters import RankCounters
 from lasgd.runtime.lifecycle.component import RuntimeComponent
@@ -12,8 +13,9 @@ from lasgd.runtime.lifecycle.component import RuntimeComponent
 class ParentWatchdog(RuntimeComponent):
     """Stops the run if the torchrun process that launched this rank has died."""
 
-    def __init__(self, counters: RankCounters, rank: int):
-        self._counters, self._rank = counters, rank
+    def __init__(self, counters: RankCounters, rank: int, leave: Callable[[], None] | None = None):
+        """In an elastic run, the rank calls `leave` instead, so that the other machines continue."""
+        self._counters, self._rank, self._leave = counters, rank, leave
         self._pid = os.getppid() if "TORCHELASTIC_RUN_ID" in os.environ else None
 
     def step_done(self) -> None:
@@ -21,7 +23,9 @@ class ParentWatchdog(RuntimeComponent):
         if self._pid is None or os.getppid() == self._pid:
             return
         self._pid = None
-        self._counters.wants_stop = True
-        logging.getLogger("lasgd").warning(
-            f"rank {self._rank}: torchrun, which has started it, was killed; all ranks end their training early"
-        )
+        if self._leave is None:
+            self._counters.wants_stop = True
+        else:
+            self._leave()
+        outcome = "it leaves the run" if self._leave else "all ranks end their training early"
+        logging.getLogger("lasgd").warning(f"rank {self._rank}: torchrun, which has started it, was killed; {outcome}")

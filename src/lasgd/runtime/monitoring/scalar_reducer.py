@@ -42,6 +42,7 @@ class ScalarReducer(RuntimeComponent):
         self._turns: dict[int, bool] = {}  # this rank's keys, least recently sent first, and whether each has changed
         self._copies: deque[tuple[int, Tensor, Any]] = deque()  # key, pinned copy of a CUDA tensor, event after it
         self._count = 0
+        self._requested: set[int] = set()  # the keys that the script uses
         self._is_called = self._is_used = self._has_ended = False
 
     def reduce(self, name: str, value: float | Tensor | None, op: str) -> float:
@@ -49,6 +50,7 @@ class ScalarReducer(RuntimeComponent):
         if op not in OPS:
             raise unknown_name_error("op", op, OPS)
         key, self._is_called = _key(name), True
+        self._requested.add(key)
         if isinstance(value, Tensor) and value.numel() != 1:
             raise ConfigurationError(f"all_reduce takes single numbers, and {name} has the shape {tuple(value.shape)}")
         if isinstance(value, Tensor) and value.is_cuda and not self._has_ended:
@@ -71,6 +73,16 @@ class ScalarReducer(RuntimeComponent):
         """Returns the latest value of each rank that has published one."""
         with self._lock:
             return dict(self._values[_key(name)])
+
+    def state(self) -> list[Any]:
+        """Returns the values that the script uses, for the followers of a node."""
+        with self._lock:
+            return [(key, list(self._values[key].items())) for key in self._requested]
+
+    def load_state(self, state: list[Any]) -> None:
+        """Replaces the values with those of a result of `state`."""
+        with self._lock:
+            self._values.update((key, dict(by_rank)) for key, by_rank in state)
 
     def publish_internal(self, name: str, value: float) -> None:
         """Publishes a scalar of the library, which needs no exchange at the end of the run."""
