@@ -50,7 +50,7 @@ def test_four_ranks_form_two_nodes_and_a_stopped_run_resumes(tmp_path):
     out = tmp_path / "run"
     slow = ("--condition", "step=10ms", "--checkpoints", "10")
     with running(Command(*SMALL, *slow, "--out", "run", cwd=tmp_path)) as first:
-        wait_checkpoint(out, 4, 2)
+        wait_checkpoint(out, 2, 2)
         first.signal(signal.SIGINT)
         assert first.wait() == 130, first.err
     with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path, world_size=4, LASGD_LIGHTHOUSE="ignored:1")) as ranks:
