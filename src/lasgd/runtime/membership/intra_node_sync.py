@@ -115,7 +115,8 @@ class IntraNodeSync(RuntimeComponent):
     def wait_synchronized(self, timeout_s: float = MAX_TIMEOUT_S) -> int:
         """Applies pending corrections and exchanges the status. Returns the steps until the next exchange is due."""
         node, replica, counters, run_state = self.node, self._replica, self._replica.counters, self._context.run_state
-        self._merge(timeout_s)
+        if not counters.has_left:
+            self._merge(timeout_s)
         status: dict[str, Any] = {
             "requests": [name for name in REQUESTS if getattr(counters, name)] + ["is_leaving"] * self.wants_leave,
             "health": "HEALTHY" if replica.is_healthy else "UNHEALTHY" if replica.is_recovering else "READY",
@@ -178,6 +179,7 @@ class IntraNodeSync(RuntimeComponent):
         """Passes the last local steps and requests to the leader, before it waits for the end of the run."""
         self.node.wait_gathered("the end of the loop", None)
         self.wait_collected()
+        self._replica.counters.has_left = True
         self.wait_synchronized()
 
     def wait_ended(self) -> None:
