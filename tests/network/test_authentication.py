@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import socket
+import subprocess
 import sys
 
 import pytest
@@ -14,7 +15,7 @@ from lasgd.network.secret import Secret
 from lasgd.network.store_client import StoreClient
 from lasgd.network.store_server import StoreServer
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="socket filters need Linux")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="blocking connections needs Linux")
 
 SECRET = Secret.generate()
 
@@ -82,8 +83,20 @@ def test_ipv6_sources_are_matched_by_their_full_address():
     except OSError:
         pytest.skip("IPv6 is not available")
     with listener:
-        sockets.block_connections(listener, ["::2", "1::1"])
+        sockets.block_connections(listener, "::2")
+        sockets.block_connections(listener, "1::1")
         socket.create_connection(listener.getsockname()[:2], LIMIT_S).close()
-        sockets.block_connections(listener, ["::2", "::1"])
+        sockets.block_connections(listener, "::1")
         with pytest.raises(TimeoutError):
             socket.create_connection(listener.getsockname()[:2], 0.05)
+
+
+@pytest.mark.processes
+def test_connections_can_be_blocked_without_privileges():
+    script = (
+        "import os, socket; from lasgd.network import sockets; listener = sockets.listen('127.0.0.1', 0);"
+        "os.getuid() or os.setuid(65534); sockets.block_connections(listener); client = socket.socket();"
+        "client.settimeout(0.2); client.connect(listener.getsockname())"
+    )
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=LIMIT_S)
+    assert result.stderr.endswith("TimeoutError: timed out\n")

@@ -71,7 +71,7 @@ def test_a_long_transfer_fills_the_link_and_not_its_buffer(bytes_per_s, delay_s)
     link.send("bulk", bytes(int(30 * bytes_per_s)))
     link.run(100, until=1)
     assert 30 < link.received[0][0] - 1000 < 34
-    assert link.longest_queue_s < 0.8
+    assert link.longest_queue_s < 1.3
     assert link.streams[0].window.bytes_per_s == pytest.approx(bytes_per_s, rel=0.15)
 
 
@@ -80,7 +80,7 @@ def test_a_control_message_overtakes_bulk_data():
     link.send("bulk", bytes(2_000_000))
     link.run(5)
     link.send("control", b"hello", Priority.CONTROL)
-    link.run(0.5)
+    link.run(1)
     assert [message.key for _, message in link.received] == ["control"]
 
 

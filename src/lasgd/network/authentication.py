@@ -8,6 +8,7 @@ pending: those from the flooding address first, and all of them if several addre
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 import secrets
 import socket
@@ -43,7 +44,7 @@ class _HandshakeLimiter:
     def __init__(self) -> None:
         self.listeners: dict[zmq.Socket, socket.socket] = {}  # by the monitor socket that reports their events
         self._pending: dict[int, tuple[str, float]] = {}  # source address and accept time, by file descriptor
-        self._blocked: set[str] | None = set()  # None: all sources
+        self._blocked: set[str | None] = set()  # None stands for all sources
 
     def update(self, authenticated_source: str | None) -> None:
         """Updates the blocked addresses from new connection events and the address of a just authenticated client."""
@@ -65,14 +66,13 @@ class _HandshakeLimiter:
             elif time.monotonic() - accepted_s > HANDSHAKE_TIMEOUT_S + 1:
                 del self._pending[descriptor]
         counts = Counter(source for source, _ in self._pending.values())
-        blocked = {source for source, count in counts.items() if count >= MAX_PENDING_PER_SOURCE}
-        # A burst can overshoot the limit before the filter is attached. One source still must not block all others.
+        blocked: set[str | None] = {source for source, count in counts.items() if count >= MAX_PENDING_PER_SOURCE}
+        # A burst can overshoot the limit before the source is blocked. One source still must not block all others.
         if sum(min(count, MAX_PENDING_PER_SOURCE) for count in counts.values()) >= MAX_PENDING_HANDSHAKES:
-            blocked = None
-        if blocked != self._blocked:
-            self._blocked = blocked
-            for listener in self.listeners.values():
-                sockets.block_connections(listener, blocked)
+            blocked.add(None)
+        changed, self._blocked = blocked ^ self._blocked, blocked
+        for source, listener in itertools.product(changed, self.listeners.values()):
+            sockets.block_connections(listener, source, source in blocked)
 
 
 class CurveAuthenticator:

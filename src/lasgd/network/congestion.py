@@ -14,8 +14,9 @@ from __future__ import annotations
 import math
 
 MIN_WINDOW_BYTES, INITIAL_WINDOW_BYTES, MAX_WINDOW_BYTES = 2**13, 2**15, 2**25
-TARGET_DELAY_S = 0.1
-"""The accepted queueing delay, in addition to one round trip."""
+TARGET_DELAY_S = 0.4
+"""The accepted queueing delay, in addition to one round trip. It includes TCP's own pacing and retransmissions, so a
+lower target leaves the link idle."""
 DRAIN_INTERVAL_S = 10.0
 """A long transfer pauses this often for one round trip, so that its own queue never counts as the minimum delay."""
 RATE_WINDOW_S = 5.0

@@ -1,24 +1,19 @@
 """Helpers for listening TCP sockets: parsing addresses, finding listeners, and blocking new connections.
 
-Blocking attaches a BPF filter to the listening socket, which needs no privileges and does not affect established
-connections. It is only available on Linux.
+Blocking makes the listening socket require a TCP signature (RFC 2385) with a key that nobody has. Unlike a socket
+filter, that needs no privileges. It does not affect established connections, and is only available on Linux.
 """
 
 from __future__ import annotations
 
 import contextlib
-import ctypes
-import ipaddress
 import os
 import socket
 import struct
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
-# Constants from <asm/socket.h> and <linux/filter.h>, which Python's socket module does not define.
-_SO_ATTACH_FILTER = 26
-_BPF_LOAD_WORD, _BPF_JUMP_IF_EQUAL, _BPF_RETURN = 0x20, 0x15, 0x06
-_IP_HEADER_OFFSET = 0xFFF00000
+_TCP_MD5SIG_EXT, _FLAG_PREFIX = 32, 1  # from <linux/tcp.h>; Python's socket module does not define them
 
 
 def parse_address(address: str) -> tuple[str, int]:
@@ -38,24 +33,18 @@ def listen(host: str, port: int) -> socket.socket:
         raise OSError(str(error)) from error
 
 
-def block_connections(listener: socket.socket, sources: Iterable[str] | None = None) -> None:
-    """Makes `listener` drop new connections from the IP addresses `sources`, or from all addresses if None.
+def block_connections(listener: socket.socket, source: str | None = None, is_blocked: bool = True) -> None:
+    """Makes `listener` drop new connections from the IP address `source`, or from all addresses if it is None.
 
-    Each call replaces the previous filter. Has no effect outside Linux. Raises OSError if the kernel rejects it.
+    `is_blocked=False` undoes such a call. Has no effect outside Linux. Raises OSError if the kernel rejects it.
     """
     if sys.platform != "linux":
         return
-    program = []  # (opcode, instructions to skip if true, if false, operand); returns how many bytes to keep
-    for source in map(ipaddress.ip_address, sources or ()):
-        offset = _IP_HEADER_OFFSET + (12 if source.version == 4 else 8)
-        words = struct.unpack(f"!{len(source.packed) // 4}I", source.packed)
-        for index, word in enumerate(words):
-            to_next_source = 2 * (len(words) - index) - 1
-            program += [(_BPF_LOAD_WORD, 0, 0, offset + 4 * index), (_BPF_JUMP_IF_EQUAL, 0, to_next_source, word)]
-        program.append((_BPF_RETURN, 0, 0, 0))
-    program.append((_BPF_RETURN, 0, 0, 0 if sources is None else 0xFFFFFFFF))
-    code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *instruction) for instruction in program))
-    listener.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(program), ctypes.addressof(code)))
+    is_ipv6 = listener.family == socket.AF_INET6
+    address = socket.inet_pton(listener.family, source) if source else b""
+    peer = struct.pack("H6x16s" if is_ipv6 else "H2x4s", listener.family, address)
+    key = struct.pack("BBHi80s", _FLAG_PREFIX, 8 * len(address), 16 * is_blocked, 0, os.urandom(16))
+    listener.setsockopt(socket.IPPROTO_TCP, _TCP_MD5SIG_EXT, peer.ljust(128, b"\0") + key)
 
 
 def find_listeners() -> dict[int, tuple]:
