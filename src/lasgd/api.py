@@ -24,6 +24,7 @@ from lasgd.core.outer_momentum import MIN_FRAGMENTS, check_momentum, default_out
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import SharedRunState
+from lasgd.errors import PeerError
 from lasgd.network.secret import Secret
 from lasgd.processes.rank_process import STATE_FILE
 from lasgd.recording.trackers import Tracker, TrackerSink, check_trackers
@@ -176,9 +177,12 @@ def attach(
             recorder.open(group, node.rank if node else group.rank, config.lighthouse or "", run_settings)
             _on_error(cleanup, lambda _: recorder.release())
         settings["run"] = "checkpoints" if saves else run is not None
-        batch_sizes = dict.fromkeys(group.members, batch_size)
+        batch_sizes, must_resume = dict.fromkeys(group.members, batch_size), False
         if not is_follower:
-            batch_sizes = wait_initial_sync(group, settings, batch_size, averaged, layout, config.start_timeout_s)
+            shards = Path(str(run)).glob("checkpoints/*/rank-*-of-*.pt") if saves and (not node or node.weights) else ()
+            batch_sizes, must_resume = wait_initial_sync(
+                group, settings, batch_size, averaged, layout, config.start_timeout_s, has_checkpoint=any(shards)
+            )
         if node is not None:
             node.wait_members(group)  # a lost rank may have changed the members
         if samples is not None and not is_follower:
@@ -207,7 +211,7 @@ def attach(
         if node_sync is not None:
             node_sync.wait_attached()
         if saves and recorder is not None:
-            _wait_resumed(runtime, averaging, recorder, model)
+            _wait_resumed(runtime, averaging, recorder, model, must_resume)
         if group.policy.survives_lost_rank and (state_file := os.environ.get(STATE_FILE)):
             runtime.components.append(LauncherLink(averaging, runtime.min_ranks, Path(state_file)))
         return averaging
@@ -235,7 +239,9 @@ def connect(config: AveragingConfig | None = None, *, resumes: bool = False) -> 
     return RankGroup(rendezvous, config.policy, config.start_timeout_s)
 
 
-def _wait_resumed(runtime: RankRuntime, averaging: Averaging, recorder: lasgd.Recorder, model: nn.Module) -> None:
+def _wait_resumed(
+    runtime: RankRuntime, averaging: Averaging, recorder: lasgd.Recorder, model: nn.Module, must_resume: bool
+) -> None:
     """Makes the run save checkpoints in its folder, and resumes from the newest one of any rank. Collective."""
     warn = recorder.warnings.add
     if averaging.node is not None and averaging.node.weights is None:
@@ -248,7 +254,9 @@ def _wait_resumed(runtime: RankRuntime, averaging: Averaging, recorder: lasgd.Re
     )
     # It precedes the recorder, so that the checkpoint of a stopped run is complete when run.json says so.
     runtime.components.insert(runtime.components.index(recorder), AutomaticCheckpoints(checkpointer, averaging))
-    if checkpointer.resume() and recorder.is_leader():
+    if not (has_resumed := checkpointer.resume()) and must_resume:  # the ranks' weights may differ
+        raise PeerError(f"{folder}: the only checkpoint was lost while the ranks resumed. Start them again")
+    if has_resumed and recorder.is_leader():
         logging.getLogger("lasgd").warning(f"{recorder.folder}: resuming at {averaging.progress:.1%} of the budget")
 
 

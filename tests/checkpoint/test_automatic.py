@@ -78,7 +78,6 @@ def disks(tmp_path) -> list[Path]:
 @pytest.mark.parametrize("after", ["a", "b", "aa", "ab", "ba", "cb", "abc"])
 def test_the_same_script_resumes_on_any_machines(tmp_path, monkeypatch, after, is_large):
     monkeypatch.setattr(checkpointer, "MAX_COPIED_BYTES", 0 if is_large else 2**30)
-    monkeypatch.setattr(transfer, "CHUNK_BYTES", 1000)
     first = raise_any(launch([tmp_path / "a", tmp_path / "b"], stop_at=100, wire="int8"))
     samples = max(file.samples for disk in "ab" for file in list_shards(tmp_path / disk / "checkpoints"))
     second = raise_any(launch([tmp_path / disk for disk in after], wire="int8"))

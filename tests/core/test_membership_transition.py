@@ -9,12 +9,12 @@ from lasgd.core.replica_health import Health
 
 
 def test_ranks_with_equal_state_continue_unchanged():
-    assert plan_transition([MemberSyncState(rank, "a", 7) for rank in (1, 4)]) == MembershipTransition(1, {}, False)
+    assert plan_transition([MemberSyncState(rank, "a", 7) for rank in (1, 4)]) == MembershipTransition(1, {}, {})
 
 
 def test_the_majority_wins_over_a_rank_that_is_ahead():
     members = [MemberSyncState(0, "a", 8), MemberSyncState(1, "a", 7), MemberSyncState(2, "a", 7)]
-    assert plan_transition(members) == MembershipTransition(1, {0: Health.RETURNING}, True)
+    assert plan_transition(members) == MembershipTransition(1, {0: Health.RETURNING}, {0: Health.RETURNING})
 
 
 def test_a_rank_that_knows_of_the_end_wins_over_the_majority():
@@ -24,6 +24,12 @@ def test_a_rank_that_knows_of_the_end_wins_over_the_majority():
 
 def test_a_healthy_rank_is_preferred_as_the_source():
     assert plan_transition([MemberSyncState(0, "a", 7, Health.NOT_FINITE), MemberSyncState(1, "a", 7)]).source == 1
+
+
+def test_a_rank_that_is_catching_up_is_the_source_only_if_no_other_is_left_and_then_contributes():
+    returning, behind = MemberSyncState(0, "a", 8, Health.RETURNING), MemberSyncState(1, "a", 7)
+    assert plan_transition([returning, behind]).health == {0: Health.RETURNING}
+    assert plan_transition([returning, MemberSyncState(1, "", 0)]).health == {0: Health.HEALTHY, 1: Health.JOINING}
 
 
 @pytest.mark.parametrize(

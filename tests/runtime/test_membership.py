@@ -33,7 +33,6 @@ class Hub:
         self.joined: dict[Any, dict[int, Any]] = {}
         self.entering: dict[int, bool] = {}
         self.alive = set(members)
-        self.broadcasts: list[tuple[int, float]] = []  # bytes and time-out of each
 
     def all(self, rank: int, collective: Any, value: Any) -> list[Any]:
         """What every member has brought, in their order. Raises PeerError if one of them is lost before it joins."""
@@ -84,13 +83,8 @@ class FakeGroup:
     def wait_exchange(self, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
         return self.hub.all(self.rank, topic, value)
 
-    def wait_broadcast(self, tensor: torch.Tensor, source: int, timeout_s: float) -> None:
-        self.rounds += 1
-        received = self.hub.all(self.rank, self.rounds, tensor.clone())[self.members.index(source)]
-        if self.rank == source:
-            self.hub.broadcasts.append((tensor.nbytes, timeout_s))
-        else:
-            tensor.copy_(received)
+    def links(self) -> dict:
+        return {}
 
     def announce_end(self) -> None: ...
 
@@ -104,7 +98,6 @@ class Member:
         rank: int,
         fragments: int,
         values: torch.Tensor | None = None,
-        not_averaged: tuple[torch.Tensor, ...] = (),
         is_joining: bool = False,
     ):
         self.hub, self.rank = hub, rank
@@ -119,7 +112,7 @@ class Member:
         )
         self.run_state.end = EndReason.SAMPLES
         self.group = FakeGroup(hub, rank, is_joining)
-        self.membership = MembershipManager(self.group, self.replica, self.run_state, not_averaged, 120.0)  # pyright: ignore
+        self.membership = MembershipManager(self.group, self.replica, self.run_state, 120.0)  # pyright: ignore
         self.rounds = 0
 
     def run_round(self, request: AllReduceMean) -> AllReduceResult:
@@ -238,17 +231,6 @@ def test_nobody_takes_the_model_of_one_that_is_only_joining():
         list(threads.map(change, members))
 
 
-def test_a_newcomer_is_sent_only_frozen_weights_that_it_does_not_have_and_as_slowly_as_at_the_start():
-    hub = Hub((0, 1, 2))
-    alike, others, own = torch.arange(1000), torch.tensor([1, 2, 3]), torch.tensor([3, 2, 1])
-    trained = [Member(hub, rank, fragments=1, not_averaged=(alike, others.clone())) for rank in (0, 1)]
-    newcomer = Member(hub, 2, fragments=1, not_averaged=(alike.clone(), own), is_joining=True)
-    with ThreadPoolExecutor(3) as threads:
-        list(threads.map(lambda member: member.membership.wait_reconfigured(), [*trained, newcomer]))
-    assert own.tolist() == [1, 2, 3]
-    assert hub.broadcasts == [(own.nbytes, 120.0)]
-
-
 @pytest.mark.parametrize("extended", [{0, 1}, {0}, {1}])
 def test_after_a_membership_change_all_average_the_parameters_that_the_source_has_added(extended):
     hub = Hub((0, 1, 2))
@@ -262,15 +244,3 @@ def test_after_a_membership_change_all_average_the_parameters_that_the_source_ha
     assert {member.replica.layout.size for member in members} == {5 if 0 in extended else 2}
     assert len({member.replica.cycle_position for member in members}) == 1
     assert members[2].replica.health is Health.JOINING
-
-
-@pytest.mark.parametrize("shape", [(2, 3), (600, 600)])
-def test_a_join_between_forward_and_backward_does_not_touch_the_frozen_weights_of_other_ranks(shape):
-    hub = Hub((0, 1, 2))
-    frozen = [torch.ones(shape).t(), torch.ones(shape).t(), torch.zeros(shape).t()]
-    members = [Member(hub, rank, 1, not_averaged=(frozen[rank],), is_joining=rank == 2) for rank in hub.members]
-    loss = (torch.ones(1, requires_grad=True) * frozen[0] * frozen[1]).sum()
-    with ThreadPoolExecutor(3) as threads:
-        list(threads.map(lambda member: member.membership.wait_reconfigured(), members))
-    loss.backward()  # raises if a saved tensor was modified in place
-    assert torch.equal(frozen[2], frozen[0])

@@ -18,7 +18,6 @@ from lasgd.checkpoint import node_state
 from lasgd.checkpoint.selection import CheckpointSelector
 from lasgd.checkpoint.stateful import RngState, as_stateful, cpu_bytes, plain_state
 from lasgd.checkpoint.storage import ShardStorage, list_shards, load_shard
-from lasgd.checkpoint.transfer import wait_gather
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.run_folder.file_utils import BackgroundWriter
@@ -253,7 +252,8 @@ class Checkpointer:
 
     def _wait_selected(self, folder: Path, warnings: list[str]) -> dict[str, Any]:
         """Returns this rank's shard of the checkpoint that all ranks agree on, or an empty dict. Adds to `warnings`."""
-        self._attempt = wait_gather(self._group, os.urandom(8).hex(), self._averaging.config.start_timeout_s)[0]
+        timeout_s = self._averaging.config.start_timeout_s
+        self._attempt = self._group.wait_gather("attempt", os.urandom(8).hex(), timeout_s)[0]
         selector = CheckpointSelector(folder, self._folder, self._group, self._averaging, self._objects)
         if (selected := selector.wait_selected()) is None:
             return {}

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from lasgd.checkpoint.storage import ShardFile, list_shards, load_shard
-from lasgd.checkpoint.transfer import wait_gather, wait_newest
+from lasgd.checkpoint.transfer import wait_newest
 from lasgd.errors import ConfigurationError, format_count
 from lasgd.rendezvous.group import RankGroup
 from lasgd.runtime.averaging import Averaging
@@ -42,7 +42,6 @@ class CheckpointSelector:
         """Received files are stored in `scratch` until they are loaded. Nothing in `folder` is changed."""
         self._folder, self._scratch, self._group, self._averaging = folder, scratch, group, averaging
         self._objects, self._timeout_s = objects, averaging.config.start_timeout_s
-        self._index = group.members.index(group.rank)
         self._averaged = averaging.replica.layout.names(objects["model"])
         self.warnings: list[str] = []
         """What was skipped or converted. The list is equal on all ranks."""
@@ -55,16 +54,33 @@ class CheckpointSelector:
         Takes the newest readable checkpoint in which all ranks were healthy. Failing that, takes the newest readable
         one with a healthy rank, from which the others will recover. Raises ConfigurationError if none is usable.
         """
-        gathered = wait_gather(self._group, list_shards(self._folder), self._timeout_s)
-        self._files = [[ShardFile(*fields) for fields in files] for files in gathered]
-        if not any(self._files):
+        if not self._wait_listed():
             return None
+        generation = self._group.rendezvous.generation
+
+        def select() -> tuple[int, dict[str, Any]] | None:
+            if generation != self._group.rendezvous.generation:  # a rank was lost, and its files with it
+                self._averaging.run_state.change_due = True
+                if not self._wait_listed():
+                    return None
+            return self._wait_usable()
+
+        return self._group.wait_retrying(select, self._timeout_s)
+
+    def _wait_listed(self) -> bool:
+        gathered = self._group.wait_gather("shards", list_shards(self._folder), self._timeout_s)
+        self._files = [[ShardFile(*fields) for fields in files] for files in gathered]
+        self._index, self.warnings = self._group.members.index(self._group.rank), []
+        return any(self._files)
+
+    def _wait_usable(self) -> tuple[int, dict[str, Any]]:
         self.max_number = max(file.number for files in self._files for file in files)
         fallback = None
         for candidate in self._candidates():
             number, (shard, local_problems) = candidate.number, self._wait_loaded(candidate)
             report = [bool(shard), not local_problems or not self._is_exact(candidate), local_problems]
-            readable, healthy, by_rank = zip(*wait_gather(self._group, report, self._timeout_s), strict=True)
+            reports = self._group.wait_gather("shards", report, self._timeout_s)
+            readable, healthy, by_rank = zip(*reports, strict=True)
             problems = "; ".join(dict.fromkeys(problem for entries in by_rank for problem in entries))
             if not problems:
                 self.warnings += self._describe_conversion(candidate)
@@ -145,7 +161,8 @@ class CheckpointSelector:
             if is_exact and index in holders[index]:
                 path = offer[1] if offer and is_wanted else None
             else:
-                path = wait_newest(self._group, offer, self._scratch, self._timeout_s, is_wanted)
+                models = [self._objects["model"]]
+                path = wait_newest(self._group, offer, self._scratch, self._timeout_s, models, is_wanted)
             if path is not None:
                 paths[index] = path
         return paths

@@ -1,105 +1,121 @@
-"""Sends the newest checkpoint to the ranks that lack it, so that hosts need no shared file system."""
+"""Sends the newest checkpoint to the ranks that lack it, so that hosts need no shared file system.
+
+Files are split where their tensors begin, so that a rank need not receive tensors that its model has already.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import itertools
 import json
-import logging
-import tempfile
-import weakref
-import zlib
-from collections.abc import Iterator
+import struct
+import zipfile
+from collections.abc import Sequence
 from pathlib import Path, PurePosixPath
 from typing import Any
 
+import numpy as np
 import torch
+from torch import Tensor, nn
 
-from lasgd.errors import ConfigurationError, PeerError, format_ranks
+from lasgd.core.flat_layout import local_tensor
+from lasgd.errors import ConfigurationError, PeerError
 from lasgd.rendezvous.group import RankGroup
+from lasgd.runtime.membership.broadcast import MAX_CHUNK_BYTES, Pieces, digest, wait_copied
 
-CHUNK_BYTES = 4 * 2**20
-
-_exchanges: weakref.WeakKeyDictionary[RankGroup, dict[str, Iterator[int]]] = weakref.WeakKeyDictionary()
-"""Numbers the exchanges of each group and generation, because a topic can be used only once."""
-
-
-def wait_gather(group: RankGroup, value: Any, timeout_s: float) -> list[Any]:
-    """Returns the JSON-serializable `value` of every member of `group`. Collective."""
-    number = next(_exchanges.setdefault(group, {}).setdefault(group.rendezvous.generation, itertools.count()))
-    payloads = group.wait_exchange(f"checkpoint/{number}", json.dumps(value).encode(), timeout_s)
-    return [json.loads(payload) for payload in payloads]
+MIN_TENSOR_BYTES = 1024
+"""Smaller tensors are not looked up, because their digests would cost too much in comparison."""
 
 
 def wait_newest(
-    group: RankGroup, offer: tuple[int, Path] | None, scratch: Path, timeout_s: float, is_wanted: bool = True
+    group: RankGroup,
+    offer: tuple[int, Path] | None,
+    scratch: Path,
+    timeout_s: float,
+    models: Sequence[nn.Module] = (),
+    is_wanted: bool = True,
 ) -> Path | None:
     """Returns a local path to the newest checkpoint that any rank offers, or None if there is none. Collective.
 
     Args:
         group: The ranks. None of them may be joining a run in progress.
         offer: The number of samples of this rank's newest checkpoint, and its file or folder.
-        scratch: The folder in which a received copy is stored, under a new subfolder. The caller deletes it.
-        timeout_s: The timeout of each exchange and of each chunk of 4 MiB.
+        scratch: The folder in which a received copy is stored, under a subfolder. The caller deletes it. A call that is
+            repeated after a failure continues to fill the same copy.
+        timeout_s: The timeout of each exchange and of each chunk.
+        models: Tensors of these modules and of this rank's own checkpoint are not sent.
         is_wanted: If False, this rank only helps with the transfer, and the result is None.
 
     Raises:
         ConfigurationError: If a file cannot be read or stored.
         PeerError: If another rank fails.
     """
-    all_samples = wait_gather(group, offer[0] if offer else -1, timeout_s)
+    all_samples = group.wait_gather("checkpoint", offer[0] if offer else -1, timeout_s)
     if (newest := max(all_samples)) < 0:
         return None
-    path = Path(offer[1]) if offer and offer[0] == newest else None
+    path, source = offer and Path(offer[1]), group.members[all_samples.index(newest)]
     if group.world_size == 1:
         return path if is_wanted else None
     try:
-        replies = wait_gather(group, [path and _list_files(path), is_wanted], timeout_s)
-        source, files = group.members[all_samples.index(newest)], replies[all_samples.index(newest)][0]
-        receivers = [r for r, (own, wants) in zip(group.members, replies, strict=True) if wants and own != files]
-        if group.rank in receivers:
-            Path(scratch).mkdir(parents=True, exist_ok=True)
-            folder = Path(tempfile.mkdtemp(prefix=".received-", dir=scratch))
-            path = folder / PurePosixPath(files[0][0]).parts[0]
-        if receivers and group.rank in (source, receivers[0]):
-            size = f"{sum(size for _, size, _ in files) / 1e6:,.2f} MB"
-            logging.getLogger("lasgd").warning(
-                f"rank {source} sends a checkpoint of {size} to {format_ranks(receivers)}"
-            )
-        for name, size, _ in files if receivers else ():
-            if PurePosixPath(name).is_absolute() or ".." in PurePosixPath(name).parts:
-                raise PeerError(f"rank {source} offers a checkpoint with the invalid file name {name!r}")
-            mode = "rb" if group.rank == source else "wb" if group.rank in receivers else None
-            _wait_broadcast_file(group, source, path.parent / name if path and mode else None, size, timeout_s)
+        files = _list_files(path) if path else []
+        own = [part for name, sizes in files for part in _map(path.parent / name, sizes, "c")] if path else []
+        pieces = Pieces(own)
+        summary = digest(json.dumps([files, pieces.summary]).encode()).hex() if offer and offer[0] == newest else ""
+        replies = group.wait_gather("checkpoint", [summary, is_wanted], timeout_s)
+        wanted = replies[group.members.index(source)][0]
+        if any(wants and each != wanted for each, wants in replies):
+            files = group.wait_gather("checkpoint", files * (group.rank == source), timeout_s)[
+                all_samples.index(newest)
+            ]
+            if is_wanted and summary != wanted:
+                folder = Path(scratch) / f".received-{group.rank}-{wanted[8:24]}"
+                path = folder / PurePosixPath(files[0][0]).parts[0]
+                pieces = Pieces(part for name, sizes in files for part in _create(folder, name, sizes))
+            elif group.rank != source:
+                pieces = Pieces([])
+            state = [value for model in models for value in model.state_dict().values()]
+            known = [local_tensor(value) for value in state if isinstance(value, Tensor) and not value.is_meta]
+            wait_copied(group, pieces, source, "a checkpoint", timeout_s, known + own)
     except OSError as error:
         raise ConfigurationError(f"rank {group.rank}: the checkpoint could not be transferred: {error}") from error
     return path if is_wanted else None
 
 
-def _list_files(path: Path) -> list[tuple[str, int, int]]:
-    """Returns the name relative to the parent of `path`, the size and the CRC-32 of each file at or below `path`."""
-    files = []
-    for each in sorted(filter(Path.is_file, [path, *path.rglob("*")])):
-        crc = 0
-        with open(each, "rb") as file:
-            while chunk := file.read(CHUNK_BYTES):
-                crc = zlib.crc32(chunk, crc)
-        files.append((each.relative_to(path.parent).as_posix(), each.stat().st_size, crc))
+def _list_files(path: Path) -> list[tuple[str, list[int]]]:
+    """Returns the name relative to the parent of `path`, and the sizes of the parts, of each file at or below it."""
+    files = sorted(filter(Path.is_file, [path, *path.rglob("*")]))
     if not files:
         raise FileNotFoundError(f"{path} holds no file")
-    return files
+    return [(each.relative_to(path.parent).as_posix(), _part_sizes(each)) for each in files]
 
 
-def _wait_broadcast_file(group: RankGroup, source: int, path: Path | None, size: int, timeout_s: float) -> None:
-    """Copies the file `path` of rank `source` to `path` on the other ranks. A rank without a path discards it."""
-    is_source, buffer = group.rank == source, torch.empty(min(size, CHUNK_BYTES), dtype=torch.uint8)
-    if path is not None:
-        path.parent.mkdir(parents=True, exist_ok=True)
-    with contextlib.nullcontext() if path is None else open(path, "rb" if is_source else "wb") as file:
-        for begin in range(0, size, CHUNK_BYTES):
-            chunk = buffer[: size - begin]
-            if file is not None and is_source:
-                file.readinto(chunk.numpy().data)  # pyright: ignore[reportAttributeAccessIssue]
-            group.wait_broadcast(chunk, source, timeout_s)
-            if file is not None and not is_source:
-                file.write(chunk.numpy().data)
+def _part_sizes(path: Path) -> list[int]:
+    """Splits a file of `torch.save` or safetensors where tensors begin and end. Any other file is a single part."""
+    size, spans = path.stat().st_size, []
+    with open(path, "rb") as file, contextlib.suppress(zipfile.BadZipFile, struct.error, ValueError, KeyError):
+        if path.suffix == ".safetensors":
+            begin = 8 + int.from_bytes(file.read(8), "little")
+            entries: dict[str, Any] = json.loads(file.read(min(size, begin - 8)))
+            spans = [[begin + at for at in entries[name]["data_offsets"]] for name in entries.keys() - {"__metadata__"}]
+        else:
+            for record in zipfile.ZipFile(file).infolist():
+                file.seek(record.header_offset + 26)  # the lengths of the two fields between the header and the data
+                begin = record.header_offset + 30 + sum(struct.unpack("<HH", file.read(4)))
+                spans.append([begin, begin + record.compress_size])
+    cuts = {at for span in spans if span[1] - span[0] >= MIN_TENSOR_BYTES for at in span if 0 < at < size}
+    return [end - begin for begin, end in itertools.pairwise(sorted({0, size, *cuts}))]
+
+
+def _map(path: Path, sizes: list[int], mode: Any) -> Sequence[Tensor]:
+    return torch.from_numpy(np.memmap(path, mode=mode)).split(sizes) if sizes else ()
+
+
+def _create(folder: Path, name: str, sizes: list[int]) -> Sequence[Tensor]:
+    """Maps a file for writing. It is filled with zeros first, because a full disk would crash a write to the map."""
+    if PurePosixPath(name).is_absolute() or ".." in PurePosixPath(name).parts:
+        raise PeerError(f"another rank offers a checkpoint with the invalid file name {name!r}")
+    (path := folder / name).parent.mkdir(parents=True, exist_ok=True)
+    with open(path, "ab") as file:
+        for begin in range(file.tell(), total := sum(sizes), MAX_CHUNK_BYTES):
+            file.write(bytes(min(MAX_CHUNK_BYTES, total - begin)))
+    return _map(path, sizes, "r+")

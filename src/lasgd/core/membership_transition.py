@@ -47,25 +47,36 @@ class MembershipTransition:
     """The rank whose run state and fragment position all members adopt."""
     rejoining: Mapping[int, Health]
     """RETURNING or JOINING for each rank that has missed rounds."""
-    has_joining_ranks: bool
-    """Whether any member lacks the latest mean, so that averages cannot be sent as differences from it."""
+    health: Mapping[int, Health]
+    """The same, plus the ranks that were catching up already. These start again, unless one of them is the source."""
+
+    @property
+    def has_joining_ranks(self) -> bool:
+        """Whether any member lacks the latest mean."""
+        return bool(self.health)
 
 
 def plan_transition(members: Sequence[MemberSyncState]) -> MembershipTransition | None:
     """Decides which rank the members synchronize with, and how. Returns None if no member has the model.
 
     The source is a rank that knows that training has finished, if there is one. Otherwise it belongs to the largest
-    set of ranks with equal state. Ties go to the latest round, then to a healthy rank, then to the first one listed.
+    set of ranks with equal state, and is not catching up if that can be avoided. Ties go to the latest round, then to a
+    healthy rank, then to the first one listed.
     """
     candidates = [member for member in members if member.has_model]
     if not candidates:
         return None
     votes = Counter((member.generation, member.round) for member in candidates)
-    source = min(candidates, key=lambda m: (not m.has_ended, -votes[m.generation, m.round], -m.round, m.health))
+    source = min(
+        candidates,
+        key=lambda m: (not m.has_ended, m.health >= Health.JOINING, -votes[m.generation, m.round], -m.round, m.health),
+    )
     rejoining = {
         member.rank: Health.RETURNING if member.has_model and member.steps_alone <= MAX_STEPS_ALONE else Health.JOINING
         for member in members
         if (member.generation, member.round) != (source.generation, source.round)
     }
-    is_catching_up = any(member.health >= Health.JOINING for member in members)
-    return MembershipTransition(source.rank, rejoining, bool(rejoining) or is_catching_up)
+    health = {member.rank: Health(member.health) for member in members if member.health >= Health.JOINING} | rejoining
+    if source.rank in health and not source.has_ended:  # no other rank is left from which it could get the mean
+        health[source.rank] = Health.HEALTHY
+    return MembershipTransition(source.rank, rejoining, health)

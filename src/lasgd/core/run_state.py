@@ -172,6 +172,8 @@ class SharedRunState:
         """The total samples processed by ranks that are no longer members."""
         self.has_joining_ranks = False
         """True while some members are catching up on missed rounds or new parameters, and lack the latest mean."""
+        self.transfers_mean = False
+        """True if those members receive the latest mean beside the rounds, which can therefore stay quantized."""
 
     @property
     def world_size(self) -> int:
@@ -185,8 +187,8 @@ class SharedRunState:
 
     @property
     def wire(self) -> str:
-        """The wire format of the next round. It is fp32 while a joining rank lacks the mean needed for decoding."""
-        return "fp32" if self.has_joining_ranks else self._wire
+        """The wire format of the next round. It is fp32 while that is the only way for a rank to get the mean."""
+        return "fp32" if self.has_joining_ranks and not self.transfers_mean else self._wire
 
     @property
     def has_final_average(self) -> bool:
@@ -369,7 +371,7 @@ class SharedRunState:
         longest_s = max(step_s, min(MAX_ROUND_INTERVAL_S, self._next_milestone_s(table)))
         self.round_interval_s = min(self.steps_per_round * step_s, longest_s)
         self.due_s = max(0.0, self.round_interval_s - round_s)
-        if self._fragment_tuner and round_s:
+        if self._fragment_tuner and round_s and not (self.has_joining_ranks and self.transfers_mean):
             actual = int(table[:, RankStatusField.FRAGMENTS].max())  # equal on all ranks that know it
             tuned = self._fragment_tuner.fragments(self.fragments, actual, round_s / step_s)
             self.fragments = tuned if self._tunes_fragments else self.fragments

@@ -260,7 +260,8 @@ class Accelerator(accelerate.Accelerator):
 
     def _load_newest(self, offer: tuple[int, Path] | None, *args: Any, **kwargs: Any) -> bool:
         with tempfile.TemporaryDirectory(prefix="lasgd-") as scratch:
-            folder = self.ranks.wait_newest(offer, scratch) if self.collectives.is_aligned else offer and offer[1]
+            is_aligned = self.collectives.is_aligned
+            folder = self.ranks.wait_newest(offer, scratch, *self._models) if is_aligned else offer and offer[1]
             if folder is None:
                 return False
             with self.collectives.alone():

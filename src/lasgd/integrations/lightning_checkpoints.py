@@ -53,7 +53,7 @@ class CheckpointConnector(_CheckpointConnector):
             self.loader_state = strategy.checkpoint_io.load_checkpoint(own_path, weights_only=True)["loaders"]
         age = checkpoint["lasgd"]["samples"] if "lasgd" in checkpoint else checkpoint.get("global_step", 0)
         with tempfile.TemporaryDirectory() as scratch:
-            newest = self._ranks.wait_newest((age, Path(path)) if exists else None, scratch)
+            newest = self._ranks.wait_newest((age, Path(path)) if exists else None, scratch, strategy.lightning_module)
             if newest is not None and not (exists and newest.samefile(path)):
                 checkpoint = self._load_received(newest)
                 for saver in self._savers:

@@ -117,15 +117,15 @@ class Ranks:
         """Waits for all ranks."""
         self.wait_gather(None)
 
-    def wait_newest(self, offer: tuple[int, Path] | None, scratch: str | os.PathLike[str]) -> Path | None:
+    def wait_newest(self, offer: tuple[int, Path] | None, scratch: str, *models: torch.nn.Module) -> Path | None:
         """Returns the newest checkpoint that any rank offers as (samples, path), or None, as on a joining rank.
 
-        A rank that lacks it receives it in the folder `scratch`.
+        A rank that lacks it receives it in the folder `scratch`, except for tensors that its `models` have.
         """
         group, timeout_s = self.group, self.config.start_timeout_s
         self.wait_barrier()
         return group.wait_retrying(
-            lambda: None if self.is_joining else wait_newest(group, offer, Path(scratch), timeout_s), timeout_s
+            lambda: None if self.is_joining else wait_newest(group, offer, Path(scratch), timeout_s, models), timeout_s
         )
 
     def is_writer(self, folder: str | os.PathLike[str]) -> bool:

@@ -29,7 +29,9 @@ STATE_FILE = "trainer_state.json"
 logger = logging.getLogger("lasgd")
 
 
-def wait_checkpoint(ranks: Ranks, requested: str | Path | bool, output_dir: Path, cleanup: ExitStack) -> Path | None:
+def wait_checkpoint(
+    ranks: Ranks, requested: str | Path | bool, output_dir: Path, cleanup: ExitStack, model: nn.Module
+) -> Path | None:
     """Returns a local folder with the `requested` checkpoint (True: the newest of any rank, or None). Collective.
 
     A checkpoint that another rank has sent is deleted when `cleanup` is closed. Raises ConfigurationError if a rank's
@@ -44,7 +46,8 @@ def wait_checkpoint(ranks: Ranks, requested: str | Path | bool, output_dir: Path
             "copy on another machine"
         )
     offer = (json.loads((folder / STATE_FILE).read_bytes())["global_step"], folder) if folder and files else None
-    folder = ranks.wait_newest(offer, cleanup.enter_context(TemporaryDirectory(prefix=".lasgd-", dir=output_dir)))
+    scratch = cleanup.enter_context(TemporaryDirectory(prefix=".lasgd-", dir=output_dir))
+    folder = ranks.wait_newest(offer, scratch, model)
     if folder is None and not ranks.is_joining:
         if requested is not True:
             raise ConfigurationError(

@@ -123,7 +123,9 @@ class Trainer(transformers.Trainer):
         folder = None
         try:
             if resume_from_checkpoint and not ranks.is_joining:
-                folder = trainer_checkpoints.wait_checkpoint(ranks, resume_from_checkpoint, output_dir, self._received)
+                folder = trainer_checkpoints.wait_checkpoint(
+                    ranks, resume_from_checkpoint, output_dir, self._received, self.model
+                )
             with self._alone():
                 return super().train(folder and str(folder), *args, **kwargs)
         except BaseException as error:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from torch import Tensor
 
@@ -29,11 +31,14 @@ class RankGroup:
     def __init__(self, rendezvous: Rendezvous, policy: MembershipPolicy, timeout_s: float = 0.0):
         """Takes ownership of `rendezvous` and waits up to `timeout_s` for the initial members. Raises PeerError."""
         self.rendezvous, self.policy = rendezvous, policy
+        self.progress_s = 0.0
+        """The `time.monotonic()` at which a transfer of weights or checkpoints has last advanced."""
         self._transport: Transport | None = None
         self._failure: str | None = None  # why the current generation has ended
         self._earlier_bytes_sent = 0
         self._has_left = self._stays_open = False
-        rendezvous.on_peer_lost = self._abort
+        self._topics: Counter[str] = Counter()  # how often each has been used in this generation
+        rendezvous.on_peer_lost = self.abort
         try:
             self._transport = rendezvous.wait_initial(time.monotonic() + timeout_s)
         except BaseException:
@@ -107,15 +112,16 @@ class RankGroup:
     def wait_retrying(self, step: Callable[[], T], timeout_s: float) -> T:
         """Calls the collective function `step`. If a rank is lost, raises PeerError or retries, as the policy says.
 
-        Use it before `attach`, where retries stop after `timeout_s`, or after the final average. If the other ranks
-        have begun training in the meantime, this rank becomes a joining rank.
+        Use it before training, where retries stop after `timeout_s` without a transfer of data, or after the final
+        average. If the other ranks have begun training in the meantime, this rank becomes a joining rank.
         """
-        deadline_s = time.monotonic() + timeout_s
+        self.progress_s = time.monotonic()
         while True:
             try:
                 return step()
             except PeerError as error:
                 self.policy.on_lost_rank(error)
+                deadline_s = self.progress_s + timeout_s
                 if self._has_left or (not self.rendezvous.has_model and time.monotonic() > deadline_s):
                     raise
             if self.rendezvous.has_model:
@@ -137,9 +143,8 @@ class RankGroup:
         return self._run(self.transport.wait_all_gather, chunk, received, timeout_s)
 
     def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:
-        """Overwrites the CPU tensor with that of rank `source`. Does nothing on a rank that is not admitted yet."""
-        if self.rendezvous.generation:
-            self._run(self.transport.wait_broadcast, tensor, self.members.index(source), timeout_s)
+        """Overwrites the CPU tensor with that of rank `source`."""
+        self._run(self.transport.wait_broadcast, tensor, self.members.index(source), timeout_s)
 
     def wait_exchange(self, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
         """All-gathers a short byte string, ordered as `members`. A `topic` is usable once between membership changes.
@@ -149,6 +154,16 @@ class RankGroup:
         if (initial_value := self.rendezvous.share_startup_value(topic, value)) is not None:
             return [initial_value, value]
         return self._run(self.transport.wait_exchange, topic, value, timeout_s)
+
+    def wait_gather(self, name: str, value: Any, timeout_s: float) -> list[Any]:
+        """All-gathers a small JSON-serializable value. `name` describes it, and may be used any number of times."""
+        payload = json.dumps(value, separators=(",", ":")).encode()
+        return [json.loads(each) for each in self.wait_exchange(self.next_topic(name), payload, timeout_s)]
+
+    def next_topic(self, name: str) -> str:
+        """Returns an unused topic for `wait_exchange`. It is equal on all members if they make the same calls."""
+        self._topics[name] += 1
+        return f"{name} {self._topics[name]}"
 
     def leave(self, reason: str | None = None) -> None:
         """Leaves the group immediately. The errors on other ranks quote `reason`. Idempotent."""
@@ -173,13 +188,14 @@ class RankGroup:
             self._failure = str(error)
             raise
 
-    def _abort(self) -> None:
+    def abort(self) -> None:
+        """Ends the generation because a member is lost, so that a blocked collective fails. Thread-safe."""
         if (transport := self._transport) is not None:
             self._failure = "a member has been lost"
             transport.abort()
 
     def _disconnect(self, reason: str | None = None) -> None:
-        transport, self._transport = self._transport, None
+        transport, self._transport, self._topics = self._transport, None, Counter()
         if transport is not None:
             self._earlier_bytes_sent += transport.bytes_sent
             transport.leave(reason)

@@ -42,7 +42,7 @@ RETRY_INTERVAL_S = 0.2
 WARN_AFTER_FAILURES = 10
 RETAINED_GENERATIONS = 4
 """The number of generations whose keys stay in the store, because a stalled member may still read them."""
-STARTUP_TOPICS = ("nodes", "data", "settings", "model", "ranks", "plan", "outer")
+STARTUP_TOPICS = ("nodes", "data", "settings", "ranks", "plan", "outer")
 """The exchanges whose values a joining rank compares with those of the initial members."""
 MODEL_LOST_MESSAGE = "all ranks that had the run's model are lost. Resume from the newest checkpoint, with --resume"
 
@@ -118,7 +118,7 @@ class LighthouseRendezvous(Rendezvous):
 
     def wait_initial(self, deadline_s: float) -> Transport | None:
         """Connects to the initial members that are still alive. Returns None if training has begun already."""
-        self.generation = ""
+        self.generation, self.is_joining = "", False
         while True:
             reply = self._wait_assignment(deadline_s, is_starting=True, failed=self._assigned)
             self.rank = reply["rank"]

@@ -82,17 +82,13 @@ class Averaging:
         model, optimizers = runtime.node_sync.node.module if runtime.node_sync else runtime.model, runtime.optimizers
         self._pid = os.getpid()
         self._error_at_start: BaseException | None = None
-        self._digests = 0
         self._replicas_delivered = 0
         self._replica_callback: Callable[[MeanSnapshot], None] | None = None
         self._hooks = OptimizerHooks(optimizers, self._before_step, self._after_step, self.algorithm.averages_gradients)
         self._first_batch = DuplicateBatchDetector(model, self.counters, self._ensure_started)
         self._schedule_check = LocalScheduleCheck(optimizers[0], functools.partial(context.scalars.reduce, op="mean"))
-        index = self.group.members.index(self.group.rank)
         whole = self.node.weights.whole if self.node and self.node.weights else model
-        self._reshard = functools.partial(
-            reshard, rank=index, world_size=self.world_size, model=whole, layout=self.replica.initial_layout
-        )
+        self._reshard = functools.partial(reshard, model=whole, layout=self.replica.initial_layout)
         self._loop = BatchIterator(
             runtime.loop_state, self.counters, self._on_batch, self.wait_end, context.shared_data
         )
@@ -488,9 +484,7 @@ class Averaging:
 
     def wait_identical(self, timeout_s: float) -> bool:
         """Returns whether the averaged tensors have the same SHA-256 on all ranks. Collective, after `wait_end`."""
-        digest = self.replica.layout.content_digest().encode()
-        self._digests += 1
-        is_equal = len(set(self.group.wait_exchange(f"digest/{self._digests}", digest, timeout_s))) == 1
+        is_equal = len(set(self.group.wait_gather("digest", self.replica.layout.content_digest(), timeout_s))) == 1
         if self.node is None:
             return is_equal
         is_whole = self.node.weights is not None and not self.node.weights.is_sharded
@@ -562,7 +556,7 @@ class Averaging:
         `saved` yields one dict per earlier rank, in rank order, with the state dicts `model` and `averaging` and any
         others. The result has the same keys.
         """
-        return self._reshard(saved)
+        return self._reshard(saved, self.group.members.index(self.group.rank), self.group.world_size)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restores the state that `state_dict` returned. Collective; call it before the first optimizer step.

@@ -26,6 +26,7 @@ from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.lifecycle.drift_correction import DriftCorrection
 from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride, is_from_torch
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
+from lasgd.runtime.membership.frozen_weights import FrozenWeightServer
 from lasgd.runtime.membership.initial_sync import not_averaged
 from lasgd.runtime.membership.intra_node_sync import IntraNodeSync
 from lasgd.runtime.membership.manager import MembershipManager
@@ -77,7 +78,7 @@ class RankRuntime:
             Averager(group, replica) if codec is None else QuantizedAverager(codec, group, replica, run_state)
         )
         frozen = not_averaged(model if node_sync is None else node_sync.node.averaged, replica.layout)
-        membership = MembershipManager(group, replica, run_state, frozen, config.start_timeout_s)
+        membership = MembershipManager(group, replica, run_state, config.start_timeout_s, self.averager.mean_transfer)
         extends = algorithm.supports_fragments and node_sync is None
         self._trained = TrainedParameterMonitor(model, optimizers, replica, context.lifecycle, extends)
         replica.training_stage = lambda: (
@@ -98,6 +99,7 @@ class RankRuntime:
             ParentWatchdog(replica.counters, group.rank, self.leave if group.policy.survives_lost_rank else None),
             WeightLoadingMonitor(model, replica) if algorithm.communicate else None,
             self._trained,
+            FrozenWeightServer(context, frozen) if group.rendezvous.messenger else None,
             node_sync,
             P2PWorker(context, self.p2p) if self.p2p else None,
         ]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import Any
 
@@ -25,7 +24,6 @@ class AveragingStateSaver:
     def __init__(self, context: RankContext, loop: BatchIterator, averager: Averager):
         self._context, self._replica, self._run_state = context, context.replica, context.run_state
         self._loop, self._averager = loop, averager
-        self._num_loads = 0
 
     def state_dict(self, buffers: bool) -> dict[str, Any]:
         """Returns this rank's step and sample counts, the run's progress, and copies of the averaging tensors.
@@ -68,15 +66,19 @@ class AveragingStateSaver:
         all_scalars, position = self._wait_gather_scalars(state)
         # Shards differ because a slow rank saves a few rounds later, so all ranks take the maximum.
         agreed = {key: max(scalars[key] for scalars in all_scalars) for key in all_scalars[0]}
+        timeout_s = self._context.config.start_timeout_s
         if "residual" not in state:  # saved without buffers: the first rank's weights stand in for the latest mean
             initial, latest = self._replica.initial_layout, self._replica.parameters()
-            wait_broadcast(self._context.group, [latest], self._context.config.start_timeout_s)
+            wait_broadcast(self._context.group, [latest], timeout_s)
             state = state | {"residual": latest.new_zeros(()).expand(initial.size), "latest_mean": latest}
         elif "latest_mean" in state:
             state = state | {"latest_mean": state["latest_mean"].clone()}
-            wait_broadcast(self._context.group, [state["latest_mean"]], self._context.config.start_timeout_s)
+            wait_broadcast(self._context.group, [state["latest_mean"]], timeout_s)
             if is_outlier(self._replica.parameters(), state["latest_mean"], self._replica.layout):
                 state = state | {"is_recovering": True}  # the rank adopts the mean of the others
+        elif stand_in := self._averager.state():  # saved in fp32, and resumed with quantization
+            wait_broadcast(self._context.group, [self._replica.parameters(stand_in["latest_mean"])], timeout_s)
+            self._averager.load_state(stand_in)
         self._averager.load_state(state)
         self._replica.load_state(state)
         self._loop.load_state(state | agreed)
@@ -114,13 +116,9 @@ class AveragingStateSaver:
         mismatch = self._describe_mismatch(state)
         state = {"position": {}} | state
         scalars = {key: value for key, value in state.items() if isinstance(value, int | float)}
-        self._num_loads += 1  # a topic can be used once
-        payloads = self._context.group.wait_exchange(
-            f"loaded state {self._num_loads}",
-            json.dumps([mismatch, scalars, state["position"]]).encode(),
-            self._context.config.start_timeout_s,
-        )
-        mismatches, all_scalars, positions = zip(*map(json.loads, payloads), strict=True)
+        report, timeout_s = [mismatch, scalars, state["position"]], self._context.config.start_timeout_s
+        reports = self._context.group.wait_gather("loaded state", report, timeout_s)
+        mismatches, all_scalars, positions = zip(*reports, strict=True)
         if any(mismatches):
             raise ConfigurationError("; ".join(filter(None, mismatches)))
         check_saved_together(all_scalars)

@@ -181,8 +181,8 @@ class ElasticCluster(SimulatedCluster):
         position = self.ranks[transition.source].replica.cycle_position
         for rank in self._members:
             self._latest_round[rank] = self._latest_round[transition.source]
-            if rank in transition.rejoining:
-                self.ranks[rank].replica.rejoin(position, transition.rejoining[rank])
+            if rank in transition.health:
+                self.ranks[rank].replica.rejoin(position, transition.health[rank])
             elif self._run_state.end is None:
                 self.ranks[rank].replica.resume_from(position)
         self._run_state.set_members(self._members, transition.has_joining_ranks)

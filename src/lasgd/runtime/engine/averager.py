@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -17,6 +18,7 @@ from lasgd.core.run_state import SharedRunState
 from lasgd.core.status_header import RankStatusField
 from lasgd.core.stream_fences import StagingBuffer
 from lasgd.rendezvous.group import RankGroup
+from lasgd.runtime.membership.mean_transfer import MeanTransfer
 from lasgd.runtime.monitoring.checksum import checksum_if_cheap
 
 
@@ -26,6 +28,7 @@ class Averager:
     def __init__(self, group: RankGroup, replica: Replica):
         self._group, self._replica = group, replica
         self._buffer = StagingBuffer(replica.fences.host_buffer)
+        self.mean_transfer: MeanTransfer | None = None
 
     def wait_mean(self, request: AllReduceMean, header: Tensor, timeout_s: float) -> tuple[AllReduceResult, float]:
         """Runs one all-reduce and returns the mean and its arrival time (time.monotonic()). Raises PeerError."""
@@ -69,6 +72,7 @@ class QuantizedAverager(Averager):
             replica.fences.before_reading()
             latest = replica.parameters(replica.share_mean())
         self._all_reduce = QuantizedAllReduce(wire, group.members.index(group.rank), len(group.members), latest)
+        self._transfer = self.mean_transfer = MeanTransfer(self._all_reduce, group, replica, run_state)
         replica.sends_from_device = True
 
     def wait_mean(self, request: AllReduceMean, header: Tensor, timeout_s: float) -> tuple[AllReduceResult, float]:
@@ -77,7 +81,8 @@ class QuantizedAverager(Averager):
         if request.exact or not values.numel() or self._run_state.wire == "fp32":
             mean, arrived_s = super().wait_mean(request, header, timeout_s)
             if mean.values is not None and not request.exact:
-                mean = AllReduceResult(self._all_reduce.store_mean(mean.values, sent.begin), header)
+                store = partial(self._all_reduce.store_mean, mean.values, sent.begin)
+                mean = AllReduceResult(self._transfer.wait_updated(store, sent.begin, values.nbytes, timeout_s), header)
             return mean, arrived_s
         self._buffer.release()  # only fp32 rounds use it
         deadline_s = time.monotonic() + timeout_s
@@ -99,10 +104,14 @@ class QuantizedAverager(Averager):
         arrived_s = self._group.wait_all_gather(chunk, host_received, max(0.001, deadline_s - time.monotonic()))
         self._replica.counters.checksum = checksum_if_cheap(host_received, header)
         received.copy_(host_received)
-        return AllReduceResult(self._all_reduce.finish(values, sent.weight, sent.begin, received), header), arrived_s
+        finish = partial(self._all_reduce.finish, values, sent.weight, sent.begin, received)
+        return AllReduceResult(
+            self._transfer.wait_updated(finish, sent.begin, received.nbytes, timeout_s), header
+        ), arrived_s
 
     def set_layout(self, layout: FlatLayout) -> None:
         """Converts the latest mean to `layout`. Ranks have the same one after a cycle of full-precision rounds."""
+        self._transfer.end()
         with self._replica.fences.side_stream():
             latest = self._all_reduce.latest
             self._all_reduce.latest = layout.convert(latest, layout.of(latest), self._replica.share_mean())

@@ -1,9 +1,14 @@
-"""Checks at startup that all ranks have the same settings and model structure, and broadcasts the initial weights."""
+"""Checks at startup that all ranks have the same settings and model structure, and gives them the same weights.
+
+If the ranks agree already, this takes a single exchange of digests. Details and weights travel only after a mismatch.
+"""
 
 from __future__ import annotations
 
 import itertools
 import json
+import logging
+import zlib
 from collections.abc import Container, Hashable, Mapping, Sequence
 from typing import Any
 
@@ -13,10 +18,8 @@ from torch import Tensor, nn
 from lasgd.core.flat_layout import FlatLayout, check_not_expanded, describe_tensor, local_tensor, memory_key
 from lasgd.errors import ConfigurationError
 from lasgd.rendezvous.group import RankGroup
-from lasgd.runtime.membership.broadcast import wait_broadcast
-
-ModelSignature = list[tuple[str, list[int], str]]
-"""Name, shape and dtype of each tensor of a model."""
+from lasgd.runtime.membership.broadcast import Pieces, digest, wait_copied
+from lasgd.runtime.membership.frozen_weights import wait_frozen_weights
 
 
 def wait_initial_sync(
@@ -26,21 +29,49 @@ def wait_initial_sync(
     model: nn.Module,
     layout: FlatLayout,
     timeout_s: float,
-) -> dict[int, int]:
-    """Compares settings and models, gives every rank rank 0's tensors, and returns each rank's `batch_size`.
+    has_checkpoint: bool = False,
+) -> tuple[dict[int, int], bool]:
+    """Compares settings and models, and gives every rank the lowest rank's tensors, or a joining rank the frozen ones.
 
-    Raises the same ConfigurationError on all ranks if they disagree, and PeerError if one is missing.
+    Returns each rank's `batch_size`, and whether any rank `has_checkpoint`. In that case no tensors are sent, and the
+    caller must load the checkpoint. Raises the same ConfigurationError on all ranks if they disagree, and PeerError if
+    one is missing.
     """
-    state = _unique_state(model, layout.local)
-    others = [describe_tensor(name, tensor) for name, tensor in _named_not_averaged(model, layout).items()]
+    others = _named_not_averaged(model, layout)
+    shared = [settings, layout.describe(), [describe_tensor(name, tensor) for name, tensor in others.items()]]
+    details, pieces = zlib.compress(_encode([batch_size, *shared])), Pieces(_unique_state(model, layout.local).values())
+    target = None  # the digest of the weights that an earlier attempt has begun to send
 
-    def synchronize() -> dict[int, int]:
-        payloads = group.wait_exchange("settings", _encode([settings, batch_size]), timeout_s)
-        all_settings, batch_sizes = zip(*map(json.loads, payloads), strict=True)
+    def wait_compared() -> dict[int, int]:
+        payloads = group.wait_exchange("settings", details, timeout_s)
+        batch_sizes, all_settings, *models = zip(*(json.loads(zlib.decompress(p)) for p in payloads), strict=True)
         _check_equal_settings(group, all_settings)
-        _wait_equal_models(group, layout.describe(), others, timeout_s)
-        wait_broadcast(group, state.values(), timeout_s)
+        _check_equal_models(group, list(zip(*models, strict=True)))
         return dict(zip(group.members, batch_sizes, strict=True))
+
+    def synchronize() -> tuple[dict[int, int], bool]:
+        nonlocal target
+        if group.is_joining:
+            batch_sizes = wait_compared()
+            wait_frozen_weights(group, list(others.values()), timeout_s)
+            return batch_sizes, False
+        group.rendezvous.share_startup_value("settings", details)
+        summary = None if has_checkpoint else pieces.summary if group.world_size > 1 else ""
+        rows = group.wait_gather("start", [digest(_encode(shared)).hex(), batch_size, summary, target], timeout_s)
+        shared_digests, batch_sizes, summaries, targets = zip(*rows, strict=True)
+        if len(set(shared_digests)) > 1:
+            wait_compared()
+        if None not in summaries:
+            source = next((index for index, each in enumerate(summaries) if each in targets), 0)
+            if any(targets) and summaries[source] not in targets:
+                logging.getLogger("lasgd").warning(
+                    f"rank {group.rank}: the only rank with the initial weights was lost while sending them. The run "
+                    f"starts from the part that rank {group.members[0]} has received, and its own values for the rest"
+                )
+            if len(set(summaries)) > 1:
+                target = summaries[source]
+                wait_copied(group, pieces, group.members[source], "the initial weights", timeout_s)
+        return dict(zip(group.members, batch_sizes, strict=True)), None in summaries
 
     return group.wait_retrying(synchronize, timeout_s)
 
@@ -86,8 +117,7 @@ def _check_equal_settings(group: RankGroup, all_settings: Sequence[Mapping[str, 
                 )
 
 
-def _wait_equal_models(group: RankGroup, averaged: ModelSignature, others: ModelSignature, timeout_s: float) -> None:
-    models = [json.loads(payload) for payload in group.wait_exchange("model", _encode([averaged, others]), timeout_s)]
+def _check_equal_models(group: RankGroup, models: Sequence[Any]) -> None:
     first, (first_averaged, first_others) = group.members[0], models[0]
     for rank, (averaged, others) in zip(group.members, models, strict=True):
         if (averaged, others) == (first_averaged, first_others):

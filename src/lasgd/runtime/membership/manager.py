@@ -6,22 +6,21 @@ After a change, all members exchange their status and apply the result of `plan_
 from __future__ import annotations
 
 import json
-import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import astuple
 
 import torch
-from torch import Tensor
 
 from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult, FailedResponse
 from lasgd.core.flat_layout import FlatLayout, ModelFragment
-from lasgd.core.membership_transition import MemberSyncState, plan_transition
+from lasgd.core.membership_transition import MAX_STEPS_ALONE, MemberSyncState, plan_transition
 from lasgd.core.replica import Replica
+from lasgd.core.replica_health import Health
 from lasgd.core.run_state import EndReason, SharedRunState
 from lasgd.errors import PeerError
 from lasgd.rendezvous.group import RankGroup
 from lasgd.rendezvous.lighthouse_client import MODEL_LOST_MESSAGE
-from lasgd.runtime.membership.broadcast import wait_broadcast
+from lasgd.runtime.membership.mean_transfer import MeanTransfer
 
 EXCHANGE_TIMEOUT_S = 10.0
 
@@ -37,10 +36,10 @@ class MembershipManager:
         group: RankGroup,
         replica: Replica,
         run_state: SharedRunState,
-        not_averaged: Sequence[Tensor],
         timeout_s: float,
+        mean_transfer: MeanTransfer | None = None,
     ):
-        """A joining rank receives the tensors `not_averaged`, such as frozen parameters, within `timeout_s` each."""
+        """Without a `mean_transfer`, rounds are not quantized while a rank catches up."""
         self.callbacks: list[Callable[[Sequence[int]], None]] = []
         """Functions that are called with the new members after each change, before the next round."""
         self.layout_callbacks: list[Callable[[FlatLayout], None]] = []
@@ -49,7 +48,7 @@ class MembershipManager:
         """Returns the parameters that this rank wants to add to the layout, in the form of `FlatLayout.added`."""
         self._unfrozen: dict[str, bool] = {}
         self._group, self._rendezvous, self._replica, self._run_state = group, group.rendezvous, replica, run_state
-        self._not_averaged, self._timeout_s = not_averaged, timeout_s
+        self._mean_transfer, self._timeout_s = mean_transfer, timeout_s
         self._generation = group.rendezvous.generation  # of the latest completed round
         self._steps_at_round = 0
         self._rounds_after_last_step = 0
@@ -81,6 +80,8 @@ class MembershipManager:
             )
         except PeerError as error:
             return policy.on_lost_rank(error)  # the reconfiguration gives all members the same layout
+        if self._mean_transfer is not None:
+            self._mean_transfer.begin([], [])
         rows = zip(layout.frozen, table.tolist(), strict=True)
         self._extend(layout.added | {name: optimized > 0 for name, (changed, optimized) in rows if changed})
         self._run_state.extension_due, self._run_state.has_joining_ranks = False, True
@@ -117,7 +118,11 @@ class MembershipManager:
             self._group.policy.on_lost_rank(error)
             return FailedResponse(error)
         self._rounds_after_last_step += has_left
-        self._generation, self._steps_at_round = self._rendezvous.generation, counters.local_steps
+        self._generation = self._rendezvous.generation
+        if self._replica.health is not Health.RETURNING or mean.values is not None:
+            self._steps_at_round = counters.local_steps
+        elif counters.local_steps - self._steps_at_round > MAX_STEPS_ALONE:  # it still lacks the latest mean
+            self._replica.rejoin(self._replica.cycle_position, Health.JOINING)
         return mean
 
     def _wait_final_mean(self, sent: AllReduceInput, run_round: RoundFunction) -> AllReduceResult:
@@ -188,10 +193,11 @@ class MembershipManager:
         group, run_state, replica, counters = self._group, self._run_state, self._replica, self._replica.counters
         steps_alone, has_ended = counters.local_steps - self._steps_at_round, run_state.end is not None
         status = MemberSyncState(group.rank, self._generation, run_state.round, replica.health, steps_alone, has_ended)
-        added = replica.layout.added
-        payload = json.dumps([astuple(status), replica.cycle_position, run_state.state_dict(), final_offset, added])
+        rate = max((link.bytes_per_s for link in group.links().values()), default=0.0)
+        state, layout = run_state.state_dict(), [replica.layout.added, replica.lacks_mean]
+        payload = json.dumps([astuple(status), replica.cycle_position, state, final_offset, rate, *layout])
         reports = map(json.loads, group.wait_exchange("member status", payload.encode(), EXCHANGE_TIMEOUT_S))
-        rows, positions, states, final_offsets, additions = zip(*reports, strict=True)
+        rows, positions, states, final_offsets, rates, additions, lack_mean = zip(*reports, strict=True)
         statuses = [MemberSyncState(*row) for row in rows]
         if (transition := plan_transition(statuses)) is None:
             raise PeerError(MODEL_LOST_MESSAGE)
@@ -199,32 +205,21 @@ class MembershipManager:
         self._extend(additions[source])
         if group.rank in transition.rejoining:
             run_state.load_state_dict(states[source])
-            replica.rejoin(tuple(positions[source]), transition.rejoining[group.rank])
             counters.saved_checkpoint = run_state.checkpoint
             if not self._generation:
                 counters.earlier_s = run_state.elapsed_s
+        if group.rank in transition.health:
+            replica.rejoin(tuple(positions[source]), transition.health[group.rank])
         elif run_state.end is None:
             replica.resume_from(tuple(positions[source]))
-        if new_ranks := [status.rank for status in statuses if not status.generation]:
-            self._send_not_averaged(transition.source, new_ranks)
         self._generation, self._rendezvous.has_model = statuses[source].generation, True
         self._final_offsets = list(final_offsets) if run_state.end is not None else []
         run_state.set_members(group.members, transition.has_joining_ranks or any(additions))
+        if self._mean_transfer is not None:
+            receivers = [rank for rank, health in transition.health.items() if health.is_joining]
+            others = [index for index, rank in enumerate(group.members) if rank not in receivers]
+            have_mean = all(additions[index] == additions[source] and not lack_mean[index] for index in others)
+            senders = [group.members[index] for index in sorted(others, key=lambda index: -rates[index])]
+            self._mean_transfer.begin(senders if have_mean else [], receivers)
         for callback in self.callbacks:
             callback(group.members)
-
-    def _send_not_averaged(self, source: int, new_ranks: Sequence[int]) -> None:
-        """Sends frozen parameters and integer buffers from `source` to new ranks whose copies differ. Collective.
-
-        Averaging pauses meanwhile, so checksums avoid sending large frozen weights that a new rank has loaded itself.
-        """
-        group, tensors, timeout_s = self._group, self._not_averaged, self._timeout_s
-        local = [_crc32(tensor) for tensor in tensors] if group.rank in (source, *new_ranks) else None
-        gathered = map(json.loads, group.wait_exchange("not averaged", json.dumps(local).encode(), timeout_s))
-        rows = zip(tensors, *(checksums for checksums in gathered if checksums is not None), strict=True)
-        differing = [tensor for tensor, *checksums in rows if len(set(checksums)) > 1]
-        wait_broadcast(group, differing, timeout_s, source, receives=group.rank in new_ranks)
-
-
-def _crc32(tensor: Tensor) -> int:
-    return zlib.crc32(tensor.detach().contiguous().cpu().view(-1).view(torch.uint8).numpy().data)

@@ -1,0 +1,76 @@
+"""Gives a joining rank the tensors that are not averaged, such as frozen parameters, before it asks for admission.
+
+The rank forms a group of two with any member. Their messages have the lowest priority, and the other members keep
+averaging without knowing of it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import random
+import threading
+from collections.abc import Sequence
+
+from torch import Tensor
+
+from lasgd.errors import PeerError
+from lasgd.network.message_stream import Priority
+from lasgd.network.messenger import Contact, Messenger
+from lasgd.rendezvous.group import RankGroup
+from lasgd.runtime.engine.rank_context import RankContext
+from lasgd.runtime.lifecycle.component import BackgroundComponent
+from lasgd.runtime.membership.broadcast import wait_broadcast
+from lasgd.transport.base import TransportOptions
+from lasgd.transport.zmq_transport import ZmqTransport
+
+CHANNEL = "frozen weights"
+POLL_INTERVAL_S = 0.1
+
+
+def wait_frozen_weights(group: RankGroup, tensors: Sequence[Tensor], timeout_s: float) -> None:
+    """Overwrites `tensors` with those of a member of the run that this rank is about to join. Raises PeerError."""
+    messenger, contacts = group.rendezvous.messenger, group.rendezvous.contacts
+    assert messenger is not None
+    member = random.SystemRandom().choice([rank for rank in contacts if rank != group.rank])
+    request = [[member, group.rank], [contacts[member], messenger.contact], os.urandom(8).hex()]
+    messenger.send(contacts[member].name, CHANNEL, "", json.dumps(request).encode())
+    pair = _connect(messenger, 1, *request)
+    try:
+        wait_broadcast(pair, tensors, timeout_s / 2, what="frozen weights")  # leaves time for another member
+    finally:
+        group.progress_s = max(group.progress_s, pair.progress_s)
+        pair.leave()
+
+
+class FrozenWeightServer(BackgroundComponent):
+    """Answers `wait_frozen_weights` from this rank's first step on, with one thread per joining rank."""
+
+    def __init__(self, context: RankContext, tensors: Sequence[Tensor]):
+        super().__init__("weight-server", None, context.lifecycle)
+        self._context, self._tensors = context, tensors
+
+    def _run(self) -> None:
+        group, messenger, transfers = self._context.group, self._context.group.rendezvous.messenger, {}
+        assert messenger is not None
+        self._wait_begun()
+        while self._is_active() and group.is_open:
+            if (message := messenger.wait_receive(CHANNEL, "", POLL_INTERVAL_S)) is not None:
+                pair = _connect(messenger, 0, *json.loads(bytes(message)))
+                transfers[pair] = threading.Thread(target=self._serve, args=(pair,), name="lasgd-weights", daemon=True)
+                transfers[pair].start()
+        for pair, thread in transfers.items():
+            pair.leave()
+            thread.join(self._context.timeout_s)
+
+    def _serve(self, pair: RankGroup) -> None:
+        with contextlib.suppress(PeerError):  # the joining rank reports it, or tries another member
+            wait_broadcast(pair, self._tensors, self._context.config.start_timeout_s, what="frozen weights")
+        pair.leave()
+
+
+def _connect(messenger: Messenger, index: int, ranks: list[int], rows: list[Contact], channel: str) -> RankGroup:
+    contacts = [Contact(*row) for row in rows]
+    options = TransportOptions(messenger=messenger, contacts=contacts, channel=channel, priority=Priority.BACKGROUND)
+    return RankGroup.from_transport(ZmqTransport(index, options), ranks)

@@ -1,0 +1,142 @@
+"""Sends the latest mean to ranks that have missed rounds, while the rounds of all ranks stay quantized.
+
+A quantized round transmits an update of the latest mean, the reference, so a rank without the reference learns nothing
+from it. Such a rank takes part with weight 0, and applies every update to a copy of its outdated reference:
+
+ 1. At the membership change, it and one other member compare the digests of their references, piece by piece.
+ 2. After each update, the member sends a few of the pieces that differed. They travel beside the next round.
+ 3. The rank writes them into its copy just before its next update, so from then on they equal the member's.
+ 4. The last pieces come with the digest of the whole reference. Only if it matches does the rank use the means.
+
+The copy outlives a membership change, so step 1 lets another member continue. Nothing here depends on the codec.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import NoReturn
+
+import torch
+from torch import Tensor
+
+from lasgd.core.quantization import QuantizedAllReduce
+from lasgd.core.replica import Replica
+from lasgd.core.run_state import SharedRunState
+from lasgd.errors import PeerError
+from lasgd.processes.transfer_progress import TransferProgress
+from lasgd.rendezvous.group import RankGroup
+from lasgd.runtime.membership.broadcast import Pieces, split_digests
+
+MIN_PIECE_BYTES, MAX_PIECES = 2**14, 1024
+SHARE_OF_ROUND = 0.5
+"""The bytes sent beside a round, relative to its encoded fragment. More are sent if links idle between rounds."""
+POLL_INTERVAL_S = 0.1
+
+
+class MeanTransfer:
+    """One rank's part in sending or receiving the reference of `all_reduce`. Used by the communicator thread."""
+
+    def __init__(self, all_reduce: QuantizedAllReduce, group: RankGroup, replica: Replica, run_state: SharedRunState):
+        self._all_reduce, self._group, self._replica, self._run_state = all_reduce, group, replica, run_state
+        self._own: Tensor | None = None  # the replica's latest mean, while `all_reduce` updates the copy
+        self._missing: dict[int, list[int] | None] = {}  # the pieces left to transfer, by peer; None before step 1
+        self._pieces, self._channel, self._progress = Pieces([]), "", TransferProgress("", 0)
+
+    def begin(self, senders: Sequence[int], receivers: Sequence[int]) -> None:
+        """Starts the transfers of a new generation. Without `senders`, joining ranks get the mean from fp32 rounds."""
+        group, run_state, messenger = self._group, self._run_state, self._group.rendezvous.messenger
+        run_state.transfers_mean = bool(senders) and messenger is not None and run_state.end is None
+        run_state.transfers_mean &= run_state.wire != "fp32"
+        pairs = [(senders[k % len(senders)], rank) for k, rank in enumerate(receivers) if run_state.transfers_mean]
+        receives = bool(pairs) and group.rank in receivers
+        self.end(keeps_copy=receives)
+        self._missing = {(a if b == group.rank else b): None for a, b in pairs if group.rank in (a, b)}
+        if messenger is None or not self._missing:
+            return
+        with self._replica.fences.side_stream():
+            if receives and self._own is None:
+                self._own, self._all_reduce.latest = self._all_reduce.latest, self._all_reduce.latest.clone()
+            latest, self._channel = self._all_reduce.latest, f"mean/{group.rendezvous.generation}"
+            self._pieces = Pieces([latest], max(MIN_PIECE_BYTES, latest.nbytes // MAX_PIECES))
+            for peer in self._missing:
+                self._send(peer, b"".join(self._pieces.digests))
+
+    def end(self, keeps_copy: bool = False) -> None:
+        """Abandons the transfers, and lets `all_reduce` update the replica's latest mean again."""
+        if self._channel and self._group.rendezvous.messenger:
+            self._group.rendezvous.messenger.close_channel(self._channel)
+        if self._own is not None and not keeps_copy:
+            self._own, self._all_reduce.latest = None, self._own
+        self._progress.close()
+        self._missing, self._pieces, self._channel = {}, Pieces([]), ""
+
+    def wait_updated(
+        self, update: Callable[[], Tensor], begin: int, round_bytes: int, timeout_s: float
+    ) -> Tensor | None:
+        """Calls `update`, which applies a round to the reference and returns the mean of the elements from `begin`.
+
+        Returns that mean, or None while this rank lacks the reference. Raises PeerError before `update`, if at all.
+        """
+        if self._own is not None and not self._replica.health.is_joining:
+            self.end()  # it has received the mean of every fragment, so both references are equal
+        for peer, missing in self._missing.items():
+            if missing is None:
+                self._wait_compared(peer, timeout_s)
+            elif missing and self._own is not None:
+                self._wait_pieces(peer, missing, timeout_s)
+        mean = update()
+        if self._own is not None:
+            # The replica's latest mean changes only now, because a returning rank measures its progress from it.
+            return None if any(self._missing.values()) else self._own[begin : begin + mean.numel()].copy_(mean)
+        for peer, missing in self._missing.items():
+            if missing:
+                self._send_pieces(peer, missing, round_bytes // len(self._missing))
+        return mean
+
+    def _wait_compared(self, peer: int, timeout_s: float) -> None:
+        pairs = zip(self._pieces.digests, split_digests(self._wait_message(peer, timeout_s)), strict=True)
+        missing = self._missing[peer] = [index for index, (own, other) in enumerate(pairs) if own != other]
+        if self._own is not None:
+            label = f"rank {self._group.rank} receives the averaged weights from rank {peer}"
+            self._progress = TransferProgress(label, sum(self._pieces.views[index].nbytes for index in missing))
+
+    def _send_pieces(self, peer: int, missing: list[int], round_bytes: int) -> None:
+        views, idle_s, interval_s = self._pieces.views, self._run_state.due_s, self._run_state.round_interval_s
+        share = SHARE_OF_ROUND + idle_s / max(interval_s - idle_s, interval_s / 10, 1e-6)
+        count = max(1, round(share * round_bytes / views[0].nbytes))
+        self._send(peer, torch.cat([views[index] for index in missing[:count]]).cpu().numpy().data)
+        del missing[:count]
+        if not missing:
+            self._send(peer, Pieces([self._all_reduce.latest]).summary.encode())
+
+    def _wait_pieces(self, peer: int, missing: list[int], timeout_s: float) -> None:
+        values = torch.frombuffer(bytearray(self._wait_message(peer, timeout_s)), dtype=torch.uint8)
+        self._progress.advance(values.nbytes)
+        while values.nbytes:
+            view = self._pieces.views[missing.pop(0)]
+            view.copy_(values[: view.nbytes])
+            values = values[view.nbytes :]
+        if not missing and self._wait_message(peer, timeout_s).decode() != Pieces([self._all_reduce.latest]).summary:
+            problem = f"rank {self._group.rank}: the mean that it has assembled differs from that of rank {peer}"
+            logging.getLogger("lasgd").warning(
+                f"{problem}. It starts again. If this recurs, test both machines' memory"
+            )
+            self._fail(problem)
+
+    def _send(self, peer: int, data: bytes | memoryview) -> None:
+        rendezvous = self._group.rendezvous
+        assert rendezvous.messenger is not None
+        rendezvous.messenger.send(rendezvous.contacts[peer].name, self._channel, "", data)
+
+    def _wait_message(self, peer: int, timeout_s: float) -> bytes:
+        messenger, name = self._group.rendezvous.messenger, self._group.rendezvous.contacts[peer].name
+        assert messenger is not None
+        while (message := messenger.wait_receive(self._channel, "", POLL_INTERVAL_S, name)) is None:
+            if not self._group.is_connected or messenger.link(name).silent_s > timeout_s:
+                self._fail(f"rank {self._group.rank}: rank {peer} was lost during the transfer of the latest mean")
+        return bytes(message)
+
+    def _fail(self, problem: str) -> NoReturn:
+        self._group.abort()
+        raise PeerError(problem)
