@@ -314,6 +314,17 @@ def test_a_server_that_is_started_again_learns_who_is_in_before_it_decides():
     assert newcomer.told == {"is_running": True, "rank": 3, "members": [0, 1, 2], "contacts": CONTACTS}
 
 
+def test_a_restarted_server_waits_for_the_members_usual_delay_however_long_the_outage_was():
+    server = running()
+    server.service = MembershipService(3, now_s=lambda: server.now_s)
+    failed = server.ranks[0].generation
+    server.leave_generation(*server.ranks, timeout_s=30.0, usual_timeout_s=3.0)
+    server.pass_s(2.8)
+    assert all(rank.generation == failed for rank in server.ranks)
+    server.pass_s(0.4)
+    assert all(rank.generation != failed and rank.members == (0, 1, 2) for rank in server.ranks)
+
+
 def test_a_server_that_is_started_again_gives_no_number_before_it_knows_the_members():
     server, given = running(), []
     server.service = MembershipService(3, now_s=lambda: server.now_s)

@@ -241,7 +241,10 @@ class LighthouseRendezvous(Rendezvous):
         status = {"name": self._name, "rank": self.rank, "max_rank": self._max_rank, "resumes": self._resumes}
         status |= {"generation": self.generation, "assigned": self._assigned, "run_number": self._run_number}
         status |= {"has_model": self.has_model, "is_ending": self._is_ending, "is_complete": self.is_complete}
-        status["machine"] = os.environ.get("LASGD_MACHINE", "")
+        status |= {
+            "machine": os.environ.get("LASGD_MACHINE", ""),
+            "usual_timeout_s": round(self._eviction.timeout_s(), 2),
+        }
         # After an outage, the heartbeats' connection may recover seconds later than the one that carries this request.
         eviction_s = self._eviction.timeout_s(time.monotonic() - self._heartbeat_sent_s)
         payload = json.dumps(status | {"timeout_s": round(eviction_s, 2)} | fields, separators=(",", ":")).encode()

@@ -103,7 +103,7 @@ class MembershipService:
         """The number of machines that the start of the run still waits for. Any thread may read this attribute."""
         self.left: frozenset[int] = frozenset()
         """The ranks that have deregistered. Any thread may read this attribute."""
-        self._started_s, self._ready_s = now_s(), now_s() + (0.0 if is_new else recovery_s)
+        self._ready_s = now_s() + (0.0 if is_new else recovery_s)
         self._rank_requests: list[ReplyCallback] = []
         self._begin_run(0, initial_size)
 
@@ -168,7 +168,7 @@ class MembershipService:
             process.contact = status.get("contact") or process.contact or (name,)
             if generation and not self._generation:  # after a restart, distant members need longer to reconnect
                 ready_s = min(self._ready_s, process.last_seen_s + HEARTBEAT_TIMEOUT_S)
-                self._ready_s = max(ready_s, self._started_s + process.timeout_s)
+                self._ready_s = max(ready_s, process.last_seen_s + float(status.get("usual_timeout_s", 0.0)))
             for other in self._processes.values() if (heard := set(status.get("heard", ()))) else ():
                 if other.rank in heard and other.last_seen_s > -math.inf:
                     other.last_seen_s = process.last_seen_s
