@@ -48,7 +48,7 @@ _BLOCKS = (IPv4Network("198.18.0.0/15"), IPv4Network("10.192.0.0/15"))
 _PRIVATE_ADDRESS, _GATEWAY = "192.168.1.2", "192.168.1.1"  # the same behind every router, as in most homes
 _NAT_RULES = """table ip lasgd {
     chain outbound { type nat hook postrouting priority srcnat; oifname wan0 masquerade; }
-    chain inbound { type filter hook input priority filter; iifname wan0 drop; }
+    chain inbound { type filter hook input priority filter; iifname wan0 ct state new drop; }
 }"""
 _PACKAGES = {"nft": "nftables", "wirefilter": "vde-wirefilter"}
 _probes = itertools.count()
