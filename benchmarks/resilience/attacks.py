@@ -1,11 +1,13 @@
-"""Attacks a training run 1,000 times from an unauthenticated client.
+"""Attacks training runs from an unauthenticated client, and floods one.
 
-Three real ranks train with `ad_psgd`, so the store, the point-to-point transport and Gloo all have open ports. A local
-client without the secret attacks each port with random bytes, ZeroMQ handshakes, oversized, truncated and replayed
-messages, and idle connections. No attempt may succeed, the run must finish, and its memory must stay bounded.
+Three real ranks train with `ad_psgd`, so the store, the point-to-point transport and Gloo all have open ports. A second
+run is elastic and encrypted, so the lighthouse with its relay and every rank's listener have. A local client without
+the secret attacks each port with random bytes, ZeroMQ handshakes, oversized, truncated and replayed messages, and idle
+connections. No attempt may succeed, the runs must finish, and their memory must stay bounded. Finally, all ports of an
+unprivileged elastic run are flooded, which must evict no member.
 
-    python benchmarks/resilience/attacks.py            1,000 attempts, about two minutes
-    python benchmarks/resilience/attacks.py --quick    72 attempts
+    python benchmarks/resilience/attacks.py            1,000 attempts and a flood of 30 s, about three minutes
+    python benchmarks/resilience/attacks.py --quick    72 attempts and a flood of 5 s
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import random
 import socket
 import struct
 import subprocess
@@ -20,8 +23,10 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 import psutil
 import zmq
@@ -29,15 +34,20 @@ import zmq
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.network.authentication import configure_client
+from lasgd.network.relay import DATA, ENVELOPE
 from lasgd.network.secret import Secret
 from lasgd.network.store_client import StoreClient
 from lasgd.network.store_server import REQUEST_HEADER
 from lasgd.run_folder.records import read_run
+from shared.emulated_runs import LighthouseRun
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
+from shared.sleeping_ranks import Workload, sleeping_ranks
 
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00CURVE" + bytes(47)
 """The first bytes of a ZeroMQ CURVE handshake."""
 WAIT_S = 0.05
+FLOOD_CONNECTIONS = 900
+"""The connections that a flood holds open, which fit within the usual limit of 1,024 file descriptors."""
 
 Address = tuple[str, int]
 
@@ -77,6 +87,21 @@ def zeromq_attack(secret: Secret | None) -> Callable[[Address], bool]:
     return attempt
 
 
+def relay_attack(secret: Secret | None) -> Callable[[Address], bool]:
+    """Returns an attack that sends a packet for another process with `secret` and reports whether anything replied."""
+
+    def attempt(endpoint: Address) -> bool:
+        with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
+            dealer.setsockopt(zmq.LINGER, 0)
+            if secret is not None:
+                configure_client(dealer, secret)
+            dealer.connect(f"tcp://{endpoint[0]}:{endpoint[1]}")
+            dealer.send_multipart([ENVELOPE.pack(os.urandom(8), os.urandom(8), DATA), os.urandom(1000)])
+            return bool(dealer.poll(int(1000 * WAIT_S)))
+
+    return attempt
+
+
 ATTEMPTS: dict[str, Callable[[Address], bool]] = {
     "scans the port": raw_attack(),
     "sends random bytes": raw_attack(os.urandom(4096)),
@@ -86,6 +111,8 @@ ATTEMPTS: dict[str, Callable[[Address], bool]] = {
     "impersonates a Gloo rank": raw_attack(struct.pack("q", 0), struct.pack("6Q", 112, 0, 0, 0, 64, 0) + bytes(64)),
     "writes without a key": zeromq_attack(None),
     "writes with a wrong key": zeromq_attack(Secret("a guess that is long enough")),
+    "uses the relay without a key": relay_attack(None),
+    "uses the relay with a wrong key": relay_attack(Secret("a guess that is long enough")),
 }
 
 
@@ -135,8 +162,8 @@ def read_store_config(run: psutil.Process) -> tuple[Address, Secret]:
     for process in run.children(recursive=True):
         with contextlib.suppress(psutil.Error):
             environment = process.environ()
-            if "LASGD_STORE" in environment:
-                host, _, number = environment["LASGD_STORE"].partition(":")
+            if address := environment.get("LASGD_LIGHTHOUSE") or environment.get("LASGD_STORE"):
+                host, _, number = address.partition(":")
                 return (host, int(number)), Secret(environment["LASGD_SECRET"])
     raise RuntimeError("the run has no ranks yet")
 
@@ -149,11 +176,11 @@ def attack(run: psutil.Process, attempts: int) -> dict[str, float]:
     rank.request("add", b"replayed", struct.pack("<q", 1), timeout_s=30)
     replay = raw_attack(proxy.recording)
     kinds = itertools.cycle([*ATTEMPTS.items(), ("replays a rank's traffic", replay)])
-    endpoints = itertools.cycle(listening_addresses(run))
+    endpoints, choices = listening_addresses(run), random.Random(0)
     successes = dict.fromkeys([*ATTEMPTS, "replays a rank's traffic"], 0.0)
     for number in range(attempts):
         what, attempt = next(kinds)
-        successes[what] += attempt(store if number % 3 == 0 else next(endpoints))
+        successes[what] += attempt(store if number % 3 == 0 else choices.choice(endpoints))
     [count] = rank.request("add", b"replayed", struct.pack("<q", 0), timeout_s=30)
     [is_written] = rank.request("check", b"attacker", timeout_s=30)
     rank.close()
@@ -162,35 +189,107 @@ def attack(run: psutil.Process, attempts: int) -> dict[str, float]:
     return successes
 
 
-def main() -> int:
-    arguments = make_parser("attacks", __doc__).parse_args()
-    attempts, seconds = (72, 20) if arguments.quick else (1000, 120)
-    options = ("--ranks", "3", "--algorithm", "ad_psgd", "--seconds", str(seconds), "--workers", "0")
+def attack_run(options: Sequence[str], transport: str, ports: int, attempts: int, seconds: int) -> dict[str, Any]:
+    """Starts `lasgd train` with three ranks, waits until it has `ports` open, attacks it, and returns the figures."""
     with tempfile.TemporaryDirectory() as folder:
         out = Path(folder, "run")
-        command = [sys.executable, "-m", "lasgd", "train", *options, "--out", str(out)]
-        with subprocess.Popen(command, stdout=subprocess.DEVNULL) as launcher:
+        command = [
+            sys.executable,
+            "-m",
+            "lasgd",
+            "train",
+            "--ranks",
+            "3",
+            "--workers",
+            "0",
+            "--out",
+            str(out),
+            *options,
+        ]
+        command += ["--seconds", str(seconds), "--condition", "step=50ms"]
+        environment = os.environ | {"LASGD_TRANSPORT": transport}
+        with subprocess.Popen(command, stdout=subprocess.DEVNULL, env=environment) as launcher:
             run = psutil.Process(launcher.pid)
-            while len(listening_addresses(run)) < 1 + 3 * 3:  # the store; Gloo and two channels of each rank
+            while len(listening_addresses(run)) < ports or not (out / "progress.jsonl").exists():
                 if launcher.poll() is not None:
                     raise RuntimeError("the run ended before the attack")
                 time.sleep(0.2)
             time.sleep(2.0)
-            before = max_rss_mb(run)
-            begin_s = time.monotonic()
+            before_mb, begin_s = max_rss_mb(run), time.monotonic()
             successes = attack(run, attempts)
-            attack_s, is_alive, growth_mb = (
-                time.monotonic() - begin_s,
-                launcher.poll() is None,
-                max_rss_mb(run) - before,
-            )
-            code = launcher.wait(600)
-        status = read_run(out).status
-    report = Report("attacks", run_card({"attempts": attempts, "seconds": seconds}, [arguments.seed]))
-    report.figures = {"attack, s": attack_s, "got in": successes}
-    report.add(Bar("successful attacks", sum(successes.values()), at_most=0))
-    report.add(Bar("runs that finished normally", float(is_alive and code == 0 and status == "finished"), at_least=1))
+            figures = {"attack, s": time.monotonic() - begin_s, "growth, MB": max_rss_mb(run) - before_mb}
+            has_finished = launcher.poll() is None and launcher.wait(600) == 0
+        return figures | {"got in": successes, "finished": has_finished and read_run(out).status == "finished"}
+
+
+def flood(endpoints: Sequence[Address], seconds: float, watch: Callable[[], None]) -> int:
+    """Opens connections as fast as possible, calls `watch` after every hundred, and returns how many it has opened.
+
+    They are idle, stop within the handshake or send random bytes, and come from the ranks' address and seven others.
+    """
+    held, choices, end_s = deque[socket.socket](), random.Random(0), time.monotonic() + seconds
+    payloads = (b"", GREETING, os.urandom(4096))
+    for count in itertools.count():
+        if time.monotonic() > end_s:
+            break
+        held.append(connection := socket.socket())
+        connection.setblocking(False)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # frees the port at once
+        with contextlib.suppress(OSError):
+            connection.bind((f"127.0.0.{choices.randint(1, 8)}", 0))
+            connection.connect_ex(choices.choice(endpoints))
+            connection.send(choices.choice(payloads))
+        if len(held) > FLOOD_CONNECTIONS:
+            held.popleft().close()
+        if count % 100 == 0:
+            watch()
+    for connection in held:
+        connection.close()
+    return count
+
+
+def flood_run(seconds: float) -> dict[str, Any]:
+    """Floods the lighthouse and the listeners of three unprivileged ranks, and returns the figures."""
+    with LighthouseRun("127.0.0.1", 3, is_unprivileged=True) as run:
+        run.start_lighthouse(is_new=True)
+        with sleeping_ranks(run, 3, Workload(100_000, config={"transport": "zeromq"})) as ranks:
+            begin_s = ranks.wait_started()
+            processes = [psutil.Process(process.pid) for process in (run.lighthouse, *run.processes)]
+            endpoints, descriptors = [address for each in processes for address in listening_addresses(each)], []
+            count = flood(endpoints, seconds, lambda: descriptors.extend(each.num_fds() for each in processes))
+            gap_s = ranks.longest_gap_s("round", ranks.indices, begin_s)
+            ranks.wait_averaging(ranks.indices, time.monotonic())
+            return {
+                "ports": len(endpoints),
+                "connections": count,
+                "most file descriptors": max(descriptors),
+                "longest time without a round, s": gap_s,
+                "membership changes": ranks.membership_changes(begin_s),
+                "identical": ranks.wait_identical(ranks.indices),
+            }
+
+
+def main() -> int:
+    arguments = make_parser("attacks", __doc__).parse_args()
+    attempts, seconds, flood_s = (72, 20, 5) if arguments.quick else (1000, 50, 30)
+    runs = {
+        "static": attack_run(["--algorithm", "ad_psgd"], "gloo", 1 + 3 * 2, attempts // 2, seconds),
+        "elastic": attack_run(["--elastic"], "zeromq", 1 + 3, attempts // 2, seconds),
+    }
+    flooded = flood_run(flood_s)
+    settings = {"attempts": attempts, "seconds": seconds, "flood_s": flood_s}
+    report = Report("attacks", run_card(settings, [arguments.seed]), figures=runs | {"flood": flooded})
+    report.add(Bar("successful attacks", sum(sum(run["got in"].values()) for run in runs.values()), at_most=0))
+    report.add(Bar("both runs finished normally", all(run["finished"] for run in runs.values())))
+    growth_mb = max(run["growth, MB"] for run in runs.values())
     report.add(Bar("memory growth of the largest process, MB", growth_mb, at_most=100))
+    report.add(Bar("membership changes during a flood", flooded["membership changes"], at_most=0))
+    report.add(Bar("the flooded run finishes with the same model on all ranks", flooded["identical"]))
+    report.notes.append(
+        f"The flood opened {flooded['connections']:,} connections to {flooded['ports']} ports. The longest time "
+        f"without a round was {flooded['longest time without a round, s']:.1f} s, and no process had more than "
+        f"{flooded['most file descriptors']} open file descriptors."
+    )
     return report.finish(result_path("attacks", arguments))
 
 

@@ -12,13 +12,13 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import json
+import multiprocessing
 import os
 import signal
 import socket
 import subprocess
-import time
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Any, Self
 
 from lasgd.errors import ConfigurationError
 from lasgd.lab.cluster.spec import parse_condition
@@ -32,34 +32,29 @@ NOBODY = 65534
 _CLONE_NEWNET, _PR_SET_KEEPCAPS, _CAPABILITY_VERSION, _CAP_DAC_READ_SEARCH = 0x40000000, 8, 0x20080522, 2
 
 
-class EmulatedRun(RankProcesses):
-    """The processes of one run on an emulated network. The lighthouse's own link is not limited."""
+class LighthouseRun(RankProcesses):
+    """The processes of one run, whose lighthouse is a process too. On loopback it needs no root."""
 
-    def __init__(self, network: ShapedNetwork, ranks: int, is_elastic: bool, is_unprivileged: bool):
-        self.network, self.secret, self.lighthouse = network, Secret.generate(), None
+    def __init__(self, host: str, ranks: int, is_unprivileged: bool):
+        self.secret, self.lighthouse = Secret.generate(), None
         self._ranks, self._is_unprivileged = ranks, is_unprivileged
-        with socket.create_server((network.host_address, 0)) as probe:
+        with socket.create_server((host, 0)) as probe:
             self.lighthouse_address: tuple[str, int] = probe.getsockname()
-        if is_elastic:
-            shared = {"LASGD_LIGHTHOUSE": "{}:{}".format(*self.lighthouse_address)}
-        else:
-            shared = {"WORLD_SIZE": str(ranks), "MASTER_ADDR": network.rank_address(0), "MASTER_PORT": "29500"}
-        shared |= self.secret.environment() | network.environment(0)
-        super().__init__(fork_server(), lambda rank: shared if is_elastic else shared | {"RANK": str(rank)})
+        super().__init__(fork_server(), self._variables)
 
-    def start(
-        self,
-        function: Callable[..., None],
-        *arguments: Any,
-        link: int | None = None,
-        environment: Mapping[str, str] | None = None,
-    ) -> Any:
-        """Starts `function(*arguments)` behind the next link, or behind `link`, and returns its process.
+    def __enter__(self) -> Self:
+        return self
 
-        An elastic run numbers its ranks in the order of their arrival, which need not be the order of the links.
-        """
-        namespace = self.network.namespace(f"r{len(self.processes) if link is None else link}")
-        return super().start(_run_in, namespace, self._is_unprivileged, environment or {}, function, arguments)
+    def __exit__(self, *_: object) -> None:
+        self.kill()
+        self.kill_lighthouse()
+
+    def _variables(self, rank: int) -> dict[str, str]:
+        return self.secret.environment() | {"LASGD_LIGHTHOUSE": "{}:{}".format(*self.lighthouse_address)}
+
+    def start(self, function: Callable[..., None], *arguments: Any) -> Any:
+        """Starts `function(*arguments)` as the next rank, and returns its process."""
+        return super().start(_run_in, None, self._is_unprivileged, {}, function, arguments)
 
     def start_lighthouse(self, is_new: bool = False) -> None:
         """Starts the lighthouse, or starts it again on the same port, and waits until it listens."""
@@ -75,6 +70,35 @@ class EmulatedRun(RankProcesses):
         if self.lighthouse is not None:
             self.lighthouse.kill()
             self.lighthouse.join()
+
+
+class EmulatedRun(LighthouseRun):
+    """The processes of one run on an emulated network. The lighthouse's own link is not limited."""
+
+    def __init__(self, network: ShapedNetwork, ranks: int, is_elastic: bool, is_unprivileged: bool):
+        super().__init__(network.host_address, ranks, is_unprivileged)
+        self.network, self._is_elastic = network, is_elastic
+
+    def _variables(self, rank: int) -> dict[str, str]:
+        if self._is_elastic:
+            return super()._variables(rank) | self.network.environment(0)
+        static = {"RANK": str(rank), "WORLD_SIZE": str(self._ranks), "MASTER_ADDR": self.network.rank_address(0)}
+        return static | {"MASTER_PORT": "29500"} | self.secret.environment() | self.network.environment(0)
+
+    def start(
+        self,
+        function: Callable[..., None],
+        *arguments: Any,
+        link: int | None = None,
+        environment: Mapping[str, str] | None = None,
+    ) -> Any:
+        """Starts `function(*arguments)` behind the next link, or behind `link`, and returns its process.
+
+        An elastic run numbers its ranks in the order of their arrival, which need not be the order of the links.
+        """
+        namespace = self.network.namespace(f"r{len(self.processes) if link is None else link}")
+        place = (namespace, self._is_unprivileged, environment or {})
+        return RankProcesses.start(self, _run_in, *place, function, arguments)
 
     def traffic(self, link: int | None) -> tuple[int, int]:
         """Returns the bytes, with headers, that a link has sent and received so far. None is the lighthouse's link."""
@@ -100,10 +124,7 @@ def emulated_run(
     links = parse_condition(condition).links(ranks, joining_ranks)
     if (reason := namespaces_unavailable_reason(links)) is not None:
         raise ConfigurationError(f"{condition} cannot be emulated: {reason}")
-    with ShapedNetwork(len(links), links) as network, contextlib.ExitStack() as stack:
-        run = EmulatedRun(network, ranks, is_elastic, is_unprivileged)
-        stack.callback(run.kill_lighthouse)
-        stack.callback(run.kill)
+    with ShapedNetwork(len(links), links) as network, EmulatedRun(network, ranks, is_elastic, is_unprivileged) as run:
         if is_elastic:
             run.start_lighthouse(is_new=True)
         yield run
@@ -122,6 +143,8 @@ def _call(name: str, *arguments: Any) -> None:
 
 def _drop_privileges() -> None:
     """Becomes `nobody`, who may still read every file, because Python may be installed in root's home directory."""
+    if os.geteuid() != 0:
+        return
     _call("prctl", _PR_SET_KEEPCAPS, 1, 0, 0, 0)
     os.setgroups([])
     os.setgid(NOBODY)
@@ -131,10 +154,15 @@ def _drop_privileges() -> None:
 
 
 def _run_in(
-    namespace: str, is_unprivileged: bool, environment: Mapping[str, str], function: Callable[..., None], arguments: Any
+    namespace: str | None,
+    is_unprivileged: bool,
+    environment: Mapping[str, str],
+    function: Callable[..., None],
+    arguments: Any,
 ) -> None:
     os.environ.update(environment)
-    enter_namespace(namespace)
+    if namespace is not None:
+        enter_namespace(namespace)
     if is_unprivileged:
         _drop_privileges()
     function(*arguments)
@@ -148,4 +176,4 @@ def _serve(
         _drop_privileges()
     with StoreServer(*address, Secret(secret["LASGD_SECRET"]), [MembershipService(ranks, is_new=is_new)]):
         is_listening.set()
-        time.sleep(24 * 3600)
+        multiprocessing.parent_process().join()  # pyright: ignore[reportOptionalMemberAccess]
