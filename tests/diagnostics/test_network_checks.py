@@ -68,7 +68,7 @@ def test_a_port_that_cannot_be_reached_is_named_with_what_to_open(monkeypatch):
     monkeypatch.setattr(network_checks, "REQUEST_TIMEOUT_S", 0.3)
     closed = HostInfo("there", "127.0.0.1:9", {})
     [finding] = [f for f in network_checks._check_peer(closed, Secret.generate()) if f.topic == "ports"]
-    assert finding.is_error and "127.0.0.1:9" in finding.detail
+    assert not finding.is_error and "127.0.0.1:9" in finding.detail and "relay" in finding.remedy
     assert network_checks.ephemeral_ports() in finding.remedy
 
 

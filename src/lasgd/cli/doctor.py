@@ -1,4 +1,4 @@
-"""The `lasgd doctor` command, which diagnoses problems of a host and its network before a run."""
+"""The `lasgd doctor` command, which diagnoses problems of a host and its network."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from rich.text import Text
 from lasgd.cli.lighthouse import print_remote_command
 from lasgd.diagnostics.host_checks import DiagnosticResult, check_host
 from lasgd.errors import ConfigurationError
+from lasgd.launcher.invitation import INVITATION, Invitation
 from lasgd.network.secret import Secret
 from lasgd.processes.escaping_console import EscapingConsole
 from lasgd.processes.safe_output import print_line
@@ -19,8 +20,9 @@ from lasgd.processes.signals import raise_on_sigint
 
 HELP = (
     "Check this host, and the network between hosts.\n\n"
-    "Without arguments, only this host is checked. For a multi-host run, start it with --listen on one host, and run "
-    "the command that it prints on each of the others. The exit code is 0 if no check fails."
+    "Without arguments, only this host is checked. With --join, it measures the route, rate and round trip to each "
+    "rank of a run, also through NAT. Before a run, start it with --listen on one host, and run the command that it "
+    "prints on each of the others. The exit code is 0 if no check fails."
 )
 
 DEFAULT_PORT = 29500
@@ -28,30 +30,47 @@ LISTEN_TIMEOUT_S = 600.0
 
 
 def doctor(
-    host: str | None = None, /, *, listen: bool = False, port: int = DEFAULT_PORT, out: Path = Path("runs")
+    host: str | None = None,
+    /,
+    *,
+    join: str | None = None,
+    address: str | None = None,
+    listen: bool = False,
+    port: int = DEFAULT_PORT,
+    out: Path = Path("runs"),
 ) -> int:
     """Runs `lasgd doctor` and returns its exit code.
 
     Args:
         host: HOST:PORT at which `lasgd doctor --listen` is running.
+        join: The invitation of a run, or a file that holds it. Default: LASGD_INVITATION.
+        address: HOST:PORT of that run's lighthouse, if this host reaches it at another address than the invitation's.
         listen: Accept checks from other hosts until Ctrl-C.
         port: Port to listen on. Use the rendezvous port of your runs.
         out: Folder whose disk is checked.
     """
-    if host is not None and listen:
-        raise ConfigurationError("give either --listen or HOST:PORT, not both")
-    address = None if host is None else _normalize_address(host)
-    secret = None if address is None else Secret.from_environment()
-    if address is not None and secret is None:
+    if host is not None and INVITATION.search(host):  # no message may quote it as an address
+        host, join = None, host
+    if (host is not None) + listen + (join is not None) > 1:
+        raise ConfigurationError("give either --listen or HOST:PORT or --join")
+    invitation = None if host is not None or listen else Invitation.wait_given(join, address)
+    server = None if host is None else _normalize_address(host)
+    secret = None if server is None else Secret.from_environment()
+    if server is not None and secret is None:
         raise ConfigurationError(
-            f"LASGD_SECRET is not set; copy the whole command that `lasgd doctor --listen` prints at {address}"
+            f"LASGD_SECRET is not set; copy the whole command that `lasgd doctor --listen` prints at {server}"
         )
     is_healthy = print_results(check_host(out))
-    if address is not None and secret is not None:
+    if server is not None and secret is not None:
         from lasgd.diagnostics.network_checks import check_network
 
-        print_line(f"\nbetween this host and {address}")
-        is_healthy &= print_results(check_network(address, secret))
+        print_line(f"\nbetween this host and {server}")
+        is_healthy &= print_results(check_network(server, secret))
+    if invitation is not None:
+        from lasgd.diagnostics.run_checks import check_run
+
+        print_line(f"\nbetween this host and the run at {invitation.address}")
+        is_healthy &= print_results(check_run(invitation.address, invitation.secret))
     if listen:
         is_healthy &= _listen(port)
     return 0 if is_healthy else 1
@@ -73,13 +92,13 @@ def print_results(results: Iterable[DiagnosticResult]) -> bool:
 
 def _listen(port: int) -> bool:
     """Serves network checks for other hosts until Ctrl-C or an idle timeout. Returns True if none failed."""
-    from lasgd.diagnostics.network_checks import NetworkCheckServer, ephemeral_ports
+    from lasgd.diagnostics.network_checks import NetworkCheckServer
 
     secret, is_healthy = Secret.from_environment() or Secret.generate(), True
     with raise_on_sigint(), closing(NetworkCheckServer(secret, port)) as server:
         print_line("")
         print_remote_command(f"lasgd doctor {server.address}", secret)
-        print_line(f"Every host must accept TCP connections on ports {port} and {ephemeral_ports()}. Stop with Ctrl-C.")
+        print_line(f"This host must accept TCP connections on port {port}. Stop with Ctrl-C.")
         try:
             while (client := server.wait_client(LISTEN_TIMEOUT_S)) is not None:
                 name, results = client

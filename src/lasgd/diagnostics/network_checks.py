@@ -192,8 +192,10 @@ def _check_ephemeral_port(peer: HostInfo, secret: Secret) -> DiagnosticResult:
     try:
         client.request("check", b"host", timeout_s=REQUEST_TIMEOUT_S)
     except TimeoutError as error:
-        remedy = f"Allow TCP connections to ports {ephemeral_ports()} between all hosts."
-        return failure("ports", f"{route}: {_timeout_reason(error)}", remedy)
+        remedy = (
+            f"The relay is used if both directions are closed. Gloo and gossip need ports {ephemeral_ports()} open."
+        )
+        return DiagnosticResult("ports", f"{route}: {_timeout_reason(error)}", remedy)
     finally:
         client.close()
     return DiagnosticResult("ports", f"{route}: open, tried with {peer.address}")

@@ -41,6 +41,8 @@ MAX_RELAYED_WINDOW_BYTES = 2**23
 """The maximum bytes in flight from one process to another through the relay, which bounds the relay's memory."""
 TICK_MS, IDLE_TICK_MS = 50, 250
 MAX_CLOSED_CHANNELS = 256
+DISCARDED_CHANNEL = "discard"
+"""Its messages are acknowledged but never delivered, which allows measuring a link."""
 
 _RELAY, _OUTGOING = b"relay", b"outgoing"  # any other route is ZeroMQ's ID of an accepted connection
 
@@ -194,7 +196,11 @@ class Messenger:
             self._wakeup_writer.send(b"w")
 
     def _deliver(self, message: Message) -> None:
-        if not self._is_closed and message.channel not in self._closed_channels:
+        if (
+            not self._is_closed
+            and message.channel != DISCARDED_CHANNEL
+            and message.channel not in self._closed_channels
+        ):
             self._inbox.setdefault((message.channel, message.key), deque()).append(message)
             self._changed.notify_all()
 

@@ -10,6 +10,7 @@ the next generation, and the server sends them the same member list. The command
     leave             deregisters the sender
     alive             reports, from the relay, that traffic has arrived from a process
     disconnected      reports, from the relay, that all connections of a process are closed
+    contacts          lists the registered ranks and their messengers, and changes nothing
     end               reports that training has finished, so that no more ranks are admitted
 
 In a network partition the largest connected set continues, and the other ranks are retried with exponential backoff.
@@ -83,7 +84,7 @@ class MembershipService:
 
     operations: Collection[str] = (
         *("allocate_rank", "next_generation", "heartbeat", "unreachable", "leave", "end"),
-        *("alive", "disconnected"),
+        *("alive", "disconnected", "contacts"),
     )
 
     def __init__(
@@ -132,6 +133,9 @@ class MembershipService:
         if operation == "allocate_rank":
             self._rank_requests.append(answer)
             self._allocate_ranks()
+            return
+        if operation == "contacts":
+            answer([json.dumps(sorted([each.rank, list(each.contact)] for each in self._processes.values())).encode()])
             return
         if operation in ("alive", "disconnected"):
             if process := self._processes.get(arguments[0].decode()):

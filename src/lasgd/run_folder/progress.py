@@ -83,7 +83,7 @@ def read_progress(out: Path) -> list[dict[str, Any]]:
 
 
 def _history_line(line: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in line.items() if name not in ("ranks", "title", "started_at", "at", "host")}
+    return {name: line[name] for name in line if name not in ("ranks", "lost", "title", "started_at", "at", "host")}
 
 
 def _round(value: Any) -> Any:

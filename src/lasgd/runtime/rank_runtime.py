@@ -163,7 +163,8 @@ class RankRuntime:
     def stats(self) -> TrainingStats:
         """Returns the current statistics of the run and of all ranks. Thread-safe."""
         context, per_node = self.context, self.node_sync is not None
-        return stats(context.group.rank, context.replica, context.run_state, context.peer_stats, per_node)
+        links = context.group.links()
+        return stats(context.group.rank, context.replica, context.run_state, context.peer_stats, links, per_node)
 
     def start(self) -> None:
         """Starts the algorithm, the run's clock and the background threads."""

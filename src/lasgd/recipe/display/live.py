@@ -17,6 +17,7 @@ from rich.table import Table
 from rich.text import Text
 
 from lasgd.core.replica_health import Health
+from lasgd.errors import format_ranks
 from lasgd.processes.escaping_console import EscapingConsole
 from lasgd.recipe.display.progress_view import (
     MAX_WARNINGS,
@@ -155,6 +156,9 @@ def print_summary(run: Mapping[str, Any], console: Console | None = None, out: s
         rows.append(("fragments", str(run["fragments"])))
     if run.get("resumed_from_samples"):
         rows.append(("resumed from", f"{run['resumed_from_samples']:,} samples"))
+    last_events = {event["rank"]: event["what"] for event in run.get("members", ())}
+    if lost := sorted(rank for rank, what in last_events.items() if what == "gone"):
+        rows.append(("lost", format_ranks(lost)))
     for name, value in rows:
         grid.add_row(name, escape(value))
     console.print()

@@ -15,6 +15,8 @@ MAX_WARNINGS = 4
 CURVE_LINES = 4
 MAX_ROWS, MIN_ROWS = 32, 4
 """Upper and lower bound on the row limit of the rank table, which follows the height of the terminal."""
+MIN_FULL_WIDTH = 120
+"""In a narrower terminal, the columns about links take the place of three others."""
 
 
 @dataclass(frozen=True)
@@ -41,6 +43,8 @@ class ProgressState:
     """The training loss curve, as (samples, loss) points."""
     per_node: bool = False
     """Whether `world_size` counts multi-rank nodes instead of ranks."""
+    lost: Sequence[Mapping[str, int]] = ()
+    """The fields of `LostRank` for each former member."""
 
 
 def parse_progress(lines: Sequence[Mapping[str, Any]], notes: Sequence[str] = ()) -> ProgressState:
@@ -63,6 +67,7 @@ def parse_progress(lines: Sequence[Mapping[str, Any]], notes: Sequence[str] = ()
         ranks=line["ranks"],
         losses=[(point["samples"], point["loss"]) for point in lines if point["loss"] is not None],
         per_node=line.get("per_node", False),
+        lost=line.get("lost", ()),
     )
 
 
@@ -86,14 +91,14 @@ class ProgressView:
         for row in _statistics(progress):
             grid.add_row(*(f"[dim]{name}[/] {value}" for name, value in row))
         yield grid
-        notes = _render_warnings(progress.notes)
+        notes = _render_lost(progress.lost) + _render_warnings(progress.notes)
         # Six lines are taken by the title, the bar, the statistics, and the header and footer of the rank table.
         free_lines = options.size.height - 6 - len(notes) - bool(self.status)
         if len(progress.losses) > 1 and free_lines >= CURVE_LINES + MIN_ROWS:
             free_lines -= CURVE_LINES
             yield from render_curve(progress.losses, options.max_width, CURVE_LINES, options.ascii_only)
         if progress.ranks:
-            yield from _render_ranks(progress.ranks, progress.wall_s, max_rows=max(MIN_ROWS, min(MAX_ROWS, free_lines)))
+            yield from _render_ranks(progress, max(MIN_ROWS, min(MAX_ROWS, free_lines)), options.max_width)
         yield from notes
         if self.status:
             yield Text(f"{self.status} ...", style="dim")
@@ -150,30 +155,45 @@ def _render_bar(progress: ProgressState) -> RenderableType:
     return bar
 
 
-def _render_ranks(ranks: Mapping[str, Sequence[Any]], wall_s: float, max_rows: int) -> list[RenderableType]:
+def _render_ranks(progress: ProgressState, max_rows: int, width: int) -> list[RenderableType]:
     """Renders a table with one row per rank, limited to `max_rows` rows."""
+    ranks, wall_s = progress.ranks or {}, progress.wall_s
+    names = ["rank", "steps/s", "steps", "samples", "staleness", "waited", "loss", "state"]
+    if any(ranks.get("route", ())):
+        names[-1:-1] = ["route", "Mbit/s", "round trip"]
+        names = [name for name in names if width >= MIN_FULL_WIDTH or name not in ("steps", "samples", "waited")]
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim", pad_edge=False)
-    for name in ("rank", "steps/s", "steps", "samples", "staleness", "waited", "loss", "state"):
-        table.add_column(name, justify="left" if name == "state" else "right", no_wrap=True)
+    for name in names:
+        table.add_column(name, justify="left" if name in ("state", "route") else "right", no_wrap=True)
     indices = range(len(ranks["rank"]))
     visible = limit_rows(indices, max_rows)
     for index in visible:
         row = {name: values[index] for name, values in ranks.items()}
-        state = row["state"]
+        state, rate, round_trip_s = row["state"], row.get("bytes_per_s"), row.get("round_trip_s")
         if state == "stalled":
             state = f"no step for {format_duration(row['stalled_s'])}"
-        table.add_row(
-            str(row["rank"]),
-            format_number(row["steps_per_s"], ".1f"),
-            f"{row['local_steps']:,}",
-            f"{row['samples']:,}",
-            format_number(row["staleness_steps"], ".1f"),
-            f"{row['waited_s'] / wall_s if wall_s else 0.0:.1%}",
-            format_number(row["loss"], ".4f"),
-            state if state == "training" else f"[yellow]{state}[/]",
-        )
+        cells = {
+            "rank": str(row["rank"]),
+            "steps/s": format_number(row["steps_per_s"], ".1f"),
+            "steps": f"{row['local_steps']:,}",
+            "samples": f"{row['samples']:,}",
+            "staleness": format_number(row["staleness_steps"], ".1f"),
+            "waited": f"{row['waited_s'] / wall_s if wall_s else 0.0:.1%}",
+            "loss": format_number(row["loss"], ".4f"),
+            "route": row.get("route") or "[dim]self[/]",
+            "Mbit/s": format_number(rate and 8e-6 * rate, ".2f" if (rate or 0) < 1e7 else ".0f"),
+            "round trip": format_number(round_trip_s and 1000 * round_trip_s, ".1f", " ms"),
+            "state": state if state == "training" else f"[yellow]{state}[/]",
+        }
+        table.add_row(*(cells[name] for name in names))
     num_hidden = len(indices) - len(visible)
     return [table, *([Text(f"and {num_hidden:,} more ranks", style="dim")] if num_hidden else [])]
+
+
+def _render_lost(lost: Sequence[Mapping[str, int]]) -> list[Text]:
+    """Renders a line for each of the ranks that were lost most recently. The statistics count all of them."""
+    line = "{rank:>4}  lost in round {round:,}, after {samples:,} samples"
+    return [Text(line.format(**each), style="red") for each in lost[-MAX_WARNINGS:]]
 
 
 def limit_rows(rows: Sequence[Any], max_rows: int) -> Sequence[Any]:
@@ -199,6 +219,7 @@ def _statistics(progress: ProgressState) -> list[list[tuple[str, str]]]:
     """Returns the statistics of a run as rows of (label, formatted value) pairs."""
     clock_s = progress.wall_s if progress.virtual_s is None else progress.virtual_s
     fraction = progress.waited_s / clock_s if clock_s > 0 else 0.0
+    lost = f" ({len(progress.lost):,} lost)" if progress.lost else ""
     elapsed = [("elapsed", format_duration(progress.wall_s))]
     if progress.virtual_s is not None:
         elapsed.insert(0, ("virtual time", format_duration(progress.virtual_s)))
@@ -210,7 +231,7 @@ def _statistics(progress: ProgressState) -> list[list[tuple[str, str]]]:
             ("fragments", str(progress.fragments)),
         ],
         [
-            ("nodes" if progress.per_node else "ranks", f"{progress.world_size:,}"),
+            ("nodes" if progress.per_node else "ranks", f"{progress.world_size:,}{lost}"),
             ("staleness", format_number(progress.staleness_steps, ".1f", " steps")),
             ("waited", f"{progress.waited_s:.2f} s ({fraction:.1%})"),
             *elapsed,

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Literal
 
@@ -18,6 +18,7 @@ from torch import Tensor
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import SharedRunState
 from lasgd.core.status_header import HEADER_COLUMNS, RankMetricField, RankStatusField, full_row
+from lasgd.network.messenger import LinkStatus
 from lasgd.runtime.monitoring.checksum import ChecksumVerifier
 from lasgd.runtime.monitoring.stall_detector import StallDetector
 
@@ -52,6 +53,23 @@ class RankStats:
     """The mean of the `loss` values that this rank recently passed to `averaging.log`."""
     stalled_s: float = 0.0
     """Seconds since this rank's last local step if it is stalled, and 0 otherwise."""
+    route: str | None = None
+    """How the calling rank reaches this one: "direct", "relay" or "none". It is None for itself, and with Gloo."""
+    bytes_per_s: float | None = None
+    """The recent rate from the calling rank to this one while there was data to send. Peers share one uplink."""
+    round_trip_s: float | None = None
+    """The recent round-trip time between the calling rank and this one, including queueing."""
+
+
+@dataclass(frozen=True)
+class LostRank:
+    """A former member of an elastic run, which has failed, is unreachable or has left."""
+
+    rank: int
+    round: int
+    """The number of rounds that were complete when it was dropped."""
+    samples: int
+    """Samples that it had processed until then."""
 
 
 @dataclass(frozen=True)
@@ -88,6 +106,8 @@ class TrainingStats:
     """The statistics of each rank, in rank order: current for this rank, as of the latest round for the others."""
     per_node: bool = False
     """True if the ranks of a node train synchronously. `ranks` then has one entry per node."""
+    lost: Sequence[LostRank] = ()
+    """The former members that have not returned, in the order in which they were lost. They are not in `ranks`."""
 
     @property
     def own(self) -> RankStats:
@@ -100,6 +120,7 @@ class TrainingStats:
         `state` is replaced by `is_training`, which is 1 or 0. Only the first 32 ranks are included.
         """
         values = {f"run/{name}": getattr(self, name) for name in _RUN_FIELDS}
+        values["run/lost_ranks"] = len(self.lost)
         for row in self.ranks[:MAX_FLAT_RANKS]:
             values |= {f"rank {row.rank}/{name}": getattr(row, name) for name in _RANK_FIELDS}
             values[f"rank {row.rank}/is_training"] = int(row.state == "training")
@@ -107,9 +128,9 @@ class TrainingStats:
 
 
 _RUN_FIELDS = tuple(
-    field.name for field in fields(TrainingStats) if field.name not in ("wire", "rank", "ranks", "per_node")
+    field.name for field in fields(TrainingStats) if field.name not in ("wire", "rank", "ranks", "per_node", "lost")
 )
-_RANK_FIELDS = tuple(field.name for field in fields(RankStats) if field.name not in ("rank", "state"))
+_RANK_FIELDS = tuple(field.name for field in fields(RankStats) if field.name not in ("rank", "state", "route"))
 
 
 _EMPTY_HEADER = np.zeros((0, HEADER_COLUMNS))
@@ -159,7 +180,12 @@ class RankStatusHistory:
 
 
 def stats(
-    rank: int, replica: Replica, run_state: SharedRunState, peer_stats: RankStatusHistory, per_node: bool = False
+    rank: int,
+    replica: Replica,
+    run_state: SharedRunState,
+    peer_stats: RankStatusHistory,
+    links: Mapping[int, LinkStatus],
+    per_node: bool = False,
 ) -> TrainingStats:
     """Builds the run's statistics from all ranks' latest status and this rank's live values, on any thread."""
     (members, earlier, latest), counters = peer_stats.headers, replica.counters
@@ -175,7 +201,8 @@ def stats(
     row_pairs = list(zip(earlier.tolist(), latest.tolist(), strict=True))
     stalled = peer_stats.stall_detector.stalled
     rows = [
-        _rank_stats(member, *row, stalled.get(member, 0.0)) for member, row in zip(members, row_pairs, strict=False)
+        _rank_stats(member, *row, stalled.get(member, 0.0), links.get(member))
+        for member, row in zip(members, row_pairs, strict=False)
     ]
     speeds = [_speed(*pair, RankStatusField.SAMPLES) for pair in row_pairs]
     known = [speed for speed in speeds if speed is not None]
@@ -183,7 +210,9 @@ def stats(
     samples_per_s = len(rows) * sum(known) / len(known) if any(known) else None
     elapsed_s = max(run_state.elapsed_s, counters.elapsed_s)
     losses = [row.loss for row in rows if row.loss is not None]
-    left_s = None
+    lost_rounds = {lost: change.round for change in run_state.changes for lost in change.lost if lost not in members}
+    samples_by_rank, left_s = run_state.samples_by_rank, None
+    lost = [LostRank(each, round_, samples_by_rank.get(each, 0)) for each, round_ in lost_rounds.items()]
     if run_state.budget_s is not None:
         left_s = max(0.0, run_state.budget_s - elapsed_s)
     elif samples_per_s is not None:
@@ -204,10 +233,13 @@ def stats(
         rank=rank,
         ranks=rows,
         per_node=per_node,
+        lost=sorted(lost, key=lambda each: each.round),
     )
 
 
-def _rank_stats(rank: int, earlier: Sequence[float], latest: Sequence[float], stalled_s: float = 0.0) -> RankStats:
+def _rank_stats(
+    rank: int, earlier: Sequence[float], latest: Sequence[float], stalled_s: float = 0.0, link: LinkStatus | None = None
+) -> RankStats:
     loss = latest[RankMetricField.LOSS]
     state: State = "stalled" if stalled_s else "training"
     return RankStats(
@@ -220,6 +252,9 @@ def _rank_stats(rank: int, earlier: Sequence[float], latest: Sequence[float], st
         waited_s=latest[RankMetricField.WAITED_S],
         loss=loss if math.isfinite(loss) else None,
         stalled_s=stalled_s,
+        route=link.route if link else None,
+        bytes_per_s=(link and link.bytes_per_s) or None,
+        round_trip_s=(link and link.round_trip_s) or None,
     )
 
 
