@@ -114,7 +114,6 @@ def test_the_command_line_wins_over_the_config_file(launched, tmp_path):
         ("--samples 60", "60 is less than one batch on every rank: 4 ranks times a batch of 32 need at least 128"),
         ("--algorithm lasdg", "algorithm 'lasdg' is not known"),
         ("--algorithm lasdg", "Did you mean 'lasgd'?"),
-        ("--elastic --nodes 2", "--elastic and --join cannot be combined with --nodes"),
         ("--condition stpe=10ms", "Did you mean 'step'?"),
         ("--condition straggler=4:2x", "no rank 4 among 4 ranks"),
         ("--data digit", "Did you mean 'digits'?"),

@@ -24,6 +24,11 @@ def test_every_rank_trains_by_itself_unless_nodes_are_asked_for():
     assert nodes(ranks=4, within_node="async") is None
 
 
+def test_a_machine_of_an_elastic_run_can_be_a_single_node():
+    assert nodes(ranks=4, within_node="sync", elastic=True) == 1
+    assert nodes(ranks=1, nodes=1, within_node="sync", elastic=True) is None
+
+
 def test_torchrun_determines_how_many_nodes_there_are():
     assert nodes({"LOCAL_WORLD_SIZE": "4"}, ranks=8, within_node="sync") == 2
     assert nodes({"LOCAL_WORLD_SIZE": "8"}, ranks=8, nodes=2) == 2, "one machine that stands for two"

@@ -9,8 +9,9 @@ import pytest
 import torch
 
 from lasgd.recipe import intra_node_ddp
-from lasgd.run_folder.records import read_metrics
-from training_runs import Command, Ranks, finished, running, wait_checkpoint
+from lasgd.run_folder.progress import read_progress
+from lasgd.run_folder.records import read_metrics, read_run
+from training_runs import Command, Ranks, finished, running, wait_checkpoint, wait_until
 from wide_model import WIDE
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
@@ -63,3 +64,21 @@ def test_four_ranks_form_two_nodes_and_a_stopped_run_resumes(tmp_path):
     assert run.ranks[0].local_steps == run.ranks[1].local_steps, "the ranks of a node take the same steps"
     assert len(read_metrics(out / "metrics.jsonl")) >= 3
     assert run.final is not None and run.final.top1 > 0.5, "such runs end at 0.84 to 0.88"
+
+
+def test_an_elastic_node_is_replaced_when_one_of_its_ranks_is_killed(tmp_path):
+    out = tmp_path / "run"
+
+    def replacement_trains() -> bool:
+        tables = [line["ranks"] for line in read_progress(out) if "ranks" in line]
+        return any(table["rank"] == [2, 4] and table["local_steps"][1] for table in tables)
+
+    options = ("--ranks", "4", "--nodes", "2", "--elastic", "--faults", "kill=1@round10", "--condition", "step=20ms")
+    with running(Command(*options, *WIDE, "--seconds", "1000", "--out", "run", cwd=tmp_path)) as command:
+        wait_until(replacement_trains, "rank 4 trains", 150)
+        command.signal(signal.SIGINT)
+        assert command.wait() == 130, command.err
+    run = read_run(out)
+    assert [(event.rank, event.what) for event in run.members] == [(0, "gone"), (4, "joined")]
+    assert [rank.rank for rank in run.ranks] == [0, 2, 4]
+    assert any("rank 4 replaces it" in note for note in run.notes)

@@ -24,6 +24,34 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 SCRIPT, SIZE, TIMEOUT_S = str(Path(__file__).with_name("node_script.py")), 1001, 100.0
 
 
+COUNTING = """
+import torch, torch.distributed as dist, lasgd
+from torch.distributed.fsdp import fully_shard
+
+dist.init_process_group("gloo")
+model = torch.nn.Sequential(*(torch.nn.Linear(3, 3) for _ in range(3)))
+model.forward = lambda: sum(parameter.sum() for parameter in model.parameters())
+for parameter in model.parameters():
+    parameter.detach().zero_()
+optimizer = torch.optim.SGD(fully_shard(model).parameters(), lr=1.0)
+config, steps = lasgd.AveragingConfig(fragments=4, wire="fp32"), 0
+with lasgd.attach(model, optimizer, samples=200, batch_size=1, adapt_steps=False, config=config) as averaging:
+    while not averaging.finished:
+        model().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        steps += 1
+        assert all((parameter.to_local() == -steps).all() for parameter in model.parameters())
+        if steps == 60:
+            means = [mean.full_tensor() for mean in averaging.mean_weights().values()]
+            assert all(((-steps <= mean) & (mean < 0)).all() for mean in means), means
+    assert averaging.rank or averaging.counters.staleness.merges > 4
+assert all((parameter.to_local() <= -95).all() for parameter in model.parameters()), list(model.parameters())
+dist.destroy_process_group()
+"""
+"""Every step subtracts 1 from every weight. As the only member, the node gets corrections of zero."""
+
+
 class Machine:
     """The ranks of one machine, with the environment that `torchrun --standalone` gives them."""
 
@@ -32,7 +60,10 @@ class Machine:
         port, self.folder = free_port(), folder
         environment = environment | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "OMP_NUM_THREADS": "1"}
         environment |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(size))
-        self._log, arguments = folder / f"{port}.log", (SCRIPT, kind, str(samples))
+        self._log, arguments = (
+            folder / f"{port}.log",
+            ("-c", COUNTING) if kind == "counting" else (SCRIPT, kind, str(samples)),
+        )
         self.ranks = [
             Python(*arguments, cwd=folder, environment=environment | {"RANK": str(rank)}, out=self._log)
             for rank in range(size)
@@ -132,3 +163,7 @@ def test_a_node_leaves_on_one_sigterm_and_resumes_with_more_ranks_without_repeat
     assert len(seen) == SIZE and min(seen.values()) == epochs
     assert seen.total() <= epochs * (SIZE + 5), "an epoch's last step is padded to two samples on each of three ranks"
     assert (second.folder / "run" / "model.safetensors").exists()
+
+
+def test_a_sharded_node_loses_no_local_step_to_its_leaders_copy(new_run):
+    new_run(members=1)("a", "counting", 2).wait_succeeded()

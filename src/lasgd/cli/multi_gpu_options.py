@@ -21,7 +21,7 @@ def resolve_nodes(settings: TrainSettings, environment: Mapping[str, str], resum
             raise ConfigurationError("--nodes cannot be combined with --within-node async")
         return settings
     ranks, nodes = settings.world_size, settings.nodes or _count_torchrun_nodes(settings.world_size, environment)
-    if nodes < 2:
+    if nodes < 2 and not settings.elastic:
         raise ConfigurationError(
             "--within-node sync: all ranks are on one node, so there is nothing to average. Split them into "
             "nodes, as in --nodes 2, or train with --algorithm sync_sgd"
@@ -40,7 +40,7 @@ def resolve_nodes(settings: TrainSettings, environment: Mapping[str, str], resum
     if ranks > nodes:
         # "auto" lets the ranks fall back to independent replicas if the machines turn out to differ.
         return settings.model_copy(update={"nodes": nodes, "within_node": "auto" if is_automatic else "sync"})
-    if settings.nodes is not None and settings.within_node == "sync":
+    if settings.nodes is not None and settings.within_node == "sync" and not settings.elastic:
         raise ConfigurationError("--within-node sync: each node has only one rank. Omit the option")
     return settings.model_copy(update={"nodes": None})
 

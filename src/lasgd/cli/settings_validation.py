@@ -44,7 +44,6 @@ def _check_elastic_options(settings: TrainSettings, supports_elastic: bool, laun
         message = "--elastic and --join cannot be combined with {}."
         conflicts = {
             f"--algorithm {settings.algorithm}, which needs a fixed set of ranks": not supports_elastic,
-            "--nodes or --within-node sync": settings.nodes is not None,
             "round= in --condition": settings.condition.round_s is not None,
             "torchrun. For several hosts, use --machines and --join without it": launcher == "torchrun",
         }

@@ -57,13 +57,16 @@ def wait_node_ddp(model: nn.Module, nodes: int, group: RankGroup, timeout_s: flo
     device = next(model.parameters()).device
     gpu = str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else ""
     _wait_check_gpus(group, gpu, timeout_s)
-    if interface := interface_of(group.transport.address):
-        os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)  # the host name may resolve to a wrong address
+    interface = None if "GLOO_SOCKET_IFNAME" in os.environ else interface_of(group.transport.address)
+    if interface:  # the host name may resolve to a wrong address
+        os.environ["GLOO_SOCKET_IFNAME"] = interface
     size, timeout = group.world_size // nodes, timedelta(seconds=timeout_s)
     # A subgroup needs a default group over all ranks. That one uses Gloo, so that NCCL never connects hosts.
     store = wait_rendezvous(timeout_s).store
     dist.init_process_group("gloo", store=store, rank=group.rank, world_size=group.world_size, timeout=timeout)
     node_group, _ = dist.new_subgroups(size, timeout=timeout, backend="nccl" if gpu else "gloo")
+    if interface:  # it may be the loopback interface, at which other machines cannot reach this one
+        del os.environ["GLOO_SOCKET_IFNAME"]
     assert isinstance(node_group, dist.ProcessGroup)
     return DistributedDataParallel(model, device_mesh=DeviceMesh.from_group(node_group, device.type))
 

@@ -42,6 +42,8 @@ def run_stability_margin(run: Mapping[str, Any]) -> LearningRateHeadroom | None:
     """Returns the stability margin of the stalest rank in a run.json, or None if the run had no stale averages."""
     needed = ("momentum", "outer_momentum", "boost", "fragments", "nodes")
     recorded = {name: value for name, value in (run.get("settings") or {}).items() if name in needed}
+    if (run.get("settings") or {}).get("elastic"):
+        recorded.pop("nodes", None)  # only one rank of each node has reported
     if run["algorithm"] != "lasgd" or len(run["ranks"]) < 2 or "momentum" not in recorded or not run.get("fragments"):
         return None
     settings = SimulationSettings.model_validate(recorded | {"algorithm": "lasgd", "ranks": len(run["ranks"])})

@@ -21,7 +21,7 @@ from typing import Any
 
 import torch
 
-from lasgd import Checkpointer, LasgdError, PeerError, Recorder
+from lasgd import AveragingConfig, Checkpointer, LasgdError, PeerError, Recorder, connect
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError
 from lasgd.lab.emulation.fault_injection import RankFaultInjector
@@ -87,17 +87,24 @@ class RankTrainingRun:
 
         self.display.status("waiting for the other ranks")
         transport = setup.transport_factory(settings, link_emulation, self.model)
-        self.group, self.settings = setup.wait_connected(settings, self.data, transport, resumes=resume is not None)
+        node_group = None
+        if settings.elastic_node_size > 1:  # only its first rank connects to the lighthouse
+            node_group = connect(AveragingConfig(lighthouse="", start_timeout_s=settings.start_timeout_s))
+            stack.push(lambda _, error, __: node_group.leave(_describe(error)))
+        if node_group is None or node_group.rank == 0:
+            self.group, self.settings = setup.wait_connected(settings, self.data, transport, resumes=resume is not None)
+        else:
+            self.group, self.settings = node_group, settings
         stack.push(lambda _, error, __: self.group.leave(_describe(error)))
-        self.recorder = Recorder(
-            out, title=title, settings=recorded_settings(self.settings, samples), group=self.group, managed=True
-        )
+        recorded, report_group = recorded_settings(self.settings, samples), None if node_group else self.group
+        self.recorder = Recorder(out, title=title, settings=recorded, group=report_group, managed=True)
         self.warn, self.recorder.progress_hook = self.recorder.warnings.add, self._show_progress
         self.recorder.warnings.emit = self._print_warning
         logging.getLogger("lasgd.hyperparameters").filters = [_print_hyperparameters]
         self.averaging = setup.wait_attached(
-            self.settings, samples, self.group, self.model, self.optimizer, self.recorder, trackers
+            self.settings, samples, self.group, self.model, self.optimizer, self.recorder, trackers, node_group
         )
+        self.group = report_group or self.averaging.group
         stack.callback(self.recorder.release)
         stack.push(lambda _, error, __: self.averaging.close(_describe(error)))
         if self.settings.nodes != settings.nodes and self.group.rank == 0:
@@ -240,7 +247,8 @@ class RankTrainingRun:
 
     def _extend_report(self, report: RankReport) -> None:
         report.padded_steps, report.overruns = self.padding.steps, self.padding.overruns
-        report.record.samples //= self.settings.world_size // self.settings.replicas  # it counts the whole node's
+        if not self.settings.elastic:  # all ranks of a node report, and each has counted the samples of all
+            report.record.samples //= self.settings.world_size // self.settings.replicas
         if self.stdout is not None and self.stdout.lost:
             report.notes.append(f"standard output could not be written ({self.stdout.lost}); training continued")
 

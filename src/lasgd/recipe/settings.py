@@ -90,7 +90,7 @@ class TrainSettings(BaseModel):
     """Communication graph for gossip. Default: ring (d_psgd), complete (ad_psgd), exponential (sgp, osgp)."""
     ranks: Annotated[int, Field(ge=1, le=1024)] | None = None
     """Number of ranks (training processes) to start on this machine. Default: 4, or torchrun's world size."""
-    nodes: Annotated[int, Field(ge=2, le=1024)] | None = None
+    nodes: Annotated[int, Field(ge=1, le=1024)] | None = None
     """Group the ranks into this many nodes, each of which trains one replica with DDP (docs/how-to/multi-gpu.md)."""
     within_node: Literal["auto", "sync", "async"] = "auto"
     """`sync` uses DDP within each node. `auto` does so with --nodes, or with several multi-GPU nodes."""
@@ -202,6 +202,11 @@ class TrainSettings(BaseModel):
         return self.nodes or self.world_size
 
     @property
+    def elastic_node_size(self) -> int:
+        """The ranks per member of an elastic run, which have a process group of their own. It is 1 in a static run."""
+        return self.world_size // self.replicas if self.elastic else 1
+
+    @property
     def policy(self) -> MembershipPolicy:
         """What the run does when it loses a rank."""
         return MembershipPolicy.select(self.elastic)
@@ -251,6 +256,8 @@ MAY_DIFFER = frozenset(
     {
         "data",
         "ranks",
+        "nodes",
+        "within_node",
         "elastic",
         "max_restarts",
         "min_ranks",

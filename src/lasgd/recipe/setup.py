@@ -12,7 +12,7 @@ from torch import nn
 from lasgd import Averaging, AveragingConfig, ConfigurationError, RankGroup, Recorder, attach, connect
 from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
-from lasgd.config import check_budget
+from lasgd.config import MAX_TIMEOUT_S, check_budget
 from lasgd.core.flat_layout import FlatLayout
 from lasgd.lab.cluster.spec import ClusterSpec
 from lasgd.lab.emulation.delayed_transport import DelayedTransport, EmulatedLink
@@ -131,7 +131,7 @@ def wait_connected(
     config = AveragingConfig(start_timeout_s=timeout_s, transport=transport, lighthouse=lighthouse)
     group = connect(config, resumes=resumes)
     try:
-        nodes = group.wait_retrying(lambda: wait_agreed_nodes(group, settings), timeout_s)
+        nodes = settings.nodes if settings.elastic else wait_agreed_nodes(group, settings)
         group.wait_retrying(lambda: wait_same_data(group, settings.data, data, timeout_s), timeout_s)
     except BaseException as error:
         group.leave(f"{type(error).__name__}: {error}")
@@ -147,13 +147,18 @@ def wait_attached(
     optimizer: torch.optim.Optimizer,
     recorder: Recorder | None = None,
     trackers: Sequence[str] = (),
+    node_group: RankGroup | None = None,
 ) -> Averaging:
     """Calls `lasgd.attach` with the run's settings. With --nodes, first wraps the model in DDP within its node.
 
-    The averaging takes ownership of `group`, except with --nodes. Raises ConfigurationError or PeerError.
+    The averaging takes ownership of `group`, except in a static run with --nodes. An elastic node has a `node_group`,
+    which its followers also pass as `group`. Raises ConfigurationError or PeerError.
     """
     timeout_s = settings.start_timeout_s
-    if settings.nodes is not None:
+    if node_group is not None:
+        node_group.wait_exchange("connected", b"", MAX_TIMEOUT_S)  # the leader may be waiting for other machines
+        model = wait_node_ddp(model, 1, node_group, timeout_s)
+    elif settings.nodes is not None:
         model = wait_node_ddp(model, settings.nodes, group, timeout_s)
     config = AveragingConfig(
         algorithm_settings=settings.explicit_algorithm_settings(),
@@ -184,5 +189,5 @@ def wait_attached(
         run=recorder,
         trackers=trackers,
         config=config,
-        group=group if settings.nodes is None else None,
+        group=group if settings.nodes is None or node_group not in (None, group) else None,
     )

@@ -52,7 +52,7 @@ class MeanModelProvider:
     def _state_of(self, model: nn.Module, vector: Tensor | None, copies_frozen: bool = False) -> dict[str, Tensor]:
         state = self._context.replica.layout.state_dict(model, vector, copies_frozen)
         if self._runtime.node_sync is not None:
-            self._runtime.node_sync.complete(state, vector)
+            self._runtime.node_sync.complete(model, state, vector)
         return state
 
     def _wait_if_finished(self) -> bool:

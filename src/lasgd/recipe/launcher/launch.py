@@ -69,13 +69,16 @@ def launch(
         resume_args = () if resume is None else ("--resume", str(resume))
         tracker_args = ("--trackers", *trackers) if trackers else ()
         argv = (sys.executable, *command, str(out), *resume_args, "--link-emulation", emulation, *tracker_args)
-        environment = torchrun_environment(settings.world_size)
+        node_size = settings.elastic_node_size
+        environment = torchrun_environment(settings.world_size) if node_size == 1 else {}
         if isinstance(join, LighthouseOptions):
             lighthouse = stack.enter_context(Lighthouse(join, "lasgd train --join {}    # with the same settings"))
         else:
             lighthouse = join or _host_store(settings, network, environment, stack)
         rank_command = functools.partial(_rank_command, settings, out, argv, environment, network)
-        ranks = RankLauncher(lighthouse, rank_command, settings.world_size, stack, settings.max_restarts, grace_s)
+        ranks = RankLauncher(
+            lighthouse, rank_command, settings.world_size, stack, settings.max_restarts, grace_s, node_size
+        )
         ranks.on_lost = lambda _, message: notes.append(message)
         with ranks.supervisor as supervisor:
             supervisor.forwards_sigterm = join is not None
@@ -128,12 +131,13 @@ def _host_store(
     settings: TrainSettings, network: ShapedNetwork | None, environment: dict[str, str], stack: contextlib.ExitStack
 ) -> Invitation:
     """Hosts the store of a single-host run, which other hosts cannot reach, and adds it to the ranks' `environment`."""
-    secret, service = Secret.generate(), MembershipService(settings.world_size, is_new=True)
+    secret, service = Secret.generate(), MembershipService(settings.replicas, is_new=True)
     server = stack.enter_context(StoreServer(network.host_address if network else "127.0.0.1", 0, secret, [service]))
     loopback = "lo0" if sys.platform == "darwin" else "lo"  # the host name may not resolve
-    environment |= {"LASGD_STORE": server.address, "GLOO_SOCKET_IFNAME": loopback}
-    environment["LASGD_LIGHTHOUSE"] = settings.policy.lighthouse(server.address)
-    environment |= {"MASTER_ADDR": network.rank_address(0), "MASTER_PORT": "29500"} if network else {}
+    environment |= {"LASGD_LIGHTHOUSE": settings.policy.lighthouse(server.address), "GLOO_SOCKET_IFNAME": loopback}
+    if settings.elastic_node_size == 1:  # otherwise each node has a store of its own
+        environment["LASGD_STORE"] = server.address
+        environment |= {"MASTER_ADDR": network.rank_address(0), "MASTER_PORT": "29500"} if network else {}
     return Invitation(server.address, secret)
 
 
@@ -147,7 +151,8 @@ def _rank_command(
     local_rank: int,
 ) -> RankCommand:
     """Returns the command of a rank. Its `local_rank` selects its GPU and its emulated link."""
-    environment, log = environment | {"RANK": str(rank), "LOCAL_RANK": str(local_rank)}, log_path(out, rank)
+    environment, log = environment | {"LOCAL_RANK": str(local_rank)}, log_path(out, rank)
+    environment |= {"RANK": str(rank)} if settings.elastic_node_size == 1 else {}
     if network is not None:
         link = local_rank * settings.replicas // settings.world_size  # a node's ranks share one link
         argv, environment = (*network.command_prefix(link), *argv), environment | network.environment(link)

@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Callable, Container, Sequence
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from lasgd.config import MAX_TIMEOUT_S
 from lasgd.core.flat_layout import ModelFragment, memory_key
@@ -164,15 +164,14 @@ class IntraNodeSync(RuntimeComponent):
         upcoming = [fragments[index % len(fragments)] for index in range(first, first + n)]
         return list({rows.slot.name: None for fragment in pending + upcoming for rows in fragment.rows})
 
-    def complete(self, state: dict[str, Tensor], vector: Tensor | None) -> None:
-        """Writes the leader's flat mean `vector` into `state`, a copy of the model's state dict. Collective."""
+    def complete(self, model: nn.Module, state: dict[str, Tensor], vector: Tensor | None) -> None:
+        """Writes the leader's flat mean `vector` into `state`, a copy of the state dict of `model`. Collective."""
         if (weights := self.node.weights) is None:
             return
         slots = () if vector is None else self._replica.layout.of(vector).slots
         values = {} if vector is None else {s.name: vector[s.begin : s.end].view(s.tensor().shape) for s in slots}
         names = self.node.wait_gathered("mean_weights", list(values))[0]
-        model = self.node.module.state_dict(keep_vars=True)
-        keys = {memory_key(tensor): key for key, tensor in model.items() if isinstance(tensor, Tensor)}
+        keys = {memory_key(t): key for key, t in model.state_dict(keep_vars=True).items() if isinstance(t, Tensor)}
         weights.wait_distributed({n: state[keys[memory_key(t)]] for n, t in weights.tensors(names).items()}, values)
 
     def wait_loop_ended(self) -> None:
