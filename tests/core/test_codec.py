@@ -28,7 +28,7 @@ def of_all(coded: list[QuantizedAllReduce], values: list[Tensor], weights: list[
     everything = torch.zeros_like(codes[0])
     for k, c in enumerate(coded):
         received = torch.stack([pieces[k] for pieces in codes])
-        everything[k] = c.reduce(values[k], received, sum(weights))
+        everything[k] = c.reduce(values[k], received, weights)
     return [c.finish(v, w, begin, everything).clone() for c, v, w in zip(coded, values, weights, strict=True)]
 
 
@@ -165,5 +165,5 @@ def test_reducing_works_in_the_values_own_chunk_and_leaves_them_as_they_were(nam
     codes = [c.encode_chunks(v, 1.0, 0)[0].clone() for c, v in zip(coded, values, strict=True)]
     said = [v.clone() for v in values]
     for k, c in enumerate(coded):
-        c.reduce(values[k], torch.stack([pieces[k] for pieces in codes]), float(ranks))
+        c.reduce(values[k], torch.stack([pieces[k] for pieces in codes]), [1.0] * ranks)
     assert all(torch.equal(a, b) for a, b in zip(values, said, strict=True))

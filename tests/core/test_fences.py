@@ -286,6 +286,7 @@ class LoopbackGroup:
     """A group of one rank, whose pieces of a mean come back to it."""
 
     rank, members, world_size, bytes_sent = 0, (0,), 1, 0
+    links = dict
 
     def wait_all_to_all(self, header, pieces, received, timeout_s):
         received.copy_(pieces)
@@ -306,7 +307,8 @@ def test_averages_in_a_wire_format_lose_no_step_wherever_they_are_quantized(kind
         monkeypatch.setattr(replica_module, "create_fences", lambda device, averages_on_host: kind(device))
         header = gpu.host_zeros(HEADER_COLUMNS).view(1, -1)
         header[0, RankStatusField.WEIGHT] = 1.0
-        run_state: Any = SimpleNamespace(wire=gpu.random.choice(("int8", "bf16")))
+        run_state: Any = SimpleNamespace(wire=gpu.random.choice(("int8", "bf16")), round=0, periods=[0])
+        run_state.shares = SimpleNamespace(periods={})
         wire = find_codec(run_state.wire)
         assert wire is not None
         with gpu:

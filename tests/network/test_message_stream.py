@@ -135,3 +135,12 @@ def test_a_recent_range_forgets_after_two_periods():
     for now_s, sample, expected in [(0, 5, (5, 5)), (1, 1, (1, 5)), (11, 3, (1, 5)), (22, 2, (2, 3))]:
         recent.add(sample, now_s)
         assert (recent.min, recent.max) == expected
+
+
+def test_short_messages_reveal_that_a_link_has_become_faster():
+    link = Link(bytes_per_s=1e4)
+    for link.bytes_per_s in (1e4, 1e6):
+        for _ in range(100):
+            link.send("part", bytes(500))
+            link.run(0.3)
+        assert link.streams[0].window.bytes_per_s > link.bytes_per_s / 10

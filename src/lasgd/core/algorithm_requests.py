@@ -45,6 +45,7 @@ class AllReduceInput:
     weight: float
     begin: int = 0  # the offset of the values in the flattened model
     is_gradient: bool = False  # otherwise the values are model weights
+    buffers: int = 0  # how many of the last values belong to the model's buffers
 
 
 @dataclass(slots=True)
@@ -80,6 +81,8 @@ class AllReduceResult:
     shared: dict[str, Any] | None = None
     """A cache for results that every rank would compute identically, set if simulated ranks share this object. `values`
     is then read-only; otherwise the rank may modify it."""
+    is_partial: bool = False
+    """True if this rank has sent only a part of its values, because its uplink is thin."""
 
 
 class MessageChannel(IntEnum):

@@ -116,6 +116,11 @@ class WireFormatTuner:
         self._fp32_delay = 0.0  # the delay that triggered quantization
         self._rejected_delay = 0.0  # the fp32 delay at which quantization did not help; 0 if there is none
 
+    def quantize(self) -> str:
+        """Switches to the quantized format without a comparison, until fp32 would be fast enough, and returns it."""
+        self.wire, self._fp32_delay = AUTO_WIRE, math.inf
+        return self.wire
+
     def update(self, delay: float) -> bool:
         """Records how many local steps it takes to average the model, and returns whether the wire format changed."""
         previous = self.wire
@@ -125,6 +130,6 @@ class WireFormatTuner:
                 self.wire, self._fp32_delay = AUTO_WIRE, delay
         elif delay > MAX_DELAY_RATIO * self._fp32_delay:
             self.wire, self._rejected_delay = "fp32", self._fp32_delay
-        elif delay < UNQUANTIZE_DELAY_STEPS:
+        elif delay < (UNQUANTIZE_DELAY_STEPS if self._fp32_delay < math.inf else QUANTIZE_DELAY_STEPS / 4):
             self.wire, self._rejected_delay = "fp32", 0.0
         return self.wire != previous

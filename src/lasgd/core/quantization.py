@@ -14,12 +14,14 @@ rank and enters its next contribution. Source: Seide et al. (2014), "1-Bit Stoch
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Protocol
 
 import torch
 from torch import Tensor
 
 from lasgd.core.communication_tuning import AUTO_WIRE
+from lasgd.core.upload_shares import RoundShares
 from lasgd.errors import unknown_name_error
 
 BLOCK = 256
@@ -147,6 +149,14 @@ class QuantizedAllReduce:
     its effective contribution therefore preserves the weighted sum of all replicas up to floating-point rounding. (A
     recovering rank has weight 0, so the quantization error of its chunk is lost.)
 
+    A rank with a thin uplink owns no chunk, and its q_j is zero outside the part that it sends. The rest stays on the
+    rank like a quantization error, and grows until its turn. Counting such a rank as standing still would slow down the
+    mean and cancel outer momentum. So the other ranks, whose weights sum to V, are averaged among themselves:
+
+        a   = (1/V) sum_others q_j + (1/W) sum_thin q_j
+
+    Each local step of a thin rank thus enters the mean once, with its usual weight. It must not apply outer momentum.
+
     Memory: the D elements of c, plus two encoded copies and one chunk of the largest fragment.
     """
 
@@ -155,10 +165,10 @@ class QuantizedAllReduce:
 
         `position` is this rank's index among the `members` ranks. Buffers are allocated on the device of `latest`.
         """
-        self.codec, self.position, self.members = codec, position, members
+        self.codec = codec
         self.latest = latest
         """The flat mean against which differences are encoded. Callers may set its values before the first round."""
-        self._free_buffers()
+        self.set_members(position, members)
 
     def _free_buffers(self) -> None:
         self._codes = self._received = self._scratch = self.latest.new_empty(0)
@@ -166,6 +176,8 @@ class QuantizedAllReduce:
     def set_members(self, position: int, members: int) -> None:
         """Sets this rank's index and the number of ranks for the following rounds, and frees the buffers."""
         self.position, self.members = position, members
+        self.shares = RoundShares([0] * members)
+        """Who sends and reduces what. Callers may replace it between rounds."""
         self._free_buffers()
 
     def encode_chunks(self, values: Tensor, weight: float, begin: int) -> tuple[Tensor, Tensor]:
@@ -178,21 +190,30 @@ class QuantizedAllReduce:
             values.sub_(self.latest[begin : begin + values.numel()])
             if weight != 1.0:
                 values.mul_(weight)
+        is_partial = self.shares.periods[self.position] > 1
+        if is_partial:
+            values[self.shares.parameters :].zero_()
         for k in range(self.members):
-            self.codec.encode(self._chunk(values, k), codes[k])
+            chunk, (part, n_bytes) = self._chunk(values, k), self._part(values.numel(), self.position, k)
+            if is_partial:
+                chunk[: part.start], chunk[part.stop :] = 0.0, 0.0
+            self.codec.encode(chunk[part], codes[k, :n_bytes])
         return codes[: self.members], received
 
-    def reduce(self, values: Tensor, received: Tensor, weight: float) -> Tensor:
-        """Averages the `received` chunks and returns the encoded mean. `weight` is the nonzero sum of all weights.
+    def reduce(self, values: Tensor, received: Tensor, weights: Sequence[float]) -> Tensor:
+        """Averages the `received` chunks and returns the encoded mean. The members' `weights` must not all be zero.
 
         This rank's chunk of `values` serves as the accumulator and is restored afterwards.
         """
         total = self._chunk(values, self.position)
         error = self._scratch[: total.numel()]
         total.zero_()
-        for k in range(self.members):
-            self.codec.decode(received[k], error)
-            total.add_(error)
+        periods = self.shares.periods
+        weight = sum(w for w, period in zip(weights, periods, strict=True) if period <= 1) or sum(weights)
+        for j in range(self.members):
+            part, n_bytes = self._part(values.numel(), j, self.position)
+            self.codec.decode(received[j, :n_bytes], error[part])
+            total[part].add_(error[part], alpha=weight / sum(weights) if periods[j] > 1 else 1.0)
         total.div_(weight)
         error.copy_(total)
         codes = self.reserve_buffers(values.numel())[0]
@@ -200,7 +221,7 @@ class QuantizedAllReduce:
         self.codec.encode(total, mean_codes)
         error.sub_(total).mul_(weight)
         self.codec.decode(codes[self.position], total)
-        return mean_codes
+        return mean_codes[: self.row_sizes(values.numel(), self.position)[self.position]]
 
     def finish(self, values: Tensor, weight: float, begin: int, chunks: Tensor) -> Tensor:
         """Decodes the gathered `chunks` and returns the mean. Leaves what this rank effectively sent in `values`."""
@@ -225,13 +246,27 @@ class QuantizedAllReduce:
         return self.latest[begin : begin + mean.numel()].copy_(mean)
 
     def _chunk(self, values: Tensor, k: int) -> Tensor:
-        chunk = _chunk_size(values.numel(), self.members)
-        return values[k * chunk : (k + 1) * chunk]
+        periods = self.shares.periods
+        size, index = _chunk_size(values.numel(), periods.count(0)), periods[:k].count(0)
+        return values[:0] if periods[k] else values[index * size : (index + 1) * size]
+
+    def _part(self, elements: int, source: int, owner: int) -> tuple[slice, int]:
+        """Returns which elements of the chunk of `owner` the member `source` sends, and their encoded size."""
+        periods = self.shares.periods
+        blocks = 0 if periods[owner] else _chunk_size(elements, periods.count(0)) // BLOCK
+        period = max(1, periods[source])
+        begin, end = (blocks * (self.shares.turn % period + i) // period * BLOCK for i in (0, 1))
+        return slice(begin, end), self.codec.n_bytes(end - begin)
+
+    def row_sizes(self, elements: int, source: int | None = None, owner: int | None = None) -> list[int]:
+        """Returns the bytes that `source` sends to each member, that `owner` gets from each, or of each one's mean."""
+        pairs = ((k if source is None else source, k if owner is None else owner) for k in range(self.members))
+        return [self._part(elements, *pair)[1] for pair in pairs]
 
     def reserve_buffers(self, elements: int) -> tuple[Tensor, Tensor]:
         """Returns send and receive buffers for a fragment of `elements` values, growing them if necessary."""
-        rows, chunk = max(2, self.members), _chunk_size(elements, self.members)  # `reduce` needs a second row
-        n_bytes = chunk_bytes(self.codec, elements, self.members)
+        rows, chunk = max(2, self.members), _chunk_size(elements, self.shares.periods.count(0))  # `reduce` needs two
+        n_bytes = self.codec.n_bytes(chunk)
         if self._codes.numel() < rows * n_bytes:
             self._codes = self.latest.new_zeros(rows * n_bytes, dtype=torch.uint8)
             self._received = self.latest.new_zeros(self.members * n_bytes, dtype=torch.uint8)

@@ -78,6 +78,8 @@ class RankCounters:
     saved_checkpoint: int = 0
     """Number of the newest checkpoint that this rank has on disk, free of NaN and Inf."""
 
+    upload_s: float = 0.0
+    """The value of `RankStatusField.UPLOAD_S`. Written by the communicator."""
     first_batch: int = 0
     """A hash of this rank's first batch, used to detect duplicate data; 0 if unknown."""
     checksum: int = 0

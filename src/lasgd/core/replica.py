@@ -195,7 +195,7 @@ class Replica:
             if self._latest is not None:
                 self._latest.save_previous(views)
             values = views.sent if self.sends_from_device else self._to_host(views.sent)
-        return AllReduceInput(values, weight=0.0 if is_recovering else 1.0, begin=fragment.begin)
+        return AllReduceInput(values, float(not is_recovering), fragment.begin, buffers=views.sent_buffers.numel())
 
     @torch.no_grad()
     def correct(
@@ -241,6 +241,8 @@ class Replica:
                     entry.replace(mean)
                 if sent.weight == 0 and self._health.is_joining:
                     momentum = 0.0  # this rank's previous mean is outdated
+                if outcome.is_partial:
+                    momentum = 0.0  # the other ranks add all of it to the mean
                 assert not momentum or self._latest is not None, "created without keeps_mean"
                 if self._latest is not None:
                     self._latest.add_momentum(views, mean, momentum, self.momentum_limit)

@@ -23,13 +23,14 @@ import torch
 from torch import Tensor
 
 from lasgd.core.algorithm_requests import AllReduceResult, FailedResponse
-from lasgd.core.communication_tuning import FragmentCountTuner, WireFormatTuner
+from lasgd.core.communication_tuning import QUANTIZE_DELAY_STEPS, FragmentCountTuner, WireFormatTuner
 from lasgd.core.ranges import count
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica_health import Health
 from lasgd.core.sample_schedule import SamplerReport, SampleSchedule, check_datasets
 from lasgd.core.shard_weighting import ShardWeighting
 from lasgd.core.status_header import HEADER_COLUMNS, SAMPLER_COLUMN, RankRequestFlags, RankStatusField, full_row
+from lasgd.core.upload_shares import UploadShares
 from lasgd.errors import ConfigurationError
 
 
@@ -87,6 +88,7 @@ _SHARED_ATTRIBUTES = (
     "fragments",
     "samples",
     "is_aborted",
+    "allows_parts",
     "_passed_checkpoints",
     "_checkpoint_due_s",
     "_wire",
@@ -135,6 +137,8 @@ class SharedRunState:
         """Which rank trains on which samples, if they share a dataset. It is set before the first round."""
         self.shard_weighting: ShardWeighting | None = None
         """The ranks' learning rate factors, if they may have different data. It is set before the first round."""
+        self.shares, self.allows_parts = UploadShares(), True
+        """The ranks with a thin uplink, and whether they may send only parts, which would bias weighting by shard."""
         self.resumed_samples = 0
         """The sample count of the checkpoint that the run resumed from; 0 for a new run."""
         self.elapsed_s = 0.0
@@ -189,6 +193,12 @@ class SharedRunState:
     def wire(self) -> str:
         """The wire format of the next round. It is fp32 while that is the only way for a rank to get the mean."""
         return "fp32" if self.has_joining_ranks and not self.transfers_mean else self._wire
+
+    @property
+    def periods(self) -> list[int]:
+        """The `RoundShares.periods` of the next round."""
+        periods = [self.shares.periods.get(rank, 0) for rank in self.members]
+        return periods if self.allows_parts else [min(1, period) for period in periods]
 
     @property
     def has_final_average(self) -> bool:
@@ -259,6 +269,7 @@ class SharedRunState:
         self.elapsed_s = max(self.elapsed_s, float(table[:, RankStatusField.ELAPSED_S].max()))
         self.durable_checkpoint = int(table[:, RankStatusField.SAVED].min())
         self._update_schedule(table)
+        self._update_shares(table)
         if self.shard_weighting is not None:
             self.shard_weighting.update(self.members, table)
         if _is_requested(table, RankRequestFlags.NO_PAUSE):
@@ -278,6 +289,7 @@ class SharedRunState:
             "counted": list(self.samples_by_rank.items()),
             "changes": [astuple(change) for change in self.changes],
             "wire_choice": None if self._wire_tuner is None else vars(self._wire_tuner),
+            "shares": self.shares.state_dict(),
             "unhealthy": sorted(self._unhealthy),
             "sample_schedule": self.sample_schedule and self.sample_schedule.state_dict(),
             "end": None if self.end is None else self.end.name,
@@ -293,7 +305,7 @@ class SharedRunState:
         self.changes = [
             MembershipChange(round_, tuple(joined), tuple(lost)) for round_, joined, lost in state["changes"]
         ]
-        self._unhealthy = frozenset(state["unhealthy"])
+        self._unhealthy, self.shares = frozenset(state["unhealthy"]), UploadShares(state["shares"])
         self.sample_schedule = state["sample_schedule"] and SampleSchedule.from_state_dict(state["sample_schedule"])
         self.end = EndReason[state["end"]] if state["end"] else None
         if self._wire_tuner is not None:
@@ -316,8 +328,16 @@ class SharedRunState:
             None,
         )
         self.has_joining_ranks, self.change_due, self.extension_due = has_joining_ranks, False, False
+        self.shares.set_members(members)
+        self._forget_round_times()
+
+    def quantize(self) -> None:
+        """Makes `wire="auto"` quantize from the next round on. All ranks must call it after the same round."""
+        self._wire = self._wire_tuner.quantize() if self._wire_tuner else self._wire
+
+    def _forget_round_times(self) -> None:
         if self._fragment_tuner is not None:
-            self._fragment_tuner = FragmentCountTuner(self._fragment_tuner.min_fragments)  # new members mean new links
+            self._fragment_tuner = FragmentCountTuner(self._fragment_tuner.min_fragments)
 
     def diverge(self) -> None:
         """Ends the run as diverged, because no rank had finite values to contribute to the final average."""
@@ -377,9 +397,19 @@ class SharedRunState:
             self.fragments = tuned if self._tunes_fragments else self.fragments
             if self._wire_tuner and self._fragment_tuner.steps and self._wire_tuner.update(self._fragment_tuner.steps):
                 self._wire = self._wire_tuner.wire
-                self._fragment_tuner = FragmentCountTuner(
-                    self._fragment_tuner.min_fragments
-                )  # earlier timings no longer apply
+                self._forget_round_times()
+
+    def _update_shares(self, table: np.ndarray) -> None:
+        if not table[:, RankStatusField.UPLOAD_S].all():
+            return
+        self.allows_parts = not _is_requested(table, RankRequestFlags.WEIGHT_BY_SHARD)
+        uploads_s, thin = table[:, RankStatusField.UPLOAD_S].tolist(), set(self.shares.periods)
+        harmless_s = QUANTIZE_DELAY_STEPS * self.round_interval_s
+        self.shares.update(dict(zip(self.members, uploads_s, strict=True)), harmless_s, self.elapsed_s)
+        if self.shares.periods:
+            self.quantize()
+        if self.shares.periods.keys() != thin:
+            self._forget_round_times()
 
     def _next_milestone_s(self, table: np.ndarray) -> float:
         """Returns the seconds until the next checkpoint, evaluation or the end of the run, at current throughput."""

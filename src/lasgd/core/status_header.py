@@ -23,6 +23,7 @@ class RankStatusField(IntEnum):
     REQUESTS = 8  # a combination of RankRequestFlags flags
     SAVED = 9  # number of the newest checkpoint that this rank has on disk, free of NaN and Inf
     ELAPSED_S = 10  # seconds from the start of the run to this rank's latest step boundary
+    UPLOAD_S = 11  # seconds in which this rank could send its share of a quantized model, were all equal; 0: unknown
 
 
 class RankRequestFlags(IntFlag):
@@ -84,6 +85,7 @@ def header_row(
         + RankRequestFlags.ABORT * counters.wants_abort,
         counters.saved_checkpoint,
         counters.elapsed_s,
+        counters.upload_s,
     )
 
 

@@ -175,15 +175,16 @@ class MessageStream:
         return None if missing else message
 
     def _acknowledge(self, header: _Header, now_s: float) -> None:
-        n_bytes, sent_s = 0, now_s
+        n_bytes, sent_s, has_data = 0, now_s, False
         while self._oldest < header.expected and (self._in_flight or self._to_repeat):
             self._oldest, self.progress_s = self._oldest + 1, now_s
             if self._in_flight:
-                _, content, chunk_sent_s = self._in_flight.popleft()
+                description, content, chunk_sent_s = self._in_flight.popleft()
+                has_data |= bool(content) and description[0] == Priority.NORMAL
                 n_bytes, sent_s = n_bytes + len(content), min(sent_s, chunk_sent_s)
             else:
                 self._to_repeat.popleft()
-        if n_bytes >= MIN_CHUNK_BYTES:
+        if has_data or n_bytes >= MIN_CHUNK_BYTES:  # a rank with a thin uplink sends only short messages
             is_limiting = any(self.queues) or self._in_flight_bytes > self.window.size_bytes / 2
             self.window.acknowledge(n_bytes, sent_s, is_limiting, now_s)
         self._in_flight_bytes -= n_bytes

@@ -152,6 +152,7 @@ class RankRuntime:
         """Sets up the `weighting` of `attach`, before the first round. Without `can_weight`, "auto" only warns."""
         if weighting == "shard" and self.override is not None:
             self.context.run_state.shard_weighting = ShardWeighting(is_active=True)
+            self.context.replica.counters.wants_weighting = True
         elif weighting == "auto" and not self.context.algorithm.is_synchronous:
             self.shard_detector = ShardDetector(self.context, model, can_weight, self._warn)
             self.components.append(self.shard_detector)

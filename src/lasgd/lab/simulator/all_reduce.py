@@ -68,6 +68,7 @@ class InMemoryAllReduce:
         if not weight:
             return None
         received = [torch.stack(rows) for rows in zip(*codes, strict=True)]  # copies: `reduce` writes over the codes
-        chunks = [q.reduce(sent.values, row, weight).clone() for (q, sent), row in zip(members, received, strict=False)]
+        weights = [sent.weight for sent in contributions]
+        chunks = [q.reduce(s.values, row, weights).clone() for (q, s), row in zip(members, received, strict=False)]
         means = [q.finish(sent.values, sent.weight, sent.begin, torch.stack(chunks)) for q, sent in members]
         return means[0]

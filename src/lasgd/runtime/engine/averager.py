@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import statistics
 import time
 from collections.abc import Sequence
 from functools import partial
@@ -17,9 +18,11 @@ from lasgd.core.replica import Replica
 from lasgd.core.run_state import SharedRunState
 from lasgd.core.status_header import RankStatusField
 from lasgd.core.stream_fences import StagingBuffer
+from lasgd.core.upload_shares import RoundShares
 from lasgd.rendezvous.group import RankGroup
 from lasgd.runtime.membership.mean_transfer import MeanTransfer
 from lasgd.runtime.monitoring.checksum import checksum_if_cheap
+from lasgd.transport.base import Rows
 
 
 class Averager:
@@ -39,10 +42,14 @@ class Averager:
             vector = torch.empty(0, dtype=self._replica.layout.dtype)
         if sent.weight != 1.0:
             vector.mul_(sent.weight)
-        _, arrived_s = self._group.wait_all_reduce(header, vector, timeout_s)
+        weight, arrived_s = self._wait_sum(header, vector, request.exact, timeout_s)
         self._replica.counters.checksum = checksum_if_cheap(vector, header)
-        weight = _total_weight(header)
         return AllReduceResult(vector.div_(weight) if weight else None, header), arrived_s
+
+    def _wait_sum(self, header: Tensor, vector: Tensor, is_final: bool, timeout_s: float) -> tuple[float, float]:
+        """Sums the header and the vector in place. Returns the total weight in that sum, and its arrival time."""
+        _, arrived_s = self._group.wait_all_reduce(header, vector, timeout_s)
+        return sum(_weights(header)), arrived_s
 
     def state(self) -> dict[str, Any]:
         """Returns the averager's checkpoint state, which is empty without quantization."""
@@ -74,9 +81,38 @@ class QuantizedAverager(Averager):
         self._all_reduce = QuantizedAllReduce(wire, group.members.index(group.rank), len(group.members), latest)
         self._transfer = self.mean_transfer = MeanTransfer(self._all_reduce, group, replica, run_state)
         replica.sends_from_device = True
+        if group.links():  # between sites, the rounds in fp32 that reveal a thin uplink could take minutes
+            run_state.quantize()
 
     def wait_mean(self, request: AllReduceMean, header: Tensor, timeout_s: float) -> tuple[AllReduceResult, float]:
         """Runs one round, quantized as an all-to-all plus an all-gather, and returns the mean and its arrival time."""
+        result = self._wait_round(request, header, timeout_s)
+        self._measure_upload()
+        return result
+
+    def _measure_upload(self) -> None:
+        links, thin = self._group.links(), self._run_state.shares.periods
+        peers = [rank for rank in links if rank not in thin] or links  # nothing is reduced by thin ranks
+        rate = statistics.median([links[rank].bytes_per_s for rank in peers] or [0.0])
+        self._replica.counters.upload_s = rate and 2 * self._replica.layout.size / (self._group.world_size * rate)
+
+    def _wait_sum(self, header: Tensor, vector: Tensor, is_final: bool, timeout_s: float) -> tuple[float, float]:
+        """Leaves the ranks that send only parts out of the final average, unless no other rank contributes."""
+        group, position, periods, empty = self._group, self._all_reduce.position, self._run_state.periods, vector[:0]
+        if not (is_final and any(periods)):
+            return super()._wait_sum(header, vector, is_final, timeout_s)
+        group.wait_all_reduce(header, empty, timeout_s)
+        weights = [weight * (period <= 1) for weight, period in zip(_weights(header), periods, strict=True)]
+        weights = weights if any(weights) else _weights(header)
+        parts = iter(vector.tensor_split(periods.count(0)))
+        chunks = [empty if period else next(parts) for period in periods]
+        received = [torch.empty_like(chunks[position]) if weight else empty for weight in weights]
+        outgoing = chunks if weights[position] else [empty] * len(chunks)
+        group.wait_all_to_all(header.new_zeros(len(chunks), 1), outgoing, received, timeout_s)
+        total = sum((row for row in received if len(row)), torch.zeros_like(chunks[position]))
+        return sum(weights), group.wait_all_gather(total, chunks, timeout_s)
+
+    def _wait_round(self, request: AllReduceMean, header: Tensor, timeout_s: float) -> tuple[AllReduceResult, float]:
         sent, values = request.sent, request.sent.values
         if request.exact or not values.numel() or self._run_state.wire == "fp32":
             mean, arrived_s = super().wait_mean(request, header, timeout_s)
@@ -86,6 +122,8 @@ class QuantizedAverager(Averager):
             return mean, arrived_s
         self._buffer.release()  # only fp32 rounds use it
         deadline_s = time.monotonic() + timeout_s
+        position, turn = self._all_reduce.position, self._run_state.round // len(self._replica.fragments)
+        shares = self._all_reduce.shares = RoundShares(self._run_state.periods, turn, values.numel() - sent.buffers)
         # Reserve for the largest fragment, because buffers that grow step by step fragment the heap.
         capacity = self._all_reduce.reserve_buffers(self._replica.max_fragment_size)[1].numel()
         is_on_host = self._replica.fences.is_on_host
@@ -93,21 +131,28 @@ class QuantizedAverager(Averager):
         def to_host(codes: Tensor) -> Tensor:
             return codes if is_on_host else self._outgoing.view_like(codes, capacity).copy_(codes)
 
+        def rows(codes: Tensor, **pair: int) -> Rows:
+            if not any(shares.periods):
+                return codes
+            sizes = self._all_reduce.row_sizes(values.numel(), **pair)
+            return [row[:size] for row, size in zip(codes, sizes, strict=True)]
+
         codes, received = self._all_reduce.encode_chunks(values, sent.weight, sent.begin)
         host_received = received if is_on_host else self._incoming.view_like(received, capacity)
-        _, arrived_s = self._group.wait_all_to_all(header, to_host(codes), host_received, timeout_s)
-        weight = _total_weight(header)
-        if not weight:
+        outgoing, incoming = rows(to_host(codes), source=position), rows(host_received, owner=position)
+        _, arrived_s = self._group.wait_all_to_all(header, outgoing, incoming, timeout_s)
+        if not any(weights := _weights(header)):
             return AllReduceResult(None, header), arrived_s
         received.copy_(host_received)  # a no-op if both are the same tensor
-        chunk = to_host(self._all_reduce.reduce(values, received, weight))
-        arrived_s = self._group.wait_all_gather(chunk, host_received, max(0.001, deadline_s - time.monotonic()))
+        chunk = to_host(self._all_reduce.reduce(values, received, weights))
+        if any(shares.periods):
+            host_received.zero_()  # the checksum includes the rows that stay empty
+        arrived_s = self._group.wait_all_gather(chunk, rows(host_received), max(0.001, deadline_s - time.monotonic()))
         self._replica.counters.checksum = checksum_if_cheap(host_received, header)
         received.copy_(host_received)
         finish = partial(self._all_reduce.finish, values, sent.weight, sent.begin, received)
-        return AllReduceResult(
-            self._transfer.wait_updated(finish, sent.begin, received.nbytes, timeout_s), header
-        ), arrived_s
+        mean = self._transfer.wait_updated(finish, sent.begin, received.nbytes, timeout_s)
+        return AllReduceResult(mean, header, is_partial=shares.periods[position] > 1), arrived_s
 
     def set_layout(self, layout: FlatLayout) -> None:
         """Converts the latest mean to `layout`. Ranks have the same one after a cycle of full-precision rounds."""
@@ -135,6 +180,6 @@ class QuantizedAverager(Averager):
                 self._all_reduce.latest.copy_(state["latest_mean"])
 
 
-def _total_weight(header: Tensor) -> float:
-    """Returns the sum of the ranks' weights in the weighted mean, read from the all-reduced status header."""
-    return float(header.numpy()[:, RankStatusField.WEIGHT].sum())
+def _weights(header: Tensor) -> list[float]:
+    """Returns the ranks' weights in the weighted mean, read from the all-reduced status header."""
+    return header.numpy()[:, RankStatusField.WEIGHT].tolist()

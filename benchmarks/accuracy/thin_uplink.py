@@ -1,0 +1,119 @@
+"""Compares four ranks, one of which has a tenth of the uplink, with the three others alone. Requires root.
+
+    python benchmarks/accuracy/thin_uplink.py                  both runs
+    python benchmarks/accuracy/thin_uplink.py --equal-shares   also four ranks that all send the same amount
+    python benchmarks/accuracy/thin_uplink.py --quick          smoke test
+
+A character transformer with 0.43 M parameters learns Python's help texts with AdamW, in an elastic run with default
+settings. Every step lasts 0.1 s, and all runs have the same time budget, which the final average follows.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from shared.reporting import Bar, Report, make_parser, result_path, run_card
+
+CONTEXT, BATCH_SIZE, WIDTH, STEP_S, PEAK_LR = 32, 8, 128, 0.1, 4e-3
+ALONE, THIN, EQUAL = "three alone", "with a thin rank", "with a thin rank and equal shares"
+
+
+def train(folder: Path, index: int, seed: int, seconds: float, width: int, has_equal_shares: bool) -> None:
+    """Trains as the rank behind link `index`, and writes its record to `folder`."""
+    from pydoc_data.topics import topics
+
+    import torch
+    from torch import nn
+
+    import lasgd
+    from lasgd.core import upload_shares
+
+    if has_equal_shares:
+        upload_shares.THIN_RATIO = math.inf
+    alphabet, text = torch.tensor([ord(c) for name in sorted(topics) for c in topics[name]]).unique(return_inverse=True)
+    training_text, test_text = text.tensor_split([len(text) * 9 // 10])
+    torch.manual_seed(seed)
+    tokens, positions = nn.Embedding(len(alphabet), width), nn.Embedding(CONTEXT, width)
+    layers = [nn.TransformerEncoderLayer(width, 4, 4 * width, 0.0, batch_first=True, norm_first=True) for _ in range(2)]
+    model = nn.ModuleList([tokens, positions, *layers, nn.Linear(width, len(alphabet))])
+    mask = nn.Transformer.generate_square_subsequent_mask(CONTEXT)
+
+    def loss_on(source: torch.Tensor, generator: torch.Generator, batch_size: int) -> torch.Tensor:
+        indices = torch.randint(len(source) - CONTEXT, (batch_size, 1), generator=generator) + torch.arange(CONTEXT)
+        x = tokens(source[indices]) + 0.3 * positions.weight
+        for layer in layers:
+            x = layer(x, src_mask=mask, is_causal=True)
+        return nn.functional.cross_entropy(model[-1](x).flatten(0, 1), source[indices + 1].flatten())
+
+    optimizer = torch.optim.AdamW(model.parameters(), PEAK_LR, weight_decay=0.05, fused=True)
+    generator, history = torch.Generator().manual_seed(4 * seed + index), []
+    with lasgd.attach(model, optimizer, seconds=seconds, batch_size=BATCH_SIZE) as averaging:
+        state, begin_s = averaging.run_state, time.monotonic()
+        while not averaging.finished:
+            due_s, progress = time.monotonic() + STEP_S, averaging.progress
+            optimizer.param_groups[0]["lr"] = PEAK_LR * min(1.0, 20 * progress + 0.02) * max(0.02, 1 - progress)
+            loss_on(training_text, generator, BATCH_SIZE).backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+            optimizer.zero_grad()
+            history.append((state.round, state.fragments, max(state.shares.periods.values(), default=1)))
+            time.sleep(max(0.0, due_s - time.monotonic()))
+    record = {"steps": len(history), "wall_s": time.monotonic() - begin_s}
+    cycles = sum((after[0] - before[0]) / before[1] for before, after in pairwise(history))
+    record |= {"cycle_s": seconds / cycles, "periods": [period for _, _, period in history[::10]]}
+    record["weights"] = sum(parameter.detach().double().abs().sum().item() for parameter in model.parameters())
+    if index == 0:
+        with torch.no_grad():
+            generator.manual_seed(0)
+            record["loss"] = sum(loss_on(test_text, generator, 64).item() for _ in range(20)) / 20
+    (folder / f"{index}.json").write_text(json.dumps(record))
+
+
+def measure(name: str, condition: str, seed: int, seconds: float, width: int) -> dict[str, Any]:
+    """Runs one training, and returns the record of the first rank and whether all ranks end with its weights."""
+    from shared.emulated_runs import emulated_run
+
+    ranks, condition = (3, condition.partition("+")[0]) if name == ALONE else (4, condition)
+    with tempfile.TemporaryDirectory() as folder, emulated_run(condition, ranks) as run:
+        for index in range(ranks):
+            run.start(train, Path(folder), index, seed, seconds, width, name == EQUAL)
+        run.wait_finished()
+        records = [json.loads(Path(folder, f"{index}.json").read_text()) for index in range(ranks)]
+    result = records[0] | {"is_identical": len({record.pop("weights") for record in records}) == 1}
+    print(f"    {name}: loss {result['loss']:.4f}, a cycle of rounds in {result['cycle_s']:.2f} s", flush=True)
+    return result
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Runs the benchmark and returns the exit code."""
+    parser = make_parser("thin_uplink", __doc__)
+    parser.add_argument("--condition", default="link=10mbit+rank=3:up=1mbit", help="the links of the four ranks")
+    parser.add_argument("--seconds", type=float, default=60.0, help="the training time of each run")
+    parser.add_argument("--equal-shares", action="store_true", help="add a run in which no rank counts as thin")
+    arguments = parser.parse_args(argv)
+    seconds, width = (4.0, WIDTH // 4) if arguments.quick else (arguments.seconds, WIDTH)
+    settings = {"quick": arguments.quick, "condition": arguments.condition, "seconds": seconds, "step_s": STEP_S}
+    report = Report("thin_uplink", run_card(settings, [arguments.seed]))
+    names = [ALONE, THIN, *[EQUAL] * arguments.equal_shares]
+    runs = report.figures = {name: measure(name, arguments.condition, arguments.seed, seconds, width) for name in names}
+    alone, thin = runs[ALONE], runs[THIN]
+    report.add(Bar("loss with a thin rank, relative to three alone", thin["loss"] / alone["loss"], at_most=1.0))
+    report.add(Bar("time with the final average, relative to alone", thin["wall_s"] / alone["wall_s"], at_most=1.03))
+    report.add(Bar("time to average the model, relative to three alone", thin["cycle_s"] / alone["cycle_s"], at_most=2))
+    report.add(Bar("equal links keep equal shares", set(alone["periods"]) == {1}))
+    report.add(Bar("all ranks end with the same weights", all(run["is_identical"] for run in runs.values())))
+    return report.finish(result_path("thin_uplink", arguments))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
