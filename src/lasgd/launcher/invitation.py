@@ -99,9 +99,9 @@ class Invitation(NamedTuple):
             configure_client(client, self.secret)
             with client.get_monitor_socket(events) as monitor:
                 client.connect(f"tcp://{self.address}")
-                event = recv_monitor_message(monitor)["event"] if monitor.poll(int(3000 * timeout_s)) else None
+                event = recv_monitor_message(monitor)["event"] if monitor.poll(int(2000 * timeout_s)) else None
                 client.disable_monitor()
-        if event == zmq.EVENT_DISCONNECTED:  # a slow handshake is not evidence of a wrong secret
+        if event == zmq.EVENT_DISCONNECTED:  # the wait was too short for the server to time out a slow handshake
             raise ConfigurationError(
                 f"the lighthouse at {self.address} rejects this invitation or secret, which belongs to another run. "
                 "Get the current invitation from the first machine"

@@ -130,7 +130,7 @@ class RankLauncher:
         self.on_lost(status, f"rank {status.rank} {status.description}; {outcome}")
         return not self._has_failed
 
-    def _allocate(self, first: int, should_retry: Callable[[], bool] = bool) -> dict[int, RankCommand]:
+    def _allocate(self, first: int, should_retry: Callable[[], bool] = lambda: True) -> dict[int, RankCommand]:
         """Reserves the ranks of the node that begins with the local rank `first`, and returns their commands."""
         commands, shared = {}, self._environment | torchrun_environment(self._node_size)
         for index in range(self._node_size):

@@ -60,7 +60,7 @@ def allocate_rank(lighthouse: StoreClient, should_retry: Callable[[], bool] = bo
             reply = json.loads(lighthouse.request("allocate_rank", timeout_s=ALLOCATE_TIMEOUT_S)[0])
         except TimeoutError as error:
             if should_retry() and time.monotonic() < deadline_s:
-                logger.warning(f"a lost rank will be replaced when the lighthouse answers again: {error}")
+                logger.warning(f"waiting for the lighthouse in order to start a rank: {error}")
                 continue
             raise PeerError(f"{error}. Is the run's lighthouse at {lighthouse.address} running?") from error
         if reply["has_ended"]:
