@@ -156,8 +156,9 @@ def test_the_invitation_has_the_announced_address_and_works_through_a_slow_port_
         stored(tmp_path).wait_checked()
 
 
-@pytest.mark.parametrize("port", [0, free_port()], ids=["any port", "a given port"])
-def test_a_restart_keeps_the_invitation_and_a_finished_run_does_not(tmp_path, port):
+@pytest.mark.parametrize("is_port_given", [False, True])
+def test_a_restart_keeps_the_invitation_and_a_finished_run_does_not(tmp_path, is_port_given):
+    port = free_port() if is_port_given else 0
     with host(port=port):
         first = stored(tmp_path)
     with host(port=port) as lighthouse:
@@ -182,7 +183,7 @@ def test_a_supplied_secret_is_neither_printed_nor_stored(tmp_path, capsys, monke
     monkeypatch.setenv("LASGD_SECRET", "0123456789abcdef" * 4)
     with host() as lighthouse:
         assert Invitation.wait_given(capsys.readouterr().out.split()[-1]) == lighthouse.local
-    assert lighthouse.local.secret == SECRET and not (tmp_path / "cache").exists()
+    assert lighthouse.local.secret == SECRET and not list((tmp_path / "cache").glob("*/*"))
 
 
 @pytest.mark.parametrize("tail", ["--help", "--ranks 9 -m --port=x", "-- -h --m --ma -mx", "a --join b"])

@@ -11,18 +11,23 @@ from contextlib import ExitStack
 import pytest
 
 from lasgd.extras import EXTRAS
-from training_runs import Command, free_port, running, wait_until
+from training_runs import Command, running, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 
 LOOP = """
-import os, sys, time, torch, lasgd
+import multiprocessing, os, sys, time, torch, lasgd
 
 name, model = sys.argv[1], torch.nn.Linear(1, 1, bias=False)
 torch.nn.init.zeros_(model.weight)
 optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
 averaging = lasgd.attach(model, optimizer, seconds=600, batch_size=1, adapt_steps=False, weighting="samples")
 print("starts with", averaging.world_size, "joined" if averaging.has_joined else "initial")
+if name == "only":  # the rank's signal handler must not protect its workers
+    (worker := multiprocessing.Process(target=time.sleep, args=[600])).start()
+    while worker.is_alive():
+        worker.terminate()
+        worker.join(0.1)
 for step, _ in enumerate(averaging.batches([os.getpid()])):
     model.weight.grad = torch.zeros(1, 1)
     if os.path.exists(f"preempt-{name}"):
@@ -82,10 +87,9 @@ def run(tmp_path):
 
         def start(arguments: str, command=("-m", "lasgd"), **environment: str) -> Command:
             environment |= {"XDG_CACHE_HOME": str(tmp_path / "cache"), "TMPDIR": str(tmp_path)}
-            words = ("run", "--host", "127.0.0.1", "--port", port, *arguments.split())
+            words = ("run", "--host", "127.0.0.1", "--port", "0", *arguments.split())
             return stack.enter_context(running(Command(*words, cwd=tmp_path, command=command, **environment)))
 
-        port = str(free_port())
         yield start
 
 
@@ -166,6 +170,13 @@ def test_a_failure_is_retried_only_while_that_may_help(run, tmp_path, behavior, 
     assert command.wait() == 1
     assert len(starts(tmp_path)) == count
     assert message in command.err and "runpy" not in command.err and command.err.count("not replaced") == 1
+
+
+def test_a_missing_module_gets_one_line_however_many_ranks_miss_it(run):
+    command = run("--ranks 2 -m no.such")
+    assert command.wait() == 1
+    [line] = command.err.splitlines()
+    assert "No module named 'no'" in line
 
 
 def test_each_rank_gets_one_gpu_and_its_arguments_without_any_extra(run, tmp_path):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import shlex
 import sys
 import tempfile
@@ -106,4 +107,5 @@ def _run(options: argparse.Namespace, stack: ExitStack) -> int:
 
 def _report_failure(status: RankExit, message: str) -> None:
     traceback = "" if status.error is None or status.is_lasgd_error else status.error.traceback
-    print_error(f"{traceback}lasgd: {message}")
+    is_in_script = re.search('File "[^<]', traceback)  # rather than in Python's search for a missing module
+    print_error(f"{traceback if is_in_script else ''}lasgd: {message}")

@@ -19,8 +19,8 @@ from pathlib import Path
 from lasgd.errors import ConfigurationError, format_count
 from lasgd.launcher.invitation import Invitation
 from lasgd.network import sockets
-from lasgd.network.interfaces import configured_interface, local_address
-from lasgd.network.secret import Secret
+from lasgd.network.interfaces import configured_interface, interfaces, is_loopback, local_address
+from lasgd.network.secret import Secret, private_folder
 from lasgd.network.store_server import StoreServer
 from lasgd.processes.safe_output import print_line
 from lasgd.processes.signals import InterruptCounter
@@ -61,22 +61,24 @@ class Lighthouse(contextlib.AbstractContextManager):
         if announced is None or options.machines < 1:
             raise ConfigurationError("--address should be HOST or HOST:PORT, and --machines at least 1")
         key = hashlib.sha256(os.fsencode(f"{os.getcwd()} {name} {options.port}")).hexdigest()[:12]
-        cache, supplied = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), Secret.from_environment()
-        self._file = options.invitation_file or Path(cache, "lasgd", f"invitation-{key}")
-        self._marker = Path(cache, "lasgd", f"serving-{key}")  # exists while ranks depend on this lighthouse
+        folder, supplied = private_folder(), Secret.from_environment()
+        self._file = options.invitation_file or folder / f"invitation-{key}"
+        self._marker = folder / f"serving-{key}"  # exists while ranks depend on this lighthouse
         stored = Invitation.read(str(self._file), "--invitation-file") if self._file.exists() else None
         secret = supplied or (stored.secret if stored else Secret.generate())
         port = options.port or (sockets.parse_address(stored.address)[1] if stored else 0)
         default = local_address("", configured_interface())
+        if is_loopback(default) and not configured_interface():  # a network without a default route
+            default = next((a for each in interfaces().values() for a in each if "." in a and a[:4] != "127."), default)
         host = options.host or ("::" if ":" in announced[1] else "0.0.0.0" if options.address else default)
         try:
             listener = sockets.listen(host, port)
         except OSError as error:
             hint = "Choose another --port, or join the run that uses it" if error.errno == errno.EADDRINUSE else ""
-            reason = f"{os.strerror(error.errno) if hint else error}. {hint or 'Check --host and --port'}"
+            reason = f"{os.strerror(errno.EADDRINUSE) if hint else error}. {hint or 'Check --host and --port'}"
             raise ConfigurationError(f"the lighthouse cannot listen on port {port} of {host}: {reason}") from error
         host, port = listener.getsockname()[:2]
-        host = {"0.0.0.0": default, "::": "::1"}.get(host, host)
+        host = default if host == "0.0.0.0" else "::1" if host == "::" else host
         self.local = Invitation(sockets.format_address(host, port), secret)
         """The invitation for this machine's ranks, which may be unable to reach the announced address."""
         address = sockets.format_address(announced[1].strip("[]") or host, int(announced[2] or port))
@@ -118,7 +120,6 @@ class Lighthouse(contextlib.AbstractContextManager):
 
     def _mark(self, is_serving: bool) -> None:
         with contextlib.suppress(OSError):
-            self._marker.parent.mkdir(0o700, parents=True, exist_ok=True)
             (self._marker.touch if is_serving else self._marker.unlink)()
 
     def _announce(self, invitation: Invitation, command: str, stores: bool) -> None:
@@ -126,13 +127,12 @@ class Lighthouse(contextlib.AbstractContextManager):
         intro, argument = "Run this on the other machines, with the same LASGD_SECRET:", invitation.address
         if stores:
             try:
-                self._file.parent.mkdir(0o700, parents=True, exist_ok=True)
                 with tempfile.TemporaryDirectory(dir=self._file.parent) as folder:
                     (draft := Path(folder, "invitation")).touch(0o600)
                     draft.write_text(invitation.encode() + "\n")
                     draft.replace(self._file)
             except OSError as error:
-                raise ConfigurationError(f"cannot store the invitation ({error}). Give --invitation-file") from error
+                raise ConfigurationError(f"cannot write the invitation to {self._file}: {error.strerror}") from error
             intro, argument = "Copy this invitation file to the other machines, and run there:", str(self._file)
             if sys.stdout is not None and sys.stdout.isatty() and Secret.from_environment() is None:
                 intro, argument = "Run this on the other machines. Keep the invitation secret:", invitation.encode()

@@ -76,9 +76,8 @@ class Secret:
 
         Raises ConfigurationError if no private file can be created.
         """
-        cache = Path(os.environ.get("XDG_CACHE_HOME") or Path("~/.cache").expanduser())
         problems = []
-        for folder in (cache / "lasgd", Path(tempfile.gettempdir()) / f"lasgd-{os.getuid()}"):
+        for folder in _user_folders():
             try:
                 return _read_or_create(folder / "secret")
             except OSError as error:
@@ -132,6 +131,22 @@ class Secret:
 
     def __repr__(self) -> str:
         return "Secret(...)"
+
+
+def private_folder() -> Path:
+    """Returns a folder for secrets that only this user can change, and creates it. Raises ConfigurationError."""
+    for folder in _user_folders():
+        with contextlib.suppress(OSError):
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            status = folder.stat()
+            if status.st_uid == os.getuid() and not status.st_mode & 0o022 and os.access(folder, os.W_OK):
+                return folder
+    raise ConfigurationError(f"cannot create the private folder {_user_folders()[0]}. Set XDG_CACHE_HOME")
+
+
+def _user_folders() -> tuple[Path, Path]:
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
+    return cache / "lasgd", Path(tempfile.gettempdir()) / f"lasgd-{os.getuid()}"
 
 
 def _read_or_create(path: Path) -> Secret:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import signal
 from pathlib import Path
 
@@ -22,7 +23,7 @@ class LauncherLink(RuntimeComponent):
 
     def __init__(self, averaging: Averaging, min_ranks: MinRanksGuard, state_file: Path):
         self._averaging, self._state_file, self._state, self._signal = averaging, state_file, "", 0
-        self._min_ranks, self._handlers = min_ranks, contextlib.ExitStack()
+        self._min_ranks, self._handlers, self._pid = min_ranks, contextlib.ExitStack(), os.getpid()
         self._handlers.enter_context(signal_handler(self._request, [signal.SIGTERM, signal.SIGINT], signal.SIG_DFL))
         averaging.on_iteration(self._after_iteration)
 
@@ -39,6 +40,9 @@ class LauncherLink(RuntimeComponent):
             self._handlers.close()
 
     def _request(self, signum: int, frame: object) -> None:
+        if os.getpid() != self._pid:  # a forked worker has inherited the handler
+            signal.signal(signum, signal.SIG_DFL)
+            signal.raise_signal(signum)
         self._signal = signum
         if self._averaging.node is None:
             self._min_ranks.pauses = False
