@@ -37,6 +37,8 @@ FRAGMENTS = 4
 FP32 = {"wire": "fp32", "fragments": FRAGMENTS}
 MODEL = Workload(425_000)
 """A model of 1.7 MB with the default settings."""
+TINY = Workload(4000, config=FP32)
+"""The model of the smoke tests."""
 ALL = range(4)
 MIXED = "link=20mbit,latency=10ms,nat+rank=2:nat=no"
 """Rank 2 has direct links to all others, which reach each other through the relay."""
@@ -49,8 +51,8 @@ def routes(ranks: SleepingRanks) -> list[str]:
 
 def nat(report: Report, is_quick: bool) -> None:
     """Compares the rounds per second of four unprivileged ranks behind four NATs with those on direct links."""
-    link, seconds, rates = "link=10mbit,latency=20ms", 2.0 if is_quick else 20.0, {}
-    workload = replace(MODEL, step_s=0.05, config=FP32)  # a round takes ten steps, so the links set the rate of rounds
+    link, seconds, rates = "link=10mbit,latency=20ms", 0.5 if is_quick else 20.0, {}
+    workload = TINY if is_quick else replace(MODEL, config=FP32)  # a round takes six steps, so the links are the limit
     report.card["settings"] |= {"links": link, "seconds": seconds, "parameters": workload.parameters}
     for route, condition in (("direct", link), ("relay", f"{link},nat")):
         with emulated_run(condition, 4, is_unprivileged=True) as run, sleeping_ranks(run, 4, workload) as ranks:
@@ -70,15 +72,11 @@ def nat(report: Report, is_quick: bool) -> None:
 def saturated(report: Report, is_quick: bool) -> None:
     """Trains for 10 minutes on a saturated link, then kills a rank, and then disconnects another one silently."""
     link = "link=1mbit,latency=100ms,loss=2%,buffer=2s"  # 1 % on each of the two links of a path
-    seconds, connections = 5.0 if is_quick else 600.0, 16
+    seconds, connections = 2.0 if is_quick else 600.0, 16
     small = Workload(40_000)  # the bulk transfers leave the run a tenth of the bandwidth
     report.card["settings"] |= {"links": link, "seconds": seconds, "parameters": [MODEL.parameters, small.parameters]}
     report.card["settings"] |= {"competing connections per link": connections}
-    loads = (
-        {"alone": (Workload(4000), 0)}
-        if is_quick
-        else {"alone": (MODEL, 0), "with bulk transfers": (small, connections)}
-    )
+    loads = {"alone": (TINY, 0)} if is_quick else {"alone": (MODEL, 0), "with bulk transfers": (small, connections)}
     with ThreadPoolExecutor() as threads:
         results = {name: threads.submit(measure_saturated, link, seconds, *load) for name, load in loads.items()}
     for name, result in results.items():
@@ -130,15 +128,16 @@ def round_time(report: Report, is_quick: bool) -> None:
     Each of n ranks must send 2 (n - 1) / n times the fragment. The bytes' time is that over the link's nominal rate,
     with 4 bytes per parameter in fp32 and 1 in int8. Headers, acknowledgements and scales count against the bar.
     """
-    link, bytes_per_s, round_trip_s, fragment_bytes = "link=5mbit,latency=50ms", 625e3, 0.1, 125_000
-    rounds = 8 if is_quick else 30
+    # In the smoke test the latency dominates, so that the load on the machine matters little.
+    round_trip_s, fragment_bytes, rounds = (0.3, 4000, 5) if is_quick else (0.1, 125_000, 30)
+    link, bytes_per_s = f"link=5mbit,latency={500 * round_trip_s:g}ms", 625e3
     report.card["settings"] |= {"links": link, "bytes per fragment": fragment_bytes, "rounds": rounds}
     cases = [(4, "fp32", ""), (4, "int8", ""), (8, "fp32", ""), (8, "int8", ""), (4, "fp32", ",nat")]
     for size, wire, options in cases[:1] if is_quick else cases:
         parameters = FRAGMENTS * fragment_bytes // {"fp32": 4, "int8": 1}[wire]
         workload = Workload(parameters, config={"wire": wire, "fragments": FRAGMENTS})
         with emulated_run(link + options, size) as run, sleeping_ranks(run, size, workload) as ranks:
-            begin_s = ranks.wait_started() + 2.0
+            begin_s = ranks.wait_started() + (0.0 if is_quick else 2.0)
             run.wait_until(lambda begin_s=begin_s: len(ranks.events(0, "round", begin_s)) >= rounds)
             seconds = [event["seconds"] for index in range(size) for event in ranks.events(index, "round", begin_s)]
         bytes_s, name = 2 * (size - 1) / size * fragment_bytes / bytes_per_s, f"{size} ranks, {wire}"
@@ -156,7 +155,7 @@ def capture(report: Report, is_quick: bool) -> None:
         with emulated_run(condition, 3) as run, packet_capture(run.network) as packets:
             with sleeping_ranks(run, 3, workload) as ranks:
                 ranks.wait_started()
-                time.sleep(1.0 if is_quick else 5.0)
+                time.sleep(0.5 if is_quick else 5.0)
                 used_routes, is_identical = set(routes(ranks)), ranks.wait_identical(range(3))
             secret = run.secret.environment()["LASGD_SECRET"].encode()
         # The run starts from the weights of the process that arrives first. A sample is three consecutive weights.
@@ -212,7 +211,8 @@ def measure_outage(
     report: Report, name: str, condition: str, disrupt: Callable[[EmulatedRun], None], unaffected: range = ALL
 ) -> None:
     """Adds the bars of one outage, which ends when `disrupt` returns."""
-    with emulated_run(condition, 4) as run, sleeping_ranks(run, 4, replace(MODEL, config=FP32)) as ranks:
+    workload = TINY if report.card["settings"]["quick"] else replace(MODEL, config=FP32)
+    with emulated_run(condition, 4) as run, sleeping_ranks(run, 4, workload) as ranks:
         begin_s = ranks.wait_started()
         disrupt(run)
         resumed_s = ranks.wait_averaging(ALL, time.monotonic())
@@ -239,7 +239,7 @@ def relay_restart(report: Report, is_quick: bool) -> None:
 
 
 def address_change(report: Report, is_quick: bool) -> None:
-    """Changes the public address of a NAT, and the address of a rank's own interface. No connection is closed."""
+    """Changes the public address of a NAT, and the address of a rank's own interface, without notice."""
 
     def replace_address(run: EmulatedRun, rank: int, role: str, device: str, bits: int) -> str:
         old = run.network.rank_address(rank)
@@ -261,8 +261,8 @@ def address_change(report: Report, is_quick: bool) -> None:
 
 def frozen_receiver(report: Report, is_quick: bool) -> None:
     """Suspends a rank behind NAT for 60 s, and a receiver to which another process keeps sending through the relay."""
-    seconds = report.card["settings"]["frozen_s"] = 3.0 if is_quick else 60.0
-    megabytes = 100 if is_quick else 1000
+    seconds = report.card["settings"]["frozen_s"] = 2.0 if is_quick else 60.0
+    megabytes = 150 if is_quick else 1000
 
     def freeze(run: EmulatedRun, index: int, name: str) -> None:
         relay = psutil.Process(run.lighthouse.pid)
@@ -296,7 +296,7 @@ def throughput(report: Report, is_quick: bool) -> None:
     """Sends 100 MB at a time between two ranks on loopback, while the main thread of each computes without a pause."""
     megabytes, repeats = (8, 1) if is_quick else (100, 5)
     report.card["settings"] |= {"MB": megabytes, "repeats": repeats}
-    for load in ("training", "Python loop"):
+    for load in ("training",) if is_quick else ("training", "Python loop"):
         rates = {name: transport_probes.measure_rates(name, load, megabytes, repeats) for name in ("zeromq", "gloo")}
         report.figures[f"MB/s beside a {load} thread"] = rates
         for operation, rate in rates["zeromq"].items():

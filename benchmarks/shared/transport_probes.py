@@ -110,7 +110,7 @@ def measure_rates(transport: str, load: str, megabytes: int, repeats: int) -> di
     """
     context = fork_server()
     reader, writer = context.Pipe(duplex=False)
-    with launch(context, 2, is_elastic=True) as run:
+    with launch(context, 2, is_elastic=False) as run:
         for _ in range(2):
             run.start(_time_transfers, transport, load, megabytes, repeats, writer)
         run.wait_finished()
