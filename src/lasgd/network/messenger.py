@@ -114,7 +114,7 @@ class Messenger:
         self._inbox: dict[tuple[str, str], deque[Message]] = {}
         self._closed_channels: deque[str] = deque(maxlen=MAX_CLOSED_CHANNELS)
         self._is_closed = self._is_awake = False
-        self._relay_sent_s = 0.0
+        self._relay_sent_s = self._maintenance_s = 0.0
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
         self._thread = threading.Thread(target=self._run, name="lasgd-messenger", daemon=True)
         self._thread.start()
@@ -187,7 +187,7 @@ class Messenger:
 
     def _peer(self, name: str) -> _Peer:
         if name not in self._peers:
-            self._peers[name] = _Peer(MessageStream(name), time.monotonic())
+            self._peers[name], self._maintenance_s = _Peer(MessageStream(name), time.monotonic()), 0.0
         return self._peers[name]
 
     def _wake(self) -> None:
@@ -247,7 +247,7 @@ class Messenger:
                 peer.heard_by_route.pop(_RELAY, None)
                 continue
             if route not in peer.heard_by_route:
-                peer.sent_by_route.pop(route, None)  # a new route is confirmed at once
+                peer.sent_by_route[route] = self._maintenance_s = 0.0  # a new route is confirmed at once
             peer.heard_s, peer.heard_by_route[route], peer.has_answered = now_s, now_s, True
             if kind == HELLO:
                 self._addresses[name.hex()] = packet.decode()
@@ -255,8 +255,19 @@ class Messenger:
                 self._deliver(message)
 
     def _send_packets(self, now_s: float) -> None:
-        has_relay = self._relay is not None and self._relay.wait_connected()
+        if now_s >= self._maintenance_s:
+            self._maintenance_s = now_s + TICK_MS / 1000
+            self._maintain_routes(now_s)
         is_receiving = any(now_s - peer.stream.received_s < KEEPALIVE_S for peer in self._peers.values())
+        for peer in self._peers.values():
+            interval_s = KEEPALIVE_S if peer.stream.is_idle else BUSY_KEEPALIVE_S
+            is_due = now_s - peer.sent_by_route.get(peer.route, 0.0) > interval_s
+            for header, content in peer.stream.packets(now_s, is_receiving, is_due) if peer.route else ():
+                self._transmit(peer, peer.route, DATA, header, content, now_s)
+
+    def _maintain_routes(self, now_s: float) -> None:
+        """Connects to the peers, chooses the route to each, and sends keepalives over the other direct connections."""
+        has_relay = self._relay is not None and self._relay.wait_connected()
         for name, peer in list(self._peers.items()):
             if now_s - peer.heard_s > FORGET_S:
                 self._forget(name, peer)
@@ -264,29 +275,21 @@ class Messenger:
             if peer.connection is None and self._addresses.get(name):
                 peer.connection = ClientConnection(self._context, self._addresses[name], self._secret, MAX_CHUNK_BYTES)
                 self._poller.register(peer.connection.socket, zmq.POLLIN)
-            hello = {route for route in peer.heard_by_route if route != _RELAY}
-            if peer.connection is not None and peer.connection.wait_connected():
-                hello.add(_OUTGOING)
-            else:
-                peer.heard_by_route.pop(_OUTGOING, None)
             if not has_relay:
                 peer.heard_by_route.pop(_RELAY, None)
-            has_changed = self._select_route(peer, has_relay, now_s)
-            for route in hello - {peer.route} | ({_RELAY} if has_changed and peer.route == _RELAY else set()):
+            if not (is_connected := peer.connection is not None and peer.connection.wait_connected()):
+                peer.heard_by_route.pop(_OUTGOING, None)
+            self._select_route(peer, has_relay, now_s)
+            for route in {*peer.heard_by_route, *[_OUTGOING] * is_connected} - {_RELAY, peer.route}:
                 if now_s - peer.sent_by_route.get(route, 0.0) > KEEPALIVE_S:
                     self._transmit(peer, route, HELLO, self.contact.address.encode(), b"", now_s)
-            if peer.route:
-                interval_s = KEEPALIVE_S if peer.stream.is_idle else BUSY_KEEPALIVE_S
-                is_due = has_changed or now_s - peer.sent_by_route.get(peer.route, 0.0) > interval_s
-                for header, content in peer.stream.packets(now_s, is_receiving, is_due):
-                    self._transmit(peer, peer.route, DATA, header, content, now_s)
-        if has_relay and now_s - self._relay_sent_s > KEEPALIVE_S:  # registers the name, and is a sign of life
-            self._transmit(_Peer(MessageStream(NO_NAME.hex()), now_s), _RELAY, HELLO, b"", b"", now_s)
         if not has_relay:
             self._relay_sent_s = 0.0
+        elif now_s - self._relay_sent_s > KEEPALIVE_S:  # registers the name, and is a sign of life
+            self._transmit(_Peer(MessageStream(NO_NAME.hex()), now_s), _RELAY, HELLO, b"", b"", now_s)
 
-    def _select_route(self, peer: _Peer, has_relay: bool, now_s: float) -> bool:
-        """Chooses a direct connection that works, or else the relay. Returns whether the route has changed."""
+    def _select_route(self, peer: _Peer, has_relay: bool, now_s: float) -> None:
+        """Chooses a direct connection that works, or else the relay."""
         direct = {route: heard_s for route, heard_s in peer.heard_by_route.items() if route != _RELAY}
         since_s = now_s - STALE_S - 3 * peer.stream.window.round_trips.max
         route = (
@@ -294,11 +297,12 @@ class Messenger:
         )
         if has_relay and direct.get(route, 0.0) <= since_s:
             route = _RELAY
-        if route == peer.route:
-            return False
-        peer.route = route
-        peer.stream.window.change_path(MAX_RELAYED_WINDOW_BYTES if route == _RELAY else MAX_WINDOW_BYTES)
-        return True
+        if route != peer.route:
+            peer.route = route
+            peer.stream.window.change_path(MAX_RELAYED_WINDOW_BYTES if route == _RELAY else MAX_WINDOW_BYTES)
+            if route:
+                self._transmit(peer, route, HELLO, self.contact.address.encode(), b"", now_s)
+                del peer.sent_by_route[route]  # the next packet shows the peer what it has missed
 
     def _transmit(self, peer: _Peer, route: bytes, kind: bytes, header: bytes, content: bytes, now_s: float) -> None:
         """Hands a packet to ZeroMQ without blocking. If that drops it, the peer asks for it again."""

@@ -30,7 +30,7 @@ TIMEOUT_ROUND_TRIPS = 10
 """A timeout is extended by this many of the longest recent round trips, for TCP's retransmissions."""
 RECONNECT_S = 1.0
 """The time in which a peer whose connections are closed may reconnect, in addition to the extension above."""
-SEGMENTS, MIN_SEGMENT_BYTES = 4, 2**13
+SEGMENTS, MIN_SEGMENT_BYTES = 4, 2**14
 """An all-reduce is pipelined in this many segments, so that the link stays busy between its two hops."""
 
 
