@@ -86,6 +86,8 @@ class RankTrainingRun:
         self.optimizer, samples = setup.make_optimizer(settings, self.model), setup.budget(settings, self.data)
 
         self.display.status("waiting for the other ranks")
+        for topic in ("transport", "hyperparameters"):
+            logging.getLogger(f"lasgd.{topic}").filters = [_print_choice]
         transport = setup.transport_factory(settings, link_emulation, self.model)
         node_group = None
         if settings.elastic_node_size > 1:  # only its first rank connects to the lighthouse
@@ -100,7 +102,6 @@ class RankTrainingRun:
         self.recorder = Recorder(out, title=title, settings=recorded, group=report_group, managed=True)
         self.warn, self.recorder.progress_hook = self.recorder.warnings.add, self._show_progress
         self.recorder.warnings.emit = self._print_warning
-        logging.getLogger("lasgd.hyperparameters").filters = [_print_hyperparameters]
         self.averaging = setup.wait_attached(
             self.settings, samples, self.group, self.model, self.optimizer, self.recorder, trackers, node_group
         )
@@ -253,8 +254,8 @@ class RankTrainingRun:
             report.notes.append(f"standard output could not be written ({self.stdout.lost}); training continued")
 
 
-def _print_hyperparameters(record: logging.LogRecord) -> bool:
-    """Prints the local hyperparameters as ordinary output, without the advice for scripts, instead of logging them."""
+def _print_choice(record: logging.LogRecord) -> bool:
+    """Prints the transport or the local hyperparameters as ordinary output, without the advice for scripts."""
     print(record.getMessage().partition(". Pass ")[0], flush=True)
     return False
 

@@ -96,7 +96,7 @@ class LighthouseRendezvous(Rendezvous):
         super().__init__(rank, (rank,))
         self.address, self._secret, self._run_number = address, secret, run_number
         self._factory, self._resumes, self._eviction = factory, resumes, EvictionTimeout()
-        self.messenger = self._messenger = create_messenger(address, secret, uses_fixed_port=not run_number)
+        self.messenger = self._messenger = create_messenger(address, secret)
         name = self._name = self._messenger.contact.name
         # Heartbeats keep their own connection, so they need no handshake while the server is flooded with them.
         self._client, self._heartbeat_client = (StoreClient(address, secret, name=name) for _ in range(2))

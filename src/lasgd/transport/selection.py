@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import json
 import logging
@@ -25,6 +26,7 @@ from lasgd.transport.zmq_transport import ZmqTransport
 TRANSPORTS = ("auto", "gloo", "zeromq")
 MAX_CLUSTER_ROUND_TRIP_S = 0.005
 """A rank whose requests to the store take longer than this is not in the same cluster as the store."""
+MAX_PEER_PORTS = 64
 
 _logged: set[str] = set()
 
@@ -46,9 +48,9 @@ class TransportSelector:
         if options.contacts:
             is_local = len({contact.host for contact in options.contacts}) == 1
             if self.name == "zeromq" or (self.name == "auto" and not is_local):
-                _log_choice("zeromq", is_local, world_size)
+                _log_choice("zeromq", is_local, rank if is_local else 0, world_size)  # each machine has its own log
                 return ZmqTransport(rank, options)
-            _log_choice("gloo", is_local, world_size)
+            _log_choice("gloo", is_local, rank, world_size)
             return GlooTransport(store, rank, world_size, timeout_s, options)
         exchange = StoreExchange(store, rank, world_size, options)
         with exchange.reporting_errors():
@@ -82,7 +84,7 @@ class TransportSelector:
                 )
             )
             name = "gloo" if is_cluster else "zeromq"
-        _log_choice(name, is_local, exchange.world_size, is_leader=exchange.rank == 0)
+        _log_choice(name, is_local, exchange.rank, exchange.world_size)
         return name == "zeromq"
 
 
@@ -92,31 +94,27 @@ def _is_fast(exchange: StoreExchange) -> bool:
     return time.monotonic() - begin_s < MAX_CLUSTER_ROUND_TRIP_S
 
 
-def _log_choice(name: str, is_local: bool, world_size: int, is_leader: bool = True) -> None:
+def _log_choice(name: str, is_local: bool, rank: int, world_size: int) -> None:
     text = "ZeroMQ, encrypted and authenticated" if name == "zeromq" else "Gloo, not encrypted"
     if name == "gloo":
         text += ", on loopback" if is_local else ". Outside a trusted network, set LASGD_TRANSPORT=zeromq"
-    if world_size > 1 and is_leader and text not in _logged:
+    if world_size > 1 and rank == 0 and text not in _logged:
         _logged.add(text)
-        logging.getLogger("lasgd").log(logging.INFO if is_local else logging.WARNING, f"transport: {text}")
+        logging.getLogger("lasgd.transport").warning(f"transport: {text}")
 
 
-def create_messenger(relay: str, secret: Secret, uses_fixed_port: bool = True) -> Messenger:
+def create_messenger(relay: str, secret: Secret) -> Messenger:
     """Returns a messenger that uses the store server at `relay`, and listens on the address of the route to it.
 
-    LASGD_PEER_PORT fixes the listening port, and LASGD_PEER_ADDRESS is the HOST:PORT to announce for it. The local rank
-    is added to both ports. Raises ConfigurationError.
+    It listens on the first free port from LASGD_PEER_PORT on, if that is set. LASGD_PEER_ADDRESS is the HOST:PORT that
+    is mapped to LASGD_PEER_PORT, and likewise for the following ports. Raises ConfigurationError.
     """
-    offset, port, announced = (os.environ.get(name) for name in ("LOCAL_RANK", "LASGD_PEER_PORT", "LASGD_PEER_ADDRESS"))
+    port, address = os.environ.get("LASGD_PEER_PORT", ""), os.environ.get("LASGD_PEER_ADDRESS", "")
     try:
-        offset = int(offset or 0)
-        port = int(port) + offset if port else 0
-        announced = (
-            format_address(parse_address(announced)[0], parse_address(announced)[1] + offset) if announced else ""
-        )
+        first, public = int(port) if port or address else 0, parse_address(address) if address else None
     except ValueError:
         raise ConfigurationError(
-            f"LASGD_PEER_PORT should be a number and LASGD_PEER_ADDRESS HOST:PORT, got {port!r} and {announced!r}"
+            f"LASGD_PEER_PORT should be a number and LASGD_PEER_ADDRESS HOST:PORT, got {port!r} and {address!r}"
         ) from None
     try:
         host = interfaces.local_address(parse_address(relay)[0], interfaces.configured_interface())
@@ -124,4 +122,8 @@ def create_messenger(relay: str, secret: Secret, uses_fixed_port: bool = True) -
         if interfaces.configured_interface():
             raise
         host = interfaces.LOOPBACK  # the caller's requests report that the server is unreachable
-    return Messenger(secret, host, relay, port, announced) if uses_fixed_port else Messenger(secret, host, relay)
+    for offset in range(MAX_PEER_PORTS if first else 0):
+        with contextlib.suppress(ConfigurationError):
+            announced = format_address(public[0], public[1] + offset) if public else ""
+            return Messenger(secret, host, relay, first + offset, announced)
+    return Messenger(secret, host, relay, first)

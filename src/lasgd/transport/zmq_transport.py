@@ -48,6 +48,7 @@ class ZmqTransport:
         self._departed: dict[int, str] = {}  # the ranks that have left, with the sentence that explains a failure
         self._sending: list[tuple[int, threading.Event]] = []
         self._number, self._operation, self._timeout_s = 0, "", 0.0
+        self._created_s = time.monotonic()
         self._is_aborted = self._has_failed = self._has_left = False
         for contact in options.contacts:
             self._messenger.add(contact)
@@ -206,7 +207,9 @@ class ZmqTransport:
             links, elapsed_s = self.links(), time.monotonic() - begin_s
             link, extension_s = links[peer], TIMEOUT_ROUND_TRIPS * max(each.max_round_trip_s for each in links.values())
             is_late = min(elapsed_s, link.stalled_s) > self._timeout_s + extension_s
-            is_closed = link.is_closed and link.silent_s > RECONNECT_S + extension_s
+            is_closed = (
+                link.is_closed and min(link.silent_s, time.monotonic() - self._created_s) > RECONNECT_S + extension_s
+            )
             has_failed = self._is_aborted or peer in self._departed or any(self._departed.values())
             if is_late or is_closed or has_failed:  # the result may have arrived just before a departure
                 details = f" not finished after {elapsed_s:.1f} s. {self._diagnose(peer, links, is_late)}"
