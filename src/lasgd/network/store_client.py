@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import socket
 import threading
@@ -88,11 +89,13 @@ class StoreClient:
     ) -> list[bytes]:
         deadline_s = time.monotonic() + timeout_s
         request_id, resend_s = self._name + os.urandom(8), RESEND_INTERVAL_S
-        was_connected = False
+        was_connected, probe_at_s = False, math.inf if self._waits_for_restart else 0.0
         while (remaining_s := deadline_s - time.monotonic()) > 0 and not self._is_closed:
             if not connection.wait_connected(_poll_timeout_ms(remaining_s)):
-                if not self._waits_for_restart and "timed out" not in (problem := self._probe_server()) and problem:
-                    raise ConnectionError(f"{operation}: {problem}")
+                if time.monotonic() > probe_at_s:  # not too often, because a handshake takes several round trips
+                    if "timed out" not in (problem := self._probe_server()) and problem:
+                        raise ConnectionError(f"{operation}: {problem}")
+                    probe_at_s = time.monotonic() + RESEND_INTERVAL_S
                 continue
             was_connected = True
             header = REQUEST_HEADER.pack(request_id, min(int(1000 * remaining_s), 2**32 - 1))

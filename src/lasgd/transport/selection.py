@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.network import interfaces
-from lasgd.network.messenger import Contact, Messenger, host_id
+from lasgd.network.messenger import Contact, Messenger
 from lasgd.network.secret import Secret
 from lasgd.network.sockets import format_address, parse_address
 from lasgd.transport.base import Transport, TransportOptions
@@ -53,29 +53,29 @@ class TransportSelector:
             _log_choice("gloo", is_local, rank, world_size)
             return GlooTransport(store, rank, world_size, timeout_s, options)
         exchange = StoreExchange(store, rank, world_size, options)
-        with exchange.reporting_errors():
+        with exchange.reporting_errors(), contextlib.ExitStack() as unused:
             exchange.wait_registered(timeout_s)
-            if options.relay is not None and self._wait_needs_zeromq(exchange, options.relay[0], timeout_s):
-                messenger = create_messenger(*options.relay)
-                try:
-                    rows = exchange.wait_exchange("contact", json.dumps(messenger.contact).encode(), timeout_s)
-                except BaseException:
-                    messenger.close(flush=False)
-                    raise
-                contacts = [Contact(*json.loads(row)) for row in rows]
-                return ZmqTransport(rank, replace(options, messenger=messenger, contacts=contacts), owns_messenger=True)
+            if options.relay is not None:
+                messenger = create_messenger(*options.relay)  # it connects during the choice, which saves round trips
+                unused.callback(messenger.close, flush=False)
+                if contacts := self._wait_zeromq_contacts(exchange, messenger.contact, options.relay[0], timeout_s):
+                    unused.pop_all()
+                    options = replace(options, messenger=messenger, contacts=contacts)
+                    return ZmqTransport(rank, options, owns_messenger=True)
         return GlooTransport(store, rank, world_size, timeout_s, options, exchange)
 
-    def _wait_needs_zeromq(self, exchange: StoreExchange, store_address: str, timeout_s: float) -> bool:
-        address = interfaces.local_address(parse_address(store_address)[0], interfaces.configured_interface())
-        is_near = ipaddress.ip_address(address).is_private and any(_is_fast(exchange) for _ in range(3))
-        rows = exchange.wait_exchange(
-            "joining the run", json.dumps([self.name, host_id(), is_near]).encode(), timeout_s
-        )
-        names, hosts, are_near = zip(*map(json.loads, rows), strict=True)
+    def _wait_zeromq_contacts(
+        self, exchange: StoreExchange, own: Contact, relay: str, timeout_s: float
+    ) -> list[Contact]:
+        """Returns the contacts of all ranks if they choose ZeroMQ, and an empty list if they choose Gloo."""
+        address = interfaces.local_address(parse_address(relay)[0], interfaces.configured_interface())
+        is_near = self.name == "auto" and ipaddress.ip_address(address).is_private and _is_near(exchange)
+        rows = exchange.wait_exchange("joining the run", json.dumps([self.name, is_near, *own]).encode(), timeout_s)
+        names, are_near, *fields = zip(*map(json.loads, rows), strict=True)
+        contacts = list(map(Contact, *fields))
         if len(set(names)) > 1:
             raise ConfigurationError(f"ranks disagree on transport: they have {', '.join(names)}. Choose one for all")
-        is_local, name = len(set(hosts)) == 1, self.name
+        is_local, name = len({contact.host for contact in contacts}) == 1, self.name
         if name == "auto":
             is_cluster = is_local or (
                 all(are_near)
@@ -85,13 +85,17 @@ class TransportSelector:
             )
             name = "gloo" if is_cluster else "zeromq"
         _log_choice(name, is_local, exchange.rank, exchange.world_size)
-        return name == "zeromq"
+        return contacts if name == "zeromq" else []
 
 
-def _is_fast(exchange: StoreExchange) -> bool:
-    begin_s = time.monotonic()
-    exchange.failure_reports.has_failure()
-    return time.monotonic() - begin_s < MAX_CLUSTER_ROUND_TRIP_S
+def _is_near(exchange: StoreExchange) -> bool:
+    """Returns whether one of a few requests to the store is fast. A very slow one is not repeated."""
+    for _ in range(3):
+        begin_s = time.monotonic()
+        exchange.failure_reports.has_failure()
+        if not MAX_CLUSTER_ROUND_TRIP_S < (elapsed_s := time.monotonic() - begin_s) < 20 * MAX_CLUSTER_ROUND_TRIP_S:
+            return elapsed_s <= MAX_CLUSTER_ROUND_TRIP_S
+    return False
 
 
 def _log_choice(name: str, is_local: bool, rank: int, world_size: int) -> None:

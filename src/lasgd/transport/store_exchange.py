@@ -16,7 +16,7 @@ from lasgd.transport.base import TransportOptions
 from lasgd.transport.failure_reports import STORE_ERRORS, FailureReports, call_with_timeout
 from lasgd.transport.gloo_process_group import POLL_INTERVAL_S
 
-KEYS_PER_REQUEST = 16
+KEYS_PER_REQUEST, MIN_POLL_INTERVAL_S = 16, 0.002
 MAX_STORE_OUTAGE_S = 10.0
 """An exchange fails early if the store does not respond for this long."""
 
@@ -74,14 +74,15 @@ class StoreExchange:
         """All-gathers a short byte string through the store. Polls, because `Store.wait` logs a timeout warning."""
         keys = [f"{topic}/{rank}" for rank in range(self.world_size)]
         begin_s = responded_s = time.monotonic()
-        deadline_s, interval_s = begin_s + timeout_s, 0.002
+        deadline_s, interval_s = begin_s + timeout_s, MIN_POLL_INTERVAL_S
         self.publish(topic, value, timeout_s)
         try:
             while not (is_complete := self.failure_reports.has_keys(*keys, timeout_s=deadline_s - time.monotonic())):
                 now_s = time.monotonic()
                 if is_complete is not None:
                     responded_s = now_s
-                if now_s > min(deadline_s, responded_s + MAX_STORE_OUTAGE_S) or self.failure_reports.has_failure():
+                has_failed = interval_s > MIN_POLL_INTERVAL_S and self.failure_reports.has_failure()
+                if has_failed or now_s > min(deadline_s, responded_s + MAX_STORE_OUTAGE_S):
                     raise self._exchange_error(topic, begin_s)
                 time.sleep(interval_s)
                 interval_s = min(POLL_INTERVAL_S / 2, 1.5 * interval_s)
