@@ -75,6 +75,14 @@ def test_a_long_transfer_fills_the_link_and_not_its_buffer(bytes_per_s, delay_s)
     assert link.streams[0].window.bytes_per_s == pytest.approx(bytes_per_s, rel=0.15)
 
 
+def test_a_transfer_with_a_limit_on_queueing_still_fills_the_link():
+    link = Link(2.5e6, 0.025)
+    link.streams[0].window.max_queueing_s = 0.04
+    link.send("bulk", bytes(25_000_000))
+    link.run(12, until=1)
+    assert link.received and link.longest_queue_s < 0.15
+
+
 def test_a_control_message_overtakes_bulk_data():
     link = Link(1e5)
     link.send("bulk", bytes(2_000_000))

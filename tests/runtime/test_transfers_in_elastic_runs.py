@@ -143,6 +143,7 @@ def test_a_join_stays_quantized_and_continues_from_another_member_if_its_senders
         send_pieces(self, peer, missing, 0)
 
     monkeypatch.setattr(MeanTransfer, "_send_pieces", failing)
+    monkeypatch.setattr("lasgd.runtime.membership.mean_transfer.SHARE_OF_LINK", 0.0)
     with elastic_run(monkeypatch, 3) as run:
         for rank in run.start(0, 0, 0):
             rank.wait_training()

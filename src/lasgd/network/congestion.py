@@ -46,6 +46,8 @@ class CongestionWindow:
         self.size_bytes = float(INITIAL_WINDOW_BYTES)
         self.round_trip_s = 0.0
         """The moving average of the round trip, including queueing. It is 0 until it has been measured."""
+        self.max_queueing_s = math.inf
+        """Lowers the accepted queueing delay, so that this path yields to others on the same link."""
         self._drained_s = self._acknowledged_s = self._busy_s = self._delivered_bytes = self._queueing_s = 0.0
         self.change_path(MAX_WINDOW_BYTES)
 
@@ -75,7 +77,8 @@ class CongestionWindow:
     def acknowledge(self, n_bytes: int, sent_s: float, is_limiting: bool, now_s: float) -> None:
         """Records the arrival of `n_bytes`, sent from `sent_s` on. The window grows only if it `is_limiting`."""
         base_s = self.round_trips.min
-        gain = min(1.0, max(-0.5, (TARGET_DELAY_S + base_s - self._queueing_s) / (base_s + self._queueing_s + 1e-3)))
+        target_s = min(TARGET_DELAY_S + base_s, self.max_queueing_s)
+        gain = min(1.0, max(-0.5, (target_s - self._queueing_s) / (base_s + self._queueing_s + 1e-3)))
         if is_limiting or gain < 0:  # the additive term makes the flows that share a link converge to equal windows
             size = self.size_bytes + n_bytes * (gain + MIN_WINDOW_BYTES / 4 / self.size_bytes)
             self.size_bytes = min(self._max_bytes, max(MIN_WINDOW_BYTES, size))

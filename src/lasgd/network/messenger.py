@@ -164,6 +164,11 @@ class Messenger:
             for peer in self._peers.values():
                 peer.stream.cancel(channel)
 
+    def limit_queueing(self, name: str, max_s: float) -> None:
+        """Slows down the messages to `name` so that they delay other traffic on this link by about `max_s` at most."""
+        with self._changed:
+            self._peer(name).stream.window.max_queueing_s = max_s
+
     def link(self, name: str) -> LinkStatus:
         """Returns the state of the link to the messenger `name`."""
         with self._changed:

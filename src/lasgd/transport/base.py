@@ -15,7 +15,6 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lasgd.errors import PeerError
-from lasgd.network.message_stream import Priority
 from lasgd.network.messenger import Contact, LinkStatus, Messenger
 from lasgd.network.secret import Secret
 
@@ -43,8 +42,6 @@ class TransportOptions:
     """The messengers of all ranks, in rank order, if `messenger` is set."""
     channel: str = ""
     """A name that is equal on all ranks, and that no other transport of the `messenger` has."""
-    priority: Priority = Priority.NORMAL
-    """The priority of tensors, relative to the other messages of the `messenger`."""
 
 
 @runtime_checkable

@@ -118,7 +118,7 @@ class ZmqTransport:
 
     def publish(self, topic: str, value: bytes, timeout_s: float) -> None:
         """Sends this rank's value for `topic` without waiting. Raises PeerError if the transport is closed."""
-        self._send(self._peers, f"topic {topic}", value, is_urgent=True)
+        self._send(self._peers, f"topic {topic}", value, Priority.CONTROL)
 
     def wait_gradient_group(self, timeout_s: float) -> NoReturn:
         """Raises ConfigurationError, because DistributedDataParallel needs a torch process group."""
@@ -148,10 +148,9 @@ class ZmqTransport:
     def _begin(self, operation: str, timeout_s: float) -> None:
         self._number, self._operation, self._timeout_s = self._number + 1, operation, timeout_s
 
-    def _send(self, peers: Iterable[int], key: str, data: Tensor | bytes, is_urgent: bool = False) -> None:
+    def _send(self, peers: Iterable[int], key: str, data: Tensor | bytes, priority: Priority = Priority.NORMAL) -> None:
         if self._has_left or self._has_failed:
             raise PeerError(f"{self._operation}: this rank has left the group")
-        priority = Priority.CONTROL if is_urgent else self._options.priority
         content = data if isinstance(data, bytes) else as_bytes(data)
         for peer in peers:
             self._sending.append((peer, self._messenger.send(self._names[peer], self._channel, key, content, priority)))
@@ -161,7 +160,7 @@ class ZmqTransport:
 
     def _send_header(self, header: Tensor) -> None:
         own = header[self.rank] if self._has_rows(header) else header
-        self._send(self._peers, f"{self._number} header", bytes(as_bytes(own)), is_urgent=True)
+        self._send(self._peers, f"{self._number} header", bytes(as_bytes(own)), Priority.CONTROL)
 
     def _wait_header(self, header: Tensor) -> float:
         rows = header if self._has_rows(header) else header.expand(self.world_size, *header.shape).clone()

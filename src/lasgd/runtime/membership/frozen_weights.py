@@ -1,6 +1,6 @@
 """Gives a joining rank the tensors that are not averaged, such as frozen parameters, before it asks for admission.
 
-The rank forms a group of two with any member. Their messages have the lowest priority, and the other members keep
+The rank forms a group of two with any member. Their messages yield to those of the rounds, and the other members keep
 averaging without knowing of it.
 """
 
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
 import random
 import threading
@@ -15,8 +16,8 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
+from lasgd.core.status_header import RankStatusField
 from lasgd.errors import PeerError
-from lasgd.network.message_stream import Priority
 from lasgd.network.messenger import Contact, Messenger
 from lasgd.rendezvous.group import RankGroup
 from lasgd.runtime.engine.rank_context import RankContext
@@ -26,7 +27,7 @@ from lasgd.transport.base import TransportOptions
 from lasgd.transport.zmq_transport import ZmqTransport
 
 CHANNEL = "frozen weights"
-POLL_INTERVAL_S = 0.1
+POLL_INTERVAL_S, MIN_QUEUEING_S = 0.1, 0.04
 
 
 def wait_frozen_weights(group: RankGroup, tensors: Sequence[Tensor], timeout_s: float) -> None:
@@ -58,19 +59,24 @@ class FrozenWeightServer(BackgroundComponent):
         while self._is_active() and group.is_open:
             if (message := messenger.wait_receive(CHANNEL, "", POLL_INTERVAL_S)) is not None:
                 pair = _connect(messenger, 0, *json.loads(bytes(message)))
-                transfers[pair] = threading.Thread(target=self._serve, args=(pair,), name="lasgd-weights", daemon=True)
+                transfers[pair] = threading.Thread(
+                    target=self._serve, args=(pair, messenger, message.source), daemon=True
+                )
                 transfers[pair].start()
         for pair, thread in transfers.items():
             pair.leave()
             thread.join(self._context.timeout_s)
 
-    def _serve(self, pair: RankGroup) -> None:
+    def _serve(self, pair: RankGroup, messenger: Messenger, name: str) -> None:
+        round_s = float(self._context.peer_stats.latest[:, RankStatusField.ROUND_S].min())
+        messenger.limit_queueing(name, max(MIN_QUEUEING_S, round_s / 4))  # a round passes the queue twice
         with contextlib.suppress(PeerError):  # the joining rank reports it, or tries another member
             wait_broadcast(pair, self._tensors, self._context.config.start_timeout_s, what="frozen weights")
+        messenger.limit_queueing(name, math.inf)
         pair.leave()
 
 
 def _connect(messenger: Messenger, index: int, ranks: list[int], rows: list[Contact], channel: str) -> RankGroup:
     contacts = [Contact(*row) for row in rows]
-    options = TransportOptions(messenger=messenger, contacts=contacts, channel=channel, priority=Priority.BACKGROUND)
+    options = TransportOptions(messenger=messenger, contacts=contacts, channel=channel)
     return RankGroup.from_transport(ZmqTransport(index, options), ranks)

@@ -14,6 +14,7 @@ The copy outlives a membership change, so step 1 lets another member continue. N
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Sequence
 from typing import NoReturn
 
@@ -29,8 +30,8 @@ from lasgd.rendezvous.group import RankGroup
 from lasgd.runtime.membership.broadcast import Pieces, split_digests
 
 MIN_PIECE_BYTES, MAX_PIECES = 2**14, 1024
-SHARE_OF_ROUND = 0.5
-"""The bytes sent beside a round, relative to its encoded fragment. More are sent if links idle between rounds."""
+SHARE_OF_ROUND, SHARE_OF_LINK = 0.5, 0.3
+"""The bytes sent beside a round: this part of its encoded fragment, or of the link's capacity if that is more."""
 POLL_INTERVAL_S = 0.1
 
 
@@ -41,6 +42,7 @@ class MeanTransfer:
         self._all_reduce, self._group, self._replica, self._run_state = all_reduce, group, replica, run_state
         self._own: Tensor | None = None  # the replica's latest mean, while `all_reduce` updates the copy
         self._missing: dict[int, list[int] | None] = {}  # the pieces left to transfer, by peer; None before step 1
+        self._sent_s: dict[int, float] = {}
         self._pieces, self._channel, self._progress = Pieces([]), "", TransferProgress("", 0)
 
     def begin(self, senders: Sequence[int], receivers: Sequence[int]) -> None:
@@ -69,7 +71,7 @@ class MeanTransfer:
         if self._own is not None and not keeps_copy:
             self._own, self._all_reduce.latest = None, self._own
         self._progress.close()
-        self._missing, self._pieces, self._channel = {}, Pieces([]), ""
+        self._missing, self._sent_s, self._pieces, self._channel = {}, {}, Pieces([]), ""
 
     def wait_updated(
         self, update: Callable[[], Tensor], begin: int, round_bytes: int, timeout_s: float
@@ -102,9 +104,12 @@ class MeanTransfer:
             self._progress = TransferProgress(label, sum(self._pieces.views[index].nbytes for index in missing))
 
     def _send_pieces(self, peer: int, missing: list[int], round_bytes: int) -> None:
-        views, idle_s, interval_s = self._pieces.views, self._run_state.due_s, self._run_state.round_interval_s
-        share = SHARE_OF_ROUND + idle_s / max(interval_s - idle_s, interval_s / 10, 1e-6)
-        count = max(1, round(share * round_bytes / views[0].nbytes))
+        rendezvous, views, now_s = self._group.rendezvous, self._pieces.views, time.monotonic()
+        assert rendezvous.messenger is not None
+        bytes_per_s = rendezvous.messenger.link(rendezvous.contacts[peer].name).bytes_per_s
+        capacity_bytes = bytes_per_s * (now_s - self._sent_s.get(peer, now_s))
+        count = max(1, round(max(SHARE_OF_ROUND * round_bytes, SHARE_OF_LINK * capacity_bytes) / views[0].nbytes))
+        self._sent_s[peer] = now_s
         self._send(peer, torch.cat([views[index] for index in missing[:count]]).cpu().numpy().data)
         del missing[:count]
         if not missing:
