@@ -112,10 +112,10 @@ def measure_accuracy(rank: int, ranks: int, port: int, kind: str, epochs: int, s
             eval_model.load_state_dict(averaging.mean_weights(), strict=True)
             correct = eval_model(test_images).argmax(1) == test_labels
         curve.append(100 * correct.double().mean().item())
-    digest = averaging.replica.layout.content_digest()
+    is_identical = averaging.wait_identical(60.0)
     averaging.finish()
     dist.destroy_process_group()
-    return {"curve": curve, "digest": digest}
+    return {"curve": curve, "is_identical": is_identical}
 
 
 def measure_throughput(rank: int, ranks: int, port: int, averages: bool, steps: int) -> float:
@@ -160,8 +160,7 @@ def main() -> int:
         for kind, seed_curves in curves.items():
             results = run_ranks(measure_accuracy, 2 if kind == SINGLE else 4, kind, epochs, seed)
             seed_curves.append(results[0]["curve"])
-            nodes = [results[:1], results[1:]] if kind == SINGLE else [results[:2], results[2:]]
-            are_equal &= [rank["digest"] for rank in nodes[0]] == [rank["digest"] for rank in nodes[1]]
+            are_equal &= all(rank["is_identical"] for rank in results)
             print(f"    {kind}, seed {seed}: {', '.join(f'{top1:.1f}' for top1 in seed_curves[-1])} %", flush=True)
     retentions = []
     for _ in range(repeats):

@@ -49,6 +49,8 @@ elif kind == "fsdp":
 optimizer = torch.optim.AdamW([p for p in module.parameters() if p.requires_grad], lr=0.01)
 config = lasgd.AveragingConfig(checkpoint_every_s=1.0)
 averaging = lasgd.attach(model, optimizer, samples=samples, batch_size=8, run="run", config=config)
+if dist.get_rank() == 0:
+    assert averaging.replica.momentum_limit(averaging.replica.layout.slots[0].tensor()) > 0, "also for a copy"
 signal.signal(signal.SIGTERM, lambda *_: averaging.leave())
 moments = [state["exp_avg_sq"] for state in optimizer.state.values()]
 note(rank=averaging.rank, has_joined=averaging.has_joined, progress=averaging.progress, moments=digest(moments))
@@ -59,9 +61,11 @@ for x, y, indices in averaging.batches(loader):
     loss.backward()
     optimizer.step()
     optimizer.zero_grad()
-    note(indices=indices.tolist(), members=averaging.world_size, loss=loss.item(), after=digest(module.parameters()))
+    note(indices=indices.tolist(), members=averaging.world_size, after=digest(module.parameters()))
     if Path("finish").exists():
         averaging.stop(final_average=True)
+    if averaging.counters.local_steps == 20 and dist.get_rank() == 1 and Path("preempt").exists():
+        signal.raise_signal(signal.SIGTERM)
     time.sleep(0.005)
 
 moments = [state["exp_avg_sq"] for state in optimizer.state.values()]

@@ -93,7 +93,7 @@ class TrainSettings(BaseModel):
     nodes: Annotated[int, Field(ge=1, le=1024)] | None = None
     """Group the ranks into this many nodes, each of which trains one replica with DDP (docs/how-to/multi-gpu.md)."""
     within_node: Literal["auto", "sync", "async"] = "auto"
-    """`sync` uses DDP within each node. `auto` does so with --nodes, or with several multi-GPU nodes."""
+    """`sync` uses DDP within each node. `auto` does so with --nodes, or under torchrun on multi-GPU nodes."""
     elastic: bool = False
     """Fault tolerance: continue when ranks fail, and let new ranks join (docs/how-to/elastic-training.md)."""
     max_restarts: Annotated[int, Field(ge=0)] | None = None
