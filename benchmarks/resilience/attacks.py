@@ -25,6 +25,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -271,11 +272,11 @@ def flood_run(seconds: float) -> dict[str, Any]:
 
 def main() -> int:
     arguments = make_parser("attacks", __doc__).parse_args()
-    attempts, seconds, flood_s = (72, 20, 5) if arguments.quick else (1000, 50, 30)
-    runs = {
-        "static": attack_run(["--algorithm", "ad_psgd"], "gloo", 1 + 3 * 2, attempts // 2, seconds),
-        "elastic": attack_run(["--elastic"], "zeromq", 1 + 3, attempts // 2, seconds),
-    }
+    attempts, seconds, flood_s = (72, 20, 5) if arguments.quick else (1000, 90, 30)
+    with ThreadPoolExecutor() as threads:
+        static = threads.submit(attack_run, ["--algorithm", "ad_psgd"], "gloo", 1 + 3 * 2, attempts // 2, seconds)
+        elastic = threads.submit(attack_run, ["--elastic"], "zeromq", 1 + 3, attempts // 2, seconds)
+    runs = {"static": static.result(), "elastic": elastic.result()}
     flooded = flood_run(flood_s)
     settings = {"attempts": attempts, "seconds": seconds, "flood_s": flood_s}
     report = Report("attacks", run_card(settings, [arguments.seed]), figures=runs | {"flood": flooded})

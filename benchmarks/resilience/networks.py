@@ -4,7 +4,7 @@ The ranks are real processes in network namespaces, and their steps sleep. All c
 case is stored separately, as results/networks_CASE.json.
 
     python benchmarks/resilience/networks.py                all cases but `saturated`, about 8 minutes
-    python benchmarks/resilience/networks.py saturated      12 minutes, with little CPU load
+    python benchmarks/resilience/networks.py saturated      14 minutes, with little CPU load
     python benchmarks/resilience/networks.py nat --quick    smoke test of one case
 """
 
@@ -73,7 +73,7 @@ def saturated(report: Report, is_quick: bool) -> None:
     """Trains for 10 minutes on a saturated link, then kills a rank, and then disconnects another one silently."""
     link = "link=1mbit,latency=100ms,loss=2%,buffer=2s"  # 1 % on each of the two links of a path
     seconds, connections = 2.0 if is_quick else 600.0, 16
-    small = Workload(40_000)  # the bulk transfers leave the run a tenth of the bandwidth
+    small = replace(TINY, parameters=20_000)  # the bulk transfers leave the run a tenth of the bandwidth
     report.card["settings"] |= {"links": link, "seconds": seconds, "parameters": [MODEL.parameters, small.parameters]}
     report.card["settings"] |= {"competing connections per link": connections}
     loads = {"alone": (TINY, 0)} if is_quick else {"alone": (MODEL, 0), "with bulk transfers": (small, connections)}
@@ -82,24 +82,28 @@ def saturated(report: Report, is_quick: bool) -> None:
     for name, result in results.items():
         figures = report.figures[name] = result.result()
         report.add(Bar(f"{name}: membership changes without a fault", figures["membership changes"], at_most=0))
-        report.add(Bar(f"{name}: a killed rank is dropped", figures["dropped after a kill, s"], at_most=10, unit=" s"))
+        for what, key in (
+            ("the lighthouse evicts a killed rank", "evicted"),
+            ("all others go on without it", "regrouped"),
+        ):
+            report.add(Bar(f"{name}: {what} after", figures[f"{key} after a kill, s"], at_most=10, unit=" s"))
         report.add(Bar(f"{name}: the other ranks finish with the same model", figures["identical"]))
         report.notes.append(
             f"{name.capitalize()}, packets waited {figures['queueing, s']:.2f} s in a router's queue (median), and a "
-            f"round took {figures['round, s']:.1f} s. A host that vanished without closing its connections was dropped "
-            f"after {figures['dropped after a silent loss, s']:.1f} s."
+            f"round took {figures['round, s']:.1f} s. A host that vanished without closing its connections was evicted "
+            f"after {figures['evicted after a silent loss, s']:.1f} s."
         )
 
 
 def measure_saturated(link: str, seconds: float, workload: Workload, connections: int) -> dict[str, Any]:
-    """Returns the figures of one run of `saturated`. A rank counts as dropped when all others have new members."""
+    """Returns the figures of one run of `saturated`."""
     with (
         emulated_run(link, 4) as run,
         bulk_transfers(run.network, connections),
         sleeping_ranks(run, 4, workload) as ranks,
     ):
         launched_s, delays_s = time.monotonic(), []
-        first_step_s = ranks.wait_event("step", ALL, launched_s, 300.0, lambda step: step["ranks"] == 4)
+        first_step_s = ranks.wait_members(ALL, launched_s)
         begin_s = time.monotonic()
         while time.monotonic() < begin_s + seconds:
             delays_s += queue_delays_s(run.network, len(delays_s) // 2 % 4)
@@ -116,8 +120,9 @@ def measure_saturated(link: str, seconds: float, workload: Workload, connections
         for remaining, (fault, inject) in zip((3, 2), faults.items(), strict=True):
             fault_s = time.monotonic()
             inject()
-            is_dropped = lambda step, remaining=remaining: step["ranks"] == remaining  # noqa: E731
-            figures[f"dropped after {fault}, s"] = ranks.wait_event("step", range(remaining), fault_s, 120, is_dropped)
+            run.wait_until(lambda remaining=remaining: run.members.value <= remaining)
+            figures[f"evicted after {fault}, s"] = time.monotonic() - fault_s
+            figures[f"regrouped after {fault}, s"] = ranks.wait_members(range(remaining), fault_s)
             figures[f"next round after {fault}, s"] = ranks.wait_averaging(range(remaining), fault_s)
         return figures | {"identical": ranks.wait_identical(range(2), timeout_s=600.0)}
 

@@ -41,6 +41,8 @@ class LighthouseRun(RankProcesses):
         with socket.create_server((host, 0)) as probe:
             self.lighthouse_address: tuple[str, int] = probe.getsockname()
         super().__init__(fork_server(), self._variables)
+        self.members = self._context.RawValue("i")
+        """Its `value` is the number of members according to the lighthouse."""
 
     def __enter__(self) -> Self:
         return self
@@ -59,7 +61,14 @@ class LighthouseRun(RankProcesses):
     def start_lighthouse(self, is_new: bool = False) -> None:
         """Starts the lighthouse, or starts it again on the same port, and waits until it listens."""
         is_listening = self._context.Event()
-        arguments = (self.lighthouse_address, self.secret.environment(), self._ranks, is_new, is_listening)
+        arguments = (
+            self.lighthouse_address,
+            self.secret.environment(),
+            self._ranks,
+            is_new,
+            is_listening,
+            self.members,
+        )
         self.lighthouse = self._context.Process(target=_serve, args=(*arguments, self._is_unprivileged))
         self.lighthouse.start()
         if not is_listening.wait(120):
@@ -169,11 +178,20 @@ def _run_in(
 
 
 def _serve(
-    address: tuple[str, int], secret: dict[str, str], ranks: int, is_new: bool, is_listening: Any, is_unprivileged: bool
+    address: tuple[str, int],
+    secret: dict[str, str],
+    ranks: int,
+    is_new: bool,
+    is_listening: Any,
+    members: Any,
+    is_unprivileged: bool,
 ) -> None:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     if is_unprivileged:
         _drop_privileges()
-    with StoreServer(*address, Secret(secret["LASGD_SECRET"]), [MembershipService(ranks, is_new=is_new)]):
+    service, parent = MembershipService(ranks, is_new=is_new), multiprocessing.parent_process()
+    with StoreServer(*address, Secret(secret["LASGD_SECRET"]), [service]):
         is_listening.set()
-        multiprocessing.parent_process().join()  # pyright: ignore[reportOptionalMemberAccess]
+        while parent is not None and parent.is_alive():
+            members.value = len(service.present)
+            parent.join(0.05)

@@ -114,6 +114,10 @@ class SleepingRanks:
 
         return self.wait_event("round", indices, after_s, timeout_s, is_wanted)
 
+    def wait_members(self, indices: Sequence[int], after_s: float, timeout_s: float = 300.0) -> float:
+        """Returns the seconds from `after_s` until these ranks had all taken a step as the only members."""
+        return self.wait_event("step", indices, after_s, timeout_s, lambda step: step["ranks"] == len(indices))
+
     def wait_started(self) -> float:
         """Waits until all ranks average, and returns the current time. Raises RuntimeError if they do not."""
         if self.wait_averaging(self.indices, time.monotonic(), timeout_s=300.0) == float("inf"):

@@ -41,8 +41,7 @@ def test_unprivileged_ranks_behind_nat_average_through_the_relay_and_finish_iden
 
 @pytest.mark.root
 def test_a_slow_lossy_link_evicts_nobody_and_a_killed_rank_is_dropped_within_ten_seconds():
-    [dropped] = timed_bars("saturated")
-    assert dropped.holds
+    assert [bar.holds for bar in timed_bars("saturated")] == [True, True]
 
 
 @pytest.mark.root
