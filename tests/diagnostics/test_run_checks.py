@@ -30,8 +30,7 @@ def test_doctor_and_stats_show_links_and_a_lost_rank_stays_visible(route, monkey
     monkeypatch.setattr(run_checks, "DIRECT_TIMEOUT_S", 0.2 if route == "relay" else LIMIT_S)
     if route == "relay":
         monkeypatch.setenv("LASGD_PEER_ADDRESS", UNREACHABLE)
-        create = run_checks.create_messenger
-        monkeypatch.setattr(run_checks, "create_messenger", lambda address, secret, **_: create(address, secret))
+        monkeypatch.setenv("LASGD_PEER_PORT", "23900")  # or the next free one
     runs, has_failed = {}, threading.Event()
 
     def train():

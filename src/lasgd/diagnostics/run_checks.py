@@ -33,7 +33,7 @@ def check_run(address: str, secret: Secret) -> Iterator[DiagnosticResult]:
             return
     round_trip = f"round trip {1000 * (time.monotonic() - begin_s):,.1f} ms"
     yield DiagnosticResult("lighthouse", f"{round_trip}; {format_count(len(contacts), 'rank')} registered")
-    with closing(create_messenger(address, secret, uses_fixed_port=False)) as messenger:
+    with closing(create_messenger(address, secret)) as messenger:
         for _, contact in contacts:
             messenger.add(Contact(*contact))
         begin_s = time.monotonic()
