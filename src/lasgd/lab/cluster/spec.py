@@ -1,32 +1,6 @@
 """The description of a cluster's speed, and its parser. Emulated and simulated runs use the same description.
 
---condition, for real and simulated runs. Terms are joined by `+`, and only `straggler=` and `rank=` may be repeated:
-
-    fast                          nothing is slowed down
-    link=100mbit,latency=20ms     the bandwidth of every rank's link in each direction, and an optional latency
-    link=20mbit,up=2mbit,loss=1%,buffer=2s,nat
-                                  a slower upload, packet loss, the length of the router's queue, and NAT
-    rank=3:up=200kbit             rank 3's link differs from `link=` in these options
-    straggler=3:4x                rank 3 is four times slower; `last` names the last rank
-    stall=1s@1%                   each step stalls for 1 s with probability 1 %
-    step=100ms                    the forward and backward passes together take 100 ms
-    round=1s                      an all-reduce of all parameters takes at least 1 s, a fragment proportionally less
-
---network, a more detailed alternative to `link=` for simulated runs:
-
-    fast                          infinitely fast links
-    100mbit,latency=20ms          equal links; `up=10mbit,down=100mbit` gives each direction its own bandwidth
-    nodes=8x4,inside=10gbit,between=1gbit
-                                  8 nodes of 4 ranks, which share their node's link of 1 Gbit/s to other nodes;
-                                  `latency=` applies between nodes and `inside-latency=` within them
-    ...,backbone=10gbit           a limit on the total bandwidth of all messages (between nodes, if there are nodes)
-    ...+rank=3:1mbit              a different link for one rank
-
---compute, a more detailed alternative to `step=` for simulated runs. `straggler=` and `stall=` terms may follow:
-
-    100ms                         every step takes 100 ms
-    lognormal=100ms,sigma=0.2     log-normal step times with this median
-    trace=FILE                    measured times from a run's timeline.json.gz, or a CSV file with columns rank,step_s
+docs/reference/cluster-spec.md defines the terms of --condition, and those of the simulator's --network and --compute.
 """
 
 from __future__ import annotations

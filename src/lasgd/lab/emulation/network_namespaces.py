@@ -271,7 +271,7 @@ class ShapedNetwork:
             # wirefilter splits -v at the first colon, so the first end can be a URL only as the user's default switch.
             Path(home, ".vdeplug").mkdir()
             Path(home, ".vdeplug", "default").write_text("tap://wan0\n")
-            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.DEVNULL, "stderr": subprocess.PIPE}
+            pipes: dict = {"stdin": subprocess.PIPE, "stdout": subprocess.DEVNULL, "stderr": subprocess.PIPE}
             # It has its own session, so that the links outlast a Ctrl-C while the ranks shut down.
             wire = subprocess.Popen(command, env={"HOME": home}, start_new_session=True, text=True, **pipes)
             self._wires.enter_context(wire)
