@@ -32,11 +32,11 @@ def all_reduce(transport, vector: torch.Tensor, timeout_s: float = LIMIT_S) -> t
     return vector
 
 
-@pytest.mark.parametrize("size", [2, 100_003])
+@pytest.mark.parametrize("size", [2, 100_003, 3 * 2**22])
 def test_every_element_is_summed_once_however_it_is_segmented(size):
     with messengers(3) as created:
-        calls = [lambda t=t: all_reduce(t, torch.arange(size) * (t.rank + 1.0)) for t in transports(created)]
-        assert all(torch.equal(total, torch.arange(size) * 6.0) for total in raise_any(wait_all(calls)))
+        calls = [lambda t=t: all_reduce(t, torch.arange(size) % 1001 * (t.rank + 1.0)) for t in transports(created)]
+        assert all(torch.equal(total, torch.arange(size) % 1001 * 6.0) for total in raise_any(wait_all(calls)))
 
 
 def test_a_transfer_may_take_longer_than_its_timeout_while_data_moves(monkeypatch):

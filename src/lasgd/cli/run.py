@@ -14,6 +14,7 @@ import tempfile
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
+from typing import NoReturn
 
 from lasgd.errors import ConfigurationError, LasgdError, format_ranks
 from lasgd.launcher.invitation import INVITATION, Invitation
@@ -29,10 +30,15 @@ HELP = (
 )
 
 
+class _Parser(argparse.ArgumentParser):
+    def error(self, message: str) -> NoReturn:
+        super().error(INVITATION.sub("INVITATION", message))
+
+
 def build_parser() -> argparse.ArgumentParser:
     """Returns the parser of the command. Everything after the script belongs to the script."""
     usage = "lasgd run [OPTIONS] SCRIPT [ARGUMENTS]"
-    parser = argparse.ArgumentParser("lasgd run", usage, HELP, allow_abbrev=False)
+    parser = _Parser("lasgd run", usage, HELP, allow_abbrev=False)
     add = parser.add_argument
     add("command", nargs=argparse.REMAINDER, metavar="SCRIPT", help="Python script, followed by its arguments.")
     add("-m", "--module", action="store_true", help="Run SCRIPT as a module, like `python -m`.")

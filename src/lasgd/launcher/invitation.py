@@ -44,7 +44,7 @@ class Invitation(NamedTuple):
         """Parses an invitation, a file that holds one, or HOST:PORT with LASGD_SECRET. Raises ConfigurationError."""
         if os.path.exists(text):
             try:
-                with open(text, errors="replace") as file:
+                with open(text, encoding="utf-8-sig", errors="replace") as file:
                     text, source = file.read(MAX_FILE_BYTES), f"{source}: {text}"
             except OSError as error:
                 raise ConfigurationError(f"{source}: cannot read {text}: {error.strerror}") from error
@@ -70,6 +70,8 @@ class Invitation(NamedTuple):
             return None
         source = "LASGD_INVITATION" if join is None else "--join"
         invitation = Invitation.read(os.environ[source] if join is None else join, source)
+        if address and not re.search(r":\d+$", address):
+            address += f":{parse_address(invitation.address)[1]}"
         invitation = invitation._replace(address=address or invitation.address)
         invitation.wait_checked()
         return invitation

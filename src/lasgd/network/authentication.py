@@ -25,7 +25,7 @@ from zmq.utils.monitor import parse_monitor_message
 from lasgd.network import sockets
 from lasgd.network.secret import Secret
 
-HANDSHAKE_TIMEOUT_S = 20.0
+HANDSHAKE_TIMEOUT_S = 40.0
 """A handshake takes five round trips, each of which can take seconds on a saturated link."""
 DEAD_CONNECTION_S = 20.0
 """A connection is closed after this long without traffic, for example because a host's address has changed."""

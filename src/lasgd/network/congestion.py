@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 
-MIN_WINDOW_BYTES, INITIAL_WINDOW_BYTES, MAX_WINDOW_BYTES = 2**13, 2**15, 2**25
+MIN_WINDOW_BYTES, INITIAL_WINDOW_BYTES, MAX_WINDOW_BYTES = 2**13, 2**15, 2**24
 TARGET_DELAY_S = 0.4
 """The accepted queueing delay, in addition to one round trip. It includes TCP's own pacing and retransmissions, so a
 lower target leaves the link idle."""

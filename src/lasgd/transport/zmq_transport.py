@@ -6,6 +6,7 @@ one-way latency twice, whatever the number of ranks. Timeouts count the time in 
 
 from __future__ import annotations
 
+import itertools
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -32,6 +33,8 @@ RECONNECT_S = 1.0
 """The time in which a peer whose connections are closed may reconnect, in addition to the extension above."""
 SEGMENTS, MIN_SEGMENT_BYTES = 4, 2**14
 """An all-reduce is pipelined in this many segments, so that the link stays busy between its two hops."""
+MAX_MESSAGE_BYTES = 2**22
+"""A tensor travels in messages of this size, so that the receiver need not buffer all of it."""
 
 
 class ZmqTransport:
@@ -151,8 +154,7 @@ class ZmqTransport:
     def _send(self, peers: Iterable[int], key: str, data: Tensor | bytes, priority: Priority = Priority.NORMAL) -> None:
         if self._has_left or self._has_failed:
             raise PeerError(f"{self._operation}: this rank has left the group")
-        content = data if isinstance(data, bytes) else as_bytes(data)
-        for peer in peers:
+        for content, peer in itertools.product([data] if isinstance(data, bytes) else _split(data), peers):
             self._sending.append((peer, self._messenger.send(self._names[peer], self._channel, key, content, priority)))
 
     def _has_rows(self, header: Tensor) -> bool:
@@ -160,7 +162,7 @@ class ZmqTransport:
 
     def _send_header(self, header: Tensor) -> None:
         own = header[self.rank] if self._has_rows(header) else header
-        self._send(self._peers, f"{self._number} header", bytes(as_bytes(own)), Priority.CONTROL)
+        self._send(self._peers, f"{self._number} header", own.clone(), Priority.CONTROL)
 
     def _wait_header(self, header: Tensor) -> float:
         rows = header if self._has_rows(header) else header.expand(self.world_size, *header.shape).clone()
@@ -176,10 +178,11 @@ class ZmqTransport:
             self._wait_into(peer, f"{self._number} {key}", received[peer])
 
     def _wait_into(self, peer: int, key: str, tensor: Tensor) -> Tensor:
-        message = self._wait_message(peer, key)
-        if message.size != tensor.nbytes:
-            self._fail(f": rank {peer} has sent {message.size:,} bytes, and {tensor.nbytes:,} were expected")
-        message.copy_to(as_bytes(tensor))
+        for part in _split(tensor):
+            message = self._wait_message(peer, key)
+            if message.size != len(part):
+                self._fail(f": rank {peer} has sent {message.size:,} bytes, and {len(part):,} were expected")
+            message.copy_to(part)
         return tensor
 
     def _wait_message(self, peer: int, key: str) -> Message:
@@ -239,3 +242,9 @@ class ZmqTransport:
     def _read_departures(self, timeout_s: float) -> None:
         while message := self._messenger.wait_receive(f"{self._channel} notices for {self.rank}", "", timeout_s):
             self._departed[self._names.index(message.source)], timeout_s = bytes(message).decode(), 0.0
+
+
+def _split(tensor: Tensor) -> list[memoryview]:
+    """Returns views of the tensor's bytes. The last is short, even empty, so a receiver notices any other size."""
+    view = as_bytes(tensor)
+    return [view[begin : begin + MAX_MESSAGE_BYTES] for begin in range(0, len(view) + 1, MAX_MESSAGE_BYTES)]
