@@ -88,7 +88,8 @@ def train(folder: Path, link: int, seed: int) -> None:
         (folder / f"training-{link}").touch()
         if (folder / "stop").exists():
             averaging.stop(final_average=True)
-    digest = sum(hash(tuple(each.tolist()[::97])) for each in [*model, averaging.replica.latest_mean.view()])
+    assert averaging.replica.latest_mean is not None
+    digest = sum(hash(tuple(each.tolist())) for each in [*model, averaging.replica.latest_mean.copy()])
     (folder / f"result-{link}").write_text(json.dumps([digest, list(rounds.values())]))
 
 
