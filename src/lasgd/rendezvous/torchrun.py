@@ -150,10 +150,10 @@ class _StoreDiscovery:
         begin_s, context = time.monotonic(), f"rank {self.rank} of {self.world_size}: joining"
         try:
             while (elapsed_s := time.monotonic() - begin_s) < self.timeout_s:
-                if call_with_timeout(lambda: self.bootstrap.check([key]), STORE_TIMEOUT_S):
-                    value = call_with_timeout(lambda: self.bootstrap.get(key), STORE_TIMEOUT_S).decode()
-                    if is_valid(value):
-                        return value
+                # This reads in one round trip instead of three. A missing key yields the expected value.
+                value = call_with_timeout(lambda: self.bootstrap.compare_set(key, "?", "?"), STORE_TIMEOUT_S).decode()
+                if value != "?" and is_valid(value):
+                    return value
                 time.sleep(min(0.1, 0.002 + elapsed_s / 10))
         except STORE_ERRORS as error:
             raise PeerError(

@@ -26,6 +26,8 @@ from lasgd.transport.zmq_transport import ZmqTransport
 TRANSPORTS = ("auto", "gloo", "zeromq")
 MAX_CLUSTER_ROUND_TRIP_S = 0.005
 """A rank whose requests to the store take longer than this is not in the same cluster as the store."""
+FAR_ROUND_TRIP_S = 0.15
+"""After a request that takes this long, no more are timed, because they would delay the start."""
 MAX_PEER_PORTS = 64
 
 _logged: set[str] = set()
@@ -54,14 +56,14 @@ class TransportSelector:
             return GlooTransport(store, rank, world_size, timeout_s, options)
         exchange = StoreExchange(store, rank, world_size, options)
         with exchange.reporting_errors(), contextlib.ExitStack() as unused:
-            exchange.wait_registered(timeout_s)
-            if options.relay is not None:
-                messenger = create_messenger(*options.relay)  # it connects during the choice, which saves round trips
+            # It connects to the relay during the registration and the choice, which saves five round trips.
+            if messenger := options.relay and create_messenger(*options.relay):
                 unused.callback(messenger.close, flush=False)
-                if contacts := self._wait_zeromq_contacts(exchange, messenger.contact, options.relay[0], timeout_s):
-                    unused.pop_all()
-                    options = replace(options, messenger=messenger, contacts=contacts)
-                    return ZmqTransport(rank, options, owns_messenger=True)
+            exchange.wait_registered(timeout_s)
+            relay = options.relay[0] if options.relay else ""
+            if messenger and (contacts := self._wait_zeromq_contacts(exchange, messenger.contact, relay, timeout_s)):
+                unused.pop_all()
+                return ZmqTransport(rank, replace(options, messenger=messenger, contacts=contacts), owns_messenger=True)
         return GlooTransport(store, rank, world_size, timeout_s, options, exchange)
 
     def _wait_zeromq_contacts(
@@ -69,7 +71,8 @@ class TransportSelector:
     ) -> list[Contact]:
         """Returns the contacts of all ranks if they choose ZeroMQ, and an empty list if they choose Gloo."""
         address = interfaces.local_address(parse_address(relay)[0], interfaces.configured_interface())
-        is_near = self.name == "auto" and ipaddress.ip_address(address).is_private and _is_near(exchange)
+        is_near = self.name == "auto" and ipaddress.ip_address(address).is_private
+        is_near = is_near and exchange.round_trip_s < FAR_ROUND_TRIP_S and any(_is_fast(exchange) for _ in range(3))
         rows = exchange.wait_exchange("joining the run", json.dumps([self.name, is_near, *own]).encode(), timeout_s)
         names, are_near, *fields = zip(*map(json.loads, rows), strict=True)
         contacts = list(map(Contact, *fields))
@@ -88,14 +91,10 @@ class TransportSelector:
         return contacts if name == "zeromq" else []
 
 
-def _is_near(exchange: StoreExchange) -> bool:
-    """Returns whether one of a few requests to the store is fast. A very slow one is not repeated."""
-    for _ in range(3):
-        begin_s = time.monotonic()
-        exchange.failure_reports.has_failure()
-        if not MAX_CLUSTER_ROUND_TRIP_S < (elapsed_s := time.monotonic() - begin_s) < 20 * MAX_CLUSTER_ROUND_TRIP_S:
-            return elapsed_s <= MAX_CLUSTER_ROUND_TRIP_S
-    return False
+def _is_fast(exchange: StoreExchange) -> bool:
+    begin_s = time.monotonic()
+    exchange.failure_reports.has_failure()
+    return time.monotonic() - begin_s < MAX_CLUSTER_ROUND_TRIP_S
 
 
 def _log_choice(name: str, is_local: bool, rank: int, world_size: int) -> None:

@@ -27,6 +27,8 @@ class StoreExchange:
     def __init__(self, store: dist.Store, rank: int, world_size: int, options: TransportOptions):
         self.rank, self.world_size = rank, world_size
         self.failure_reports = FailureReports(store, rank, world_size, options.hosts_store, options.fail_fast)
+        self.round_trip_s = 0.0
+        """The duration of one request during the registration."""
         self._store, self._context, self._is_surplus = store, f"rank {rank} of {world_size}", False
 
     @contextlib.contextmanager
@@ -49,7 +51,9 @@ class StoreExchange:
 
         def register() -> tuple[str, str]:
             holder = self._store.compare_set(f"joining/{self.rank}", "", identity)
+            sent_s = time.monotonic()
             first = self._store.compare_set("world_size", "", f"{self.world_size} {self.rank}")
+            self.round_trip_s = time.monotonic() - sent_s
             return holder.decode(), first.decode()
 
         try:
