@@ -1,4 +1,4 @@
-"""Two hosts as Debian sets them up: README's command for them, and what is left when one is lost."""
+"""Two hosts as Debian sets them up: the guide's command for them, and what is left when one is lost."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from wide_model import WIDE
 
 pytestmark = [pytest.mark.processes, pytest.mark.root, pytest.mark.timeout(300)]
 
-README = Path(__file__).parents[2] / "README.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "how-to" / "multi-host.md"
 LONG = "--seconds 600 --condition step=100ms --checkpoint-every-s 1 --evaluations 0 --timeout-s 5"
 
 
 def start(both: TwoHosts, out: Path, options: str = "", folder: str = "--out") -> list[Python]:
-    """Starts README's command on both hosts, with one rank on each."""
+    """Starts the guide's command on both hosts, with one rank on each."""
     extra = [*WIDE, "--workers", "0"] if folder == "--out" else WIDE  # what is resumed keeps its settings
-    [line] = [line for line in README.read_text().splitlines() if line.startswith("torchrun --nnodes 2")]
+    [line] = [line for line in GUIDE.read_text().splitlines() if line.startswith("torchrun --nnodes 2")]
     line = line.replace("--nproc-per-node 4", "--nproc-per-node 1").replace("--out runs/two-hosts", f"{folder} {out}")
     _, *arguments = shlex.split(line, comments=True)
     index = arguments.index("--node-rank") + 1
@@ -40,7 +40,7 @@ def output(both: TwoHosts) -> str:
     return "\n".join(host.said for host in both.hosts)
 
 
-def test_the_readmes_command_trains_on_two_hosts_whose_own_names_mean_loopback(tmp_path):
+def test_the_guides_command_trains_on_two_hosts_whose_own_names_mean_loopback(tmp_path):
     out = tmp_path / "run"
     with two_hosts(tmp_path) as both:
         codes = [end.wait(200) for end in start(both, out, "--samples 2000")]

@@ -110,7 +110,9 @@ def test_a_rank_that_never_starts_is_named_after_the_start_time_out(tmp_path):
         for rank in (0, 2):
             code, errors = ranks.end(rank)
             assert code == 1
-            assert re.search(rf"PeerError: rank {rank} of 3: joined: .*nothing from rank 1 after 3", errors), errors
+            assert re.search(rf"PeerError: rank {rank} of 3: joining the run: .*nothing from rank 1 after 3", errors), (
+                errors
+            )
 
 
 def test_a_port_in_use_is_a_configuration_error(tmp_path):
