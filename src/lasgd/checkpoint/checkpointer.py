@@ -280,7 +280,7 @@ class Checkpointer:
             self._warn(
                 f"this rank has joined a run at {run_state.samples:,} samples, although its checkpoint in {folder} has "
                 f"{newest.samples:,}. It is kept until the run has caught up. To resume from it, stop all ranks and "
-                "start them together"
+                "start them together: give `lasgd run` on the first machine the option --machines"
             )
             return {}
         del shard["model"]

@@ -107,7 +107,8 @@ def _run(options: argparse.Namespace, stack: ExitStack) -> int:
     if "left" in states:
         print_line("this machine has left the run")
     elif states == {""} and not supervisor.is_ending:
-        print_error(f"lasgd: {command[0]} has exited without training. Does it call lasgd.attach or an integration?")
+        print_error(f"lasgd: {command[0]} has exited without averaging. Does it call lasgd.attach or an integration?")
+        return 1
     return INTERRUPTED if outcome.interrupted else 0
 
 

@@ -110,8 +110,8 @@ class DuplicateBatchDetector:
             if duplicates := [rank for rank, value in enumerate(hashes) if value and hashes.count(value) > 1]:
                 warnings.warn(
                     f"{format_ranks(duplicates)} have begun with the same batch. If that continues, they only "
-                    "duplicate work. Give every rank different data: use shuffle=True without a fixed generator, a "
-                    "DistributedSampler, or for an IterableDataset every world_size-th sample from averaging.rank on",
+                    "duplicate work. Give every rank different data: loop over averaging.batches(loader) with a "
+                    "lasgd.ElasticSampler, or seed and shard by averaging.rank. Under `lasgd run`, RANK is always 0",
                     stacklevel=2,
                 )
 
