@@ -184,7 +184,7 @@ def test_each_rank_gets_one_gpu_and_its_arguments_without_any_extra(run, tmp_pat
     code = f"import sys, torch; sys.modules.update(dict.fromkeys({missing})); torch.cuda.device_count = lambda: 2\n"
     code += "from lasgd.__main__ import main; sys.exit(main())"
     command = run("-m script --ranks 7 -- -h", ("-c", code), BEHAVIOR="", CUDA_VISIBLE_DEVICES="5,3")
-    assert command.wait() == 0, command.err
+    assert command.wait() == 1, command.err  # the script never attaches
     seen = sorted((s["CUDA_VISIBLE_DEVICES"], s["LASGD_RANK"], s["LOCAL_RANK"], s["path"]) for s in starts(tmp_path))
     assert seen == [("3", "1", "0", str(tmp_path)), ("5", "0", "0", str(tmp_path))]
     assert starts(tmp_path)[0]["argv"] == ["--ranks", "7", "--", "-h"]

@@ -17,12 +17,15 @@ import lasgd
 from helpers import LIMIT_S, train_step, values
 from lasgd.core.replica_health import Health
 from lasgd.errors import PeerError
+from lasgd.network.messenger import Contact
 from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
 from lasgd.rendezvous.lighthouse_client import LighthouseRendezvous
 from lasgd.rendezvous.membership_service import MembershipService
 from lasgd.runtime.membership import broadcast
+from lasgd.runtime.membership.frozen_weights import _wait_responsive
 from lasgd.runtime.membership.mean_transfer import MeanTransfer
+from messengers import messengers
 from training_runs import wait_until
 
 FROZEN = 10 * broadcast.PIECE_BYTES // 4
@@ -220,3 +223,9 @@ def test_a_checkpoint_comes_from_another_rank_if_its_sender_is_lost(monkeypatch,
         run.finish(lost=1)
     assert torch.equal(last.at_start[:FROZEN], first.initial[:FROZEN]) and last.averaging.run_state.resumed_samples
     assert sum(sizes) < next((tmp_path / "0").rglob("rank-*.pt")).stat().st_size + 2 * broadcast.PIECE_BYTES
+
+
+def test_a_joining_rank_does_not_ask_a_dead_member_for_frozen_weights():
+    with messengers(2) as (joining, alive):
+        dead = {rank: Contact(f"{rank:016x}") for rank in range(1, 20)}
+        assert _wait_responsive(joining, dead | {20: alive.contact}) == 20

@@ -79,7 +79,7 @@ class RankCounters:
     """Number of the newest checkpoint that this rank has on disk, free of NaN and Inf."""
 
     upload_s: float = 0.0
-    """The value of `RankStatusField.UPLOAD_S`. Written by the communicator."""
+    """The value of the header's `UPLOAD_COLUMN`. Written by the communicator."""
     first_batch: int = 0
     """A hash of this rank's first batch, used to detect duplicate data; 0 if unknown."""
     checksum: int = 0

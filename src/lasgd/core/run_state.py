@@ -29,7 +29,14 @@ from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica_health import Health
 from lasgd.core.sample_schedule import SamplerReport, SampleSchedule, check_datasets
 from lasgd.core.shard_weighting import ShardWeighting
-from lasgd.core.status_header import HEADER_COLUMNS, SAMPLER_COLUMN, RankRequestFlags, RankStatusField, full_row
+from lasgd.core.status_header import (
+    HEADER_COLUMNS,
+    SAMPLER_COLUMN,
+    UPLOAD_COLUMN,
+    RankRequestFlags,
+    RankStatusField,
+    full_row,
+)
 from lasgd.core.upload_shares import UploadShares
 from lasgd.errors import ConfigurationError
 
@@ -400,10 +407,10 @@ class SharedRunState:
                 self._forget_round_times()
 
     def _update_shares(self, table: np.ndarray) -> None:
-        if not table[:, RankStatusField.UPLOAD_S].all():
+        if table.shape[1] <= UPLOAD_COLUMN or not table[:, UPLOAD_COLUMN].all():
             return
         self.allows_parts = not _is_requested(table, RankRequestFlags.WEIGHT_BY_SHARD)
-        uploads_s, thin = table[:, RankStatusField.UPLOAD_S].tolist(), set(self.shares.periods)
+        uploads_s, thin = table[:, UPLOAD_COLUMN].tolist(), set(self.shares.periods)
         harmless_s = QUANTIZE_DELAY_STEPS * self.round_interval_s
         self.shares.update(dict(zip(self.members, uploads_s, strict=True)), harmless_s, self.elapsed_s)
         if self.shares.periods:

@@ -23,7 +23,6 @@ class RankStatusField(IntEnum):
     REQUESTS = 8  # a combination of RankRequestFlags flags
     SAVED = 9  # number of the newest checkpoint that this rank has on disk, free of NaN and Inf
     ELAPSED_S = 10  # seconds from the start of the run to this rank's latest step boundary
-    UPLOAD_S = 11  # seconds in which this rank could send its share of a quantized model, were all equal; 0: unknown
 
 
 class RankRequestFlags(IntFlag):
@@ -57,7 +56,10 @@ SAMPLER_COLUMN = len(RankStatusField) + len(RankMetricField)
 
 NO_SAMPLER = (0, 0, *SamplerReport())
 
-HEADER_COLUMNS = SAMPLER_COLUMN + len(NO_SAMPLER)
+UPLOAD_COLUMN = SAMPLER_COLUMN + len(NO_SAMPLER)
+"""The seconds in which a real rank could send an equal share of the quantized model, or 0 if that is unknown."""
+
+HEADER_COLUMNS = UPLOAD_COLUMN + 1
 """The number of header columns that real ranks send, including the monitoring columns."""
 
 
@@ -85,7 +87,6 @@ def header_row(
         + RankRequestFlags.ABORT * counters.wants_abort,
         counters.saved_checkpoint,
         counters.elapsed_s,
-        counters.upload_s,
     )
 
 
@@ -95,4 +96,10 @@ def full_row(
     """Returns one rank's row of the all-reduced status header, followed by the monitoring columns."""
     sampler = counters.sampler_report or NO_SAMPLER
     stats = (counters.staleness.recent_steps, counters.waited_s, counters.loss, counters.first_batch, counters.checksum)
-    return header_row(counters, weight, health, round_s, num_fragments) + stats + counters.scalar + sampler
+    return (
+        *header_row(counters, weight, health, round_s, num_fragments),
+        *stats,
+        *counters.scalar,
+        *sampler,
+        counters.upload_s,
+    )

@@ -41,7 +41,7 @@ class FakeTransport:
     """Four members, this one rank 1, with a gradient group."""
 
     rank, address, bytes_sent, world_size = 1, "127.0.0.1", 0, 4
-    publish = abort = None
+    publish = abort = links = None
 
     def __init__(self, clock: VirtualClock) -> None:
         self.clock, self.gradient_group = clock, FakeGradientGroup(clock)

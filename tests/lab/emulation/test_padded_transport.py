@@ -15,6 +15,8 @@ HEADER = torch.zeros(4, 6, dtype=torch.float64)  # 192 bytes
 class FakeTransport:
     """Four members, this one rank 1. A collective waits `join_s` for the last member and then takes `inner_s`."""
 
+    links = staticmethod(dict)
+
     def __init__(self, clock: VirtualClock, join_s: float = 0.0, inner_s: float = 0.0) -> None:
         self.rank, self.address, self.bytes_sent = 1, "127.0.0.1", 0
         self.clock, self.join_s, self.inner_s, self.error = clock, join_s, inner_s, None

@@ -12,13 +12,15 @@ import math
 import os
 import random
 import threading
-from collections.abc import Sequence
+import time
+from collections.abc import Mapping, Sequence
 
 from torch import Tensor
 
 from lasgd.core.status_header import RankStatusField
 from lasgd.errors import PeerError
 from lasgd.network.messenger import Contact, Messenger
+from lasgd.rendezvous.eviction_timeout import MAX_EVICTION_S
 from lasgd.rendezvous.group import RankGroup
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.lifecycle.component import BackgroundComponent
@@ -34,7 +36,9 @@ def wait_frozen_weights(group: RankGroup, tensors: Sequence[Tensor], timeout_s: 
     """Overwrites `tensors` with those of a member of the run that this rank is about to join. Raises PeerError."""
     messenger, contacts = group.rendezvous.messenger, group.rendezvous.contacts
     assert messenger is not None
-    member = random.SystemRandom().choice([rank for rank in contacts if rank != group.rank])
+    if not tensors:
+        return
+    member = _wait_responsive(messenger, {rank: each for rank, each in contacts.items() if rank != group.rank})
     request = [[member, group.rank], [contacts[member], messenger.contact], os.urandom(8).hex()]
     messenger.send(contacts[member].name, CHANNEL, "", json.dumps(request).encode())
     pair = _connect(messenger, 1, *request)
@@ -43,6 +47,18 @@ def wait_frozen_weights(group: RankGroup, tensors: Sequence[Tensor], timeout_s: 
     finally:
         group.progress_s = max(group.progress_s, pair.progress_s)
         pair.leave()
+
+
+def _wait_responsive(messenger: Messenger, contacts: Mapping[int, Contact]) -> int:
+    """Returns a member that answers, because the lighthouse may not have evicted a dead one yet. Raises PeerError."""
+    deadline_s = time.monotonic() + MAX_EVICTION_S
+    for contact in contacts.values():
+        messenger.add(contact)
+    while time.monotonic() < deadline_s:
+        if ranks := [rank for rank, contact in contacts.items() if messenger.link(contact.name).route != "none"]:
+            return random.SystemRandom().choice(ranks)
+        time.sleep(POLL_INTERVAL_S / 10)
+    raise PeerError(f"no member of the run has answered within {MAX_EVICTION_S:g} s")
 
 
 class FrozenWeightServer(BackgroundComponent):
