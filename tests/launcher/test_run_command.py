@@ -200,3 +200,15 @@ def test_the_processes_of_a_synchronous_node_share_a_group_and_are_replaced_toge
     seen = sorted((s["LASGD_RANK"], s["RANK"], s["LOCAL_RANK"], s["WORLD_SIZE"]) for s in starts(tmp_path))
     assert seen == [(str(rank), str(rank % 2), str(rank % 2), "2") for rank in range(4)]
     assert len({(s["LASGD_RANK"] in "01", s["MASTER_PORT"]) for s in starts(tmp_path)}) == 2
+
+
+def test_a_machine_reports_a_lost_lighthouse_and_still_leaves_on_sigterm(run, tmp_path):
+    first = run("--machines 2 --invitation-file invitation loop.py first")
+    wait_output(first, "--join invitation")
+    second = run("--join invitation loop.py second")
+    wait_output(second, "training in")
+    first.close()
+    wait_until(lambda: "cannot reach the lighthouse" in second.err, "the warning", 60)
+    (tmp_path / "preempt-second").touch()
+    assert second.wait() == 0 and "has left the run" in second.out, second.err
+    assert "Warning" not in second.err

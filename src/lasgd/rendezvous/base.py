@@ -29,6 +29,8 @@ class Rendezvous(ABC):
         """In an elastic run, this process's connections to the others, which outlive a generation."""
         self.contacts: dict[int, Contact] = {}
         """The messengers of the members by rank. Until a joining rank is admitted, those that have the model."""
+        self.is_leaving: Callable[[], bool] = bool
+        """Returns whether this rank wants to leave, and so should not wait for a server that is down."""
         self.on_peer_lost: Callable[[], None] = lambda: None
         """Called from a background thread when the current generation has lost a member."""
 

@@ -34,6 +34,8 @@ VALUE_TIMEOUT_S = 10.0
 """The timeout for reading and writing values in the store, which may be large."""
 CONNECT_TIMEOUT_S = 5.0
 """The time in which the members of a new generation must connect to each other."""
+OUTAGE_S = 5.0
+"""The lighthouse counts as unreachable after this long without an answer."""
 MAX_OUTAGE_S = 600.0
 """How long a disconnected rank keeps training while the lighthouse is unreachable."""
 ALLOCATE_TIMEOUT_S = 30.0
@@ -108,7 +110,7 @@ class LighthouseRendezvous(Rendezvous):
         self._assigned = ""  # the latest generation that this rank was assigned to, even if connecting failed
         self._stored_generations: deque[str] = deque(maxlen=1000)
         self._is_ending = False
-        self._heartbeat_sent_s = time.monotonic()
+        self._heartbeat_sent_s = self._answered_s = time.monotonic()
         self._closed = threading.Event()
         threading.Thread(target=self._send_heartbeats, name="lasgd-heartbeat", daemon=True).start()
 
@@ -183,11 +185,20 @@ class LighthouseRendezvous(Rendezvous):
 
     def _wait_assignment(self, deadline_s: float, **fields: Any) -> dict[str, Any]:
         """Polls the membership server until it assigns this rank to a set of members, and returns that reply."""
+        has_warned = False
         while not self._closed.is_set():
             try:
                 reply = self._request(self._client, "next_generation", contact=self._messenger.contact, **fields)
             except (TimeoutError, PeerError) as error:
-                if time.monotonic() > deadline_s:
+                is_down = time.monotonic() - self._answered_s > OUTAGE_S + self._eviction.extension_s
+                if is_down and self.generation and not has_warned:
+                    has_warned = True
+                    logger.warning(
+                        f"rank {self.rank} cannot reach the lighthouse at {self.address}, so averaging has paused. "
+                        "Training continues with this rank's share of the samples. If the first machine was lost, "
+                        f"repeat its command within {MAX_OUTAGE_S / 60:g} minutes"
+                    )
+                if time.monotonic() > deadline_s or (is_down and self.is_leaving()):
                     raise PeerError(f"{error}. Is the run's lighthouse at {self.address} running?") from error
                 self._closed.wait(RETRY_INTERVAL_S if isinstance(error, PeerError) else 0.0)
                 continue
@@ -270,7 +281,8 @@ class LighthouseRendezvous(Rendezvous):
                 since_s = min(1.0, self._heartbeat_sent_s - previous_s)
                 heard = [rank for rank, link in links.items() if link.route == "direct" and link.silent_s < since_s]
                 reply = self._request(self._heartbeat_client, "heartbeat", heard=heard)
-                self._eviction.record(time.monotonic() - self._heartbeat_sent_s, time.monotonic())
+                self._answered_s = time.monotonic()
+                self._eviction.record(self._answered_s - self._heartbeat_sent_s, self._answered_s)
                 if generation == self.generation:
                     self.is_change_requested = reply["is_change_requested"]
                     if reply["has_failed"]:

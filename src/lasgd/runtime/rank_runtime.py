@@ -270,7 +270,8 @@ class RankRuntime:
             where = self.context.lifecycle.where
             if not self.communicator.is_alive and not self.communicator.ended.is_set():
                 raise InternalError(f"{where}: the communicator's thread is gone")
-            if self.loop_state.end is None and not self.has_warned_of_idling and time.monotonic() > warn_at_s:
+            is_idle = self.loop_state.end is None and not self.context.replica.counters.is_leaving
+            if is_idle and not self.has_warned_of_idling and time.monotonic() > warn_at_s:
                 self.has_warned_of_idling = True
                 warnings.warn(
                     f"{where}: its loop has ended at {self.context.run_state.progress:.1%} of the budget, so it is "

@@ -55,6 +55,7 @@ class MembershipManager:
         self._ended_between_rounds = False
         self._final_offsets: list[int] = []  # for each member, how many elements of the final average it has
         group.rendezvous.has_model = not group.is_joining
+        group.rendezvous.is_leaving = lambda: replica.counters.is_leaving and run_state.end is None
 
     def wait_between_rounds(self) -> None:
         """Applies a pending membership change, which may be this rank's own departure. Raises PeerError."""
@@ -62,11 +63,15 @@ class MembershipManager:
             self._wait_extended()
         if self._group.is_connected and not self._run_state.change_due:
             return
-        if self._run_state.change_due and self._may_depart:
+        try:
+            if not (departs := self._run_state.change_due and self._may_depart):
+                self.wait_reconfigured()
+        except PeerError:
+            if not (departs := self._replica.counters.is_leaving):  # a preempted rank leaves without the others
+                raise
+        if departs:
             self._run_state.end = EndReason.DEPARTED
             self._group.leave()
-        else:
-            self.wait_reconfigured()
         self._ended_between_rounds = self._run_state.end is not None
 
     def _wait_extended(self) -> None:
