@@ -238,7 +238,7 @@ class Messenger:
 
     def _receive_packets(self, source: zmq.Socket) -> None:
         for _ in range(256):  # so that one fast sender cannot delay the acknowledgements
-            if not source.get(zmq.EVENTS) & zmq.POLLIN:
+            if not int(source.get(zmq.EVENTS)) & zmq.POLLIN:
                 return
             frames = [frame.buffer for frame in source.recv_multipart(zmq.NOBLOCK, copy=False)]
             route = _RELAY if self._relay and source is self._relay.socket else _OUTGOING
