@@ -202,13 +202,30 @@ def test_the_processes_of_a_synchronous_node_share_a_group_and_are_replaced_toge
     assert len({(s["LASGD_RANK"] in "01", s["MASTER_PORT"]) for s in starts(tmp_path)}) == 2
 
 
-def test_a_machine_reports_a_lost_lighthouse_and_still_leaves_on_sigterm(run, tmp_path):
-    first = run("--machines 2 --invitation-file invitation loop.py first")
+SHARED = """
+import time, torch, lasgd
+
+model, data = torch.nn.Linear(1, 1), torch.ones(800, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+averaging = lasgd.attach(model, optimizer, samples=800, batch_size=1)
+for step, x in enumerate(averaging.batches(torch.utils.data.DataLoader(data, sampler=lasgd.ElasticSampler(data)))):
+    model(x).sum().backward()
+    optimizer.step()
+    time.sleep(0.01)
+    if step == 5:
+        print("training in progress")
+print("trained")
+"""
+
+
+def test_a_machine_that_has_lost_the_lighthouse_and_used_its_samples_says_so_and_leaves_on_sigterm(run, tmp_path):
+    (tmp_path / "shared.py").write_text(SHARED)
+    first = run("--machines 2 --invitation-file invitation shared.py")
     wait_output(first, "--join invitation")
-    second = run("--join invitation loop.py second")
+    second = run("--join invitation shared.py")
     wait_output(second, "training in")
     first.close()
     wait_until(lambda: "cannot reach the lighthouse" in second.err, "the warning", 60)
-    (tmp_path / "preempt-second").touch()
+    os.kill(second.process.pid, signal.SIGTERM)
     assert second.wait() == 0 and "has left the run" in second.out, second.err
-    assert "Warning" not in second.err
+    assert "Warning" not in second.err and "trained" not in second.out

@@ -369,6 +369,8 @@ class Averaging:
         self._on_batch(None)
         self._runtime.communicator.begin()
         self._wait_node()
+        for component in self._runtime.components:
+            component.on_idle()
 
     def _wait_node(self) -> None:
         if self._runtime.node_sync is not None:

@@ -37,6 +37,9 @@ class RuntimeComponent:
     def finish(self) -> None:
         """Called when the algorithm's `compute` coroutine has returned."""
 
+    def on_idle(self) -> None:
+        """Called repeatedly while the training loop has no samples left and waits for the other ranks."""
+
     def wait_finalized(self) -> None:
         """Called on all ranks after the final average and before they disconnect. It may run collectives."""
 

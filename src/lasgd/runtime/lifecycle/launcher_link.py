@@ -27,6 +27,11 @@ class LauncherLink(RuntimeComponent):
         self._handlers.enter_context(signal_handler(self._request, [signal.SIGTERM, signal.SIGINT], signal.SIG_DFL))
         averaging.on_iteration(self._after_iteration)
 
+    def on_idle(self) -> None:
+        """Leaves on a stop signal although no iteration follows."""
+        if self._averaging.node is None:
+            self._after_iteration()
+
     def wait_finalized(self) -> None:
         """Reports that training has finished, after which a failed rank is not replaced."""
         self._report("finished")
