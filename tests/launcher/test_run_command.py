@@ -205,7 +205,7 @@ def test_the_processes_of_a_synchronous_node_share_a_group_and_are_replaced_toge
 SHARED = """
 import time, torch, lasgd
 
-model, data = torch.nn.Linear(1, 1), torch.ones(800, 1)
+model, data = torch.nn.Linear(1, 1), torch.linspace(0, 1, 800)[:, None]
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 averaging = lasgd.attach(model, optimizer, samples=800, batch_size=1)
 for step, x in enumerate(averaging.batches(torch.utils.data.DataLoader(data, sampler=lasgd.ElasticSampler(data)))):
