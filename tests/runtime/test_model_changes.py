@@ -115,7 +115,7 @@ def test_a_rank_joins_and_another_is_lost_after_unfreezing():
                 extended.set()
             if r == 1 and joined.is_set():
                 return averaging.close("killed")
-            if r == 2 and averaging.world_size == 2 and averaging.run_state.wire == "int8":
+            if r == 2 and averaging.world_size == 2 and not averaging.run_state.has_joining_ranks:
                 averaging.stop(final_average=True)
         averaging.finish()
         return averaging._runtime.averager.state()["latest_mean"]

@@ -49,6 +49,7 @@ class TrainingLoop:
         self._schedules: list[UserSteppedScheduler] = []
         self._loops = self._steps = 0
         self._has_left = self._is_stale = False
+        self._aligned_epoch: int | None = None  # after which all ranks are at the same place of the finished script
         self._rates: dict[int, list[float]] = {}  # of each optimizer's previous step in this epoch
 
     def batches(self) -> Iterator[Any]:
@@ -90,6 +91,8 @@ class TrainingLoop:
             )
         for schedule in self._schedules:
             schedule.catch_up()
+        if self.has_finished and self.epoch == self._aligned_epoch:
+            accelerator.update_state(is_aligned=True)
         if run.finished:
             self.finish(is_in_loop=True)
 
@@ -230,10 +233,12 @@ class TrainingLoop:
         place = "loop" if is_in_loop or is_last else "break" if self.has_broken_out else "end"
         is_ahead = self.has_skipped and self.saved is not None and self.saved["steps"] > self.saved["global_step"]
         is_cut_short = is_ahead and run.progress < 1 and not self.is_triggered
-        places, cut_short = zip(
-            *run.ranks.wait_gather([[self.epoch, place, self._is_stale], is_cut_short]), strict=True
-        )
-        self._accelerator.update_state(is_aligned=places.count(places[0]) == len(places))
+        # Faster ranks may have trained on all samples of this rank's remaining epochs, which its script still runs.
+        is_behind = is_in_loop and run.averaging.progress >= 1 and self._accelerator.steps is None
+        epoch = max(self.epoch, run.plan.epochs) if is_behind else self.epoch
+        places, cut_short = zip(*run.ranks.wait_gather([[epoch, place, self._is_stale], is_cut_short]), strict=True)
+        self._aligned_epoch = epoch if places.count(places[0]) == len(places) else None
+        self._accelerator.update_state(is_aligned=self.epoch == self._aligned_epoch)
         if any(cut_short):
             raise ConfigurationError(
                 f"the resumed script has ended after {run.global_step} of {run.plan.steps} steps, because it counts "

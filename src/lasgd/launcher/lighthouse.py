@@ -64,8 +64,7 @@ class Lighthouse(contextlib.AbstractContextManager):
         folder, supplied = private_folder(), Secret.from_environment()
         self._file = options.invitation_file or folder / f"invitation-{key}"
         self._marker = folder / f"serving-{key}"  # exists while ranks depend on this lighthouse
-        is_stored = self._file.exists() and self._file.stat().st_size
-        stored = Invitation.read(str(self._file), "--invitation-file") if is_stored else None
+        stored = Invitation.read(str(self._file), "--invitation-file") if self._file.exists() else None
         secret = supplied or (stored.secret if stored else Secret.generate())
         port = options.port or (sockets.parse_address(stored.address)[1] if stored else 0)
         default = local_address("", configured_interface())
