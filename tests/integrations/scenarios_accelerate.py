@@ -227,6 +227,7 @@ def collectives(run: Run):
         for batch in loader:
             train_step(accelerator, model, optimizer, batch)
             accelerator.wait_for_everyone()
+            time.sleep(1.0 * (rank and run.is_lasgd))  # so slow that the run may end during its first epoch
         values["during"].append(split())
     names = ("num_processes", "process_index", "is_main_process", "is_last_process", "use_distributed")
     values |= {name: getattr(accelerator, name) for name in names}
