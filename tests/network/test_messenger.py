@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
-from collections.abc import Callable
 
 import pytest
 
@@ -15,13 +13,7 @@ from lasgd.network.secret import Secret
 from lasgd.network.sockets import parse_address
 from lasgd.network.store_server import StoreServer
 from messengers import SECRET, UNREACHABLE, messengers
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline_s = time.monotonic() + LIMIT_S
-    while not condition():
-        assert time.monotonic() < deadline_s
-        time.sleep(0.01)
+from training_runs import wait_until
 
 
 def assert_delivers(sender: Messenger, receiver: Messenger, size: int = 3_000_000) -> None:
@@ -39,11 +31,11 @@ def test_a_name_is_enough_and_a_pair_is_relayed_only_if_neither_can_connect_to_t
         first, second = (Messenger(SECRET, "127.0.0.1", server.address, announced=each) for each in announced)
         for sender, receiver in ((first, second), (second, first)):
             assert_delivers(sender, receiver)
-            wait_until(lambda a=sender, b=receiver: a.link(b.contact.name).route == route)
+            wait_until(lambda a=sender, b=receiver: a.link(b.contact.name).route == route, route)
         link = first.link(second.contact.name)
         assert link.round_trip_s > 0 and link.bytes_per_s > 0
         first.close()
-        wait_until(lambda: second.link(first.contact.name).is_closed)
+        wait_until(lambda: second.link(first.contact.name).is_closed, "the link is closed")
         second.close()
 
 

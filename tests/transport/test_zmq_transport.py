@@ -85,7 +85,7 @@ def test_vectors_of_different_sizes_are_an_error_and_not_a_sum():
 def test_a_static_run_is_encrypted_unless_it_is_in_a_cluster(
     monkeypatch, caplog, names, hosts, max_round_trip_s, expected
 ):
-    monkeypatch.setattr("lasgd.network.messenger.host_id", iter(hosts).__next__)
+    monkeypatch.setattr("lasgd.network.messenger.loopback_id", iter(hosts).__next__)
     monkeypatch.setattr(selection, "MAX_CLUSTER_ROUND_TRIP_S", max_round_trip_s)
     monkeypatch.setattr(selection, "_logged", set())
     store = dist.HashStore()

@@ -71,6 +71,7 @@ class LinkStatus(NamedTuple):
     stalled_s: float = 0.0
     """The time since data last moved to or from the peer."""
     max_round_trip_s: float = 0.0
+    """The longest recent round trip."""
 
 
 @dataclass
@@ -101,7 +102,7 @@ class Messenger:
             address, reason = sockets.format_address(host, port), error.strerror or error
             raise ConfigurationError(f"cannot listen at {address} for the other ranks: {reason}") from error
         address = announced or sockets.format_address(*listener.getsockname()[:2])
-        self.contact = Contact(os.urandom(8).hex(), address, host_id())
+        self.contact = Contact(os.urandom(8).hex(), address, loopback_id())
         self._secret, self._context = secret, zmq.Context(io_threads=1)
         self._listener = self._context.socket(zmq.ROUTER)
         authenticator = CurveAuthenticator(self._context, secret)
@@ -335,7 +336,7 @@ def _is_flushing(peer: _Peer) -> bool:
     return is_open and not peer.stream.is_idle and silent_s < STALE_S + 5 * round_trip_s
 
 
-def host_id() -> str:
+def loopback_id() -> str:
     """Returns an ID of this machine and network namespace. IP addresses cannot serve, because NAT repeats them."""
     parts = [socket.gethostname()]
     with contextlib.suppress(OSError):

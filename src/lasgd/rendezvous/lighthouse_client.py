@@ -29,7 +29,7 @@ from lasgd.transport.selection import create_messenger
 
 HEARTBEAT_INTERVAL_S = 0.2
 REQUEST_TIMEOUT_S = 2.0
-"""The minimum timeout of a request. On a slow link it is the eviction timeout."""
+"""The timeout of a request on loopback. It grows by three times the longest recent round trip."""
 VALUE_TIMEOUT_S = 10.0
 """The timeout for reading and writing values in the store, which may be large."""
 CONNECT_TIMEOUT_S = 5.0

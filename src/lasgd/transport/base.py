@@ -2,7 +2,8 @@
 
 A transport connects a fixed set of ranks, numbered from 0. `lasgd.RankGroup` creates one after each membership change.
 One thread uses it at a time. Its `wait_...` methods are collectives: all ranks call them in the same order, and they
-raise a PeerError that names the unresponsive ranks after `timeout_s`. Returned times come from `time.monotonic()`.
+raise a PeerError that names the unresponsive ranks after `timeout_s`, which a transport may count from the latest
+progress. Returned times come from `time.monotonic()`.
 """
 
 from __future__ import annotations

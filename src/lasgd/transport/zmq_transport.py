@@ -22,6 +22,7 @@ from lasgd.network.sockets import parse_address
 from lasgd.transport.base import P2PTransport, Rows, TransportOptions
 from lasgd.transport.cost import ring_bytes_sent
 from lasgd.transport.failure_reports import LINGER_S
+from lasgd.transport.gloo_process_group import megabytes
 from lasgd.transport.zmq_p2p import ZmqP2PTransport, as_bytes
 
 T = TypeVar("T")
@@ -62,7 +63,7 @@ class ZmqTransport:
 
     def wait_all_reduce(self, header: Tensor, vector: Tensor, timeout_s: float) -> tuple[float, float]:
         """Sums the status header and the vector over all ranks, in place. Returns the completion time of each."""
-        self._begin(f"all-reduce of {vector.nbytes / 1e6:.3g} MB", timeout_s)
+        self._begin(f"all-reduce of {megabytes(vector)}", timeout_s)
         self._send_header(header)
         count = min(SEGMENTS, max(1, vector.nbytes // (self.world_size * MIN_SEGMENT_BYTES))) if vector.numel() else 0
         shards = vector.view(-1).tensor_split(count * self.world_size) if count else ()
@@ -103,7 +104,7 @@ class ZmqTransport:
 
     def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:
         """Copies the tensor of rank `source` to all ranks."""
-        self._begin(f"broadcast of {tensor.nbytes / 1e6:.3g} MB", timeout_s)
+        self._begin(f"broadcast of {megabytes(tensor)}", timeout_s)
         if source == self.rank:
             self._send(self._peers, f"{self._number} broadcast", tensor)
         else:
