@@ -43,8 +43,11 @@ def test_an_address_that_leads_to_another_rank_is_not_taken_for_a_route():
     with messengers(2, is_relayed=True) as (first, second):
         third = Messenger(SECRET, "127.0.0.1")
         first.add(Contact(second.contact.name, third.contact.address))
+        sent = first._peers[second.contact.name].sent_by_route
+        first_s = wait_until(lambda: sent.get(b"outgoing"), "a packet is sent to the wrong rank")
+        wait_until(lambda: sent.get(b"outgoing", 0.0) > first_s, "the next one is sent")
         assert_delivers(first, second)
-        assert third.wait_receive("channel", "key", 0) is None and first.link(second.contact.name).route == "relay"
+        assert third._peers == {} and first.link(second.contact.name).route == "relay"
         third.close()
 
 

@@ -8,6 +8,7 @@ import threading
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
 
 import lasgd
@@ -241,3 +242,21 @@ def test_frozen_parameters_and_those_in_the_place_of_old_ones_are_welcome():
         optimizer.add_param_group({"params": model[0].weight})
         train_until(averaging, 3, model, optimizer)
         averaging.stop()
+
+
+def test_every_vote_to_unfreeze_counts_if_there_are_as_many_frozen_tensors_as_ranks():
+    store = dist.HashStore()
+
+    def rank(r):
+        model, group = with_frozen_body(r), GlooTransport(store, r, 2, LIMIT_S)
+        optimizer = adamw(model)
+        averaging = lasgd.attach(model, optimizer, samples=10**9, batch_size=1, group=group)
+        model[0].weight.requires_grad_(r == 1)
+        for seed in averaging.batches([r]):
+            train_step(model, optimizer, seed)
+            if averaging.run_state.round >= 20:
+                averaging.stop(final_average=True)
+        averaging.finish()
+        return set(averaging.replica.layout.added)
+
+    assert raise_any(wait_all([lambda: rank(0), lambda: rank(1)])) == [{"0.weight"}] * 2
