@@ -145,6 +145,7 @@ def test_a_checkpoint_from_after_unfreezing_resumes_in_a_script_that_starts_froz
     def first(rank, model, optimizer, averaging):
         model[0].requires_grad_(True)
         train_until(averaging, 20, model, optimizer)
+        model[0].weight.data.add_(1e-3 * rank)  # right after a merge, the replicas can be equal
         saved[rank] = copy.deepcopy(model.state_dict()), averaging.state_dict() | {"checkpoint": 1}
 
     def resumed(rank, model, optimizer, averaging):
