@@ -16,7 +16,8 @@ import torch
 
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.errors import PeerError
-from lasgd.transport.base import Transport
+from lasgd.rendezvous.group import RankGroup
+from lasgd.transport.base import Segment, Transport
 
 SHORT_S = 0.3
 """For waits that are to end in a time-out."""
@@ -112,6 +113,49 @@ class GroupContract:
 
         for rank, rows in enumerate(raise_any(self.on_all(3, body))):
             assert rows == [piece(j, target).tolist() for target in (rank, 0) for j in range(3)]
+
+    @pytest.mark.parametrize("world_size", [1, 3])
+    def test_each_segment_is_reduced_in_order_from_complete_rows_and_the_summed_header(self, world_size):
+        ranks, sizes = range(world_size), [(2**13, 0, 20_000), (5, 2**13 + 1, 0)]  # by segment and owner
+
+        def row(index: int, owner: int, value: int) -> torch.Tensor:
+            return (torch.arange(sizes[index][owner]) % 7 * value).to(torch.uint8)
+
+        def body(transport: Transport):
+            rank, header, calls = transport.rank, torch.zeros(world_size, 1, dtype=torch.float64), []
+            header[rank] = rank + 1
+
+            def segment(index: int) -> Segment:
+                def reduce() -> torch.Tensor:
+                    calls.append((index, header.view(-1).tolist()))
+                    return incoming.sum(0, dtype=torch.uint8)
+
+                incoming = torch.stack([row(index, rank, 0)] * world_size)
+                outgoing, gathered = ([row(index, k, value) for k in ranks] for value in (rank + 1, 0))
+                return Segment(outgoing, incoming, reduce, gathered)
+
+            segments = [segment(0), segment(1)]
+            RankGroup.from_transport(transport).wait_scatter_gather(header, segments, LIMIT_S)
+            assert calls == [(index, [k + 1 for k in ranks]) for index in range(2)]
+            total = sum(ranks) + world_size
+            assert all(torch.equal(segments[i].gathered[k], row(i, k, total)) for i in range(2) for k in ranks)
+
+        raise_any(self.on_all(world_size, body))
+
+    @pytest.mark.parametrize("is_rejected", [False, True])
+    def test_a_failed_reduction_fails_the_collective_on_all_ranks_at_once(self, is_rejected):
+        def body(transport: Transport):
+            def reduce() -> torch.Tensor:
+                if transport.rank and is_rejected:
+                    raise PeerError("rank 1 has sent nonsense")
+                return torch.zeros(3 - transport.rank, dtype=torch.uint8)
+
+            outgoing, incoming, gathered = torch.zeros(3, 2, 3, dtype=torch.uint8)
+            segment = Segment(outgoing, incoming, reduce, gathered)
+            RankGroup.from_transport(transport).wait_scatter_gather(torch.zeros(2, 1), [segment], 10 * LIMIT_S)
+
+        errors = self.on_all(2, body)
+        assert all(isinstance(error, PeerError) and "rank 1 has sent" in str(error) for error in errors), errors
 
     def test_bytes_of_pieces_are_counted_but_for_the_own(self):
         def body(group: Transport):

@@ -15,7 +15,7 @@ from lasgd.network.congestion import CongestionWindow
 from lasgd.network.sockets import listen, parse_address
 from lasgd.network.store_server import StoreServer
 from lasgd.transport import selection
-from lasgd.transport.base import TransportOptions
+from lasgd.transport.base import Segment, TransportOptions
 from lasgd.transport.selection import TransportSelector, create_messenger
 from lasgd.transport.zmq_transport import ZmqTransport
 from messengers import SECRET, messengers
@@ -70,6 +70,34 @@ def test_vectors_of_different_sizes_are_an_error_and_not_a_sum():
     with messengers(2) as created:
         errors = wait_all([lambda t=t: all_reduce(t, torch.ones(4 + 4 * t.rank)) for t in transports(created)])
         assert all(isinstance(error, PeerError) and "were expected" in str(error) for error in errors)
+
+
+@pytest.mark.parametrize("sent, expected", [(0, 1), (1, 0), (2**13, 2**13 - 1), (2**13 - 1, 2**13), (2**14, 2**13)])
+def test_a_row_of_the_wrong_length_is_an_error_that_names_its_sender(sent, expected):
+    def call(transport) -> None:
+        sizes = (sent, 0, 0, 0) if transport.rank else (0, 0, 0, expected)
+        rows = [torch.zeros(size, dtype=torch.uint8) for size in sizes]
+        segment = Segment(rows[:2], rows[2:], lambda: rows[1], [rows[1]] * 2)
+        transport.wait_scatter_gather(torch.zeros(2, 1), [segment], LIMIT_S)
+
+    with messengers(2) as created:
+        errors = wait_all([lambda t=t: call(t) for t in transports(created)])
+    assert all(isinstance(error, PeerError) and "rank 1 has sent" in str(error) for error in errors)
+
+
+def test_successive_status_headers_arrive_bit_for_bit_although_only_their_changes_travel():
+    generator = torch.Generator().manual_seed(0)
+    tables = [torch.randint(2**62, (3, width), generator=generator) for width in (25, 25, 1, 25, 25)]
+    tables[-1][:, 1:] = tables[-2][:, 1:]
+
+    def call(transport) -> None:
+        for table in tables:
+            header = (table * (torch.arange(3) == transport.rank)[:, None]).view(torch.float64)
+            transport.wait_all_reduce(header, torch.ones(3), LIMIT_S)
+            assert torch.equal(header.view(torch.int64), table)
+
+    with messengers(3) as created:
+        raise_any(wait_all([lambda t=t: call(t) for t in transports(created)]))
 
 
 @pytest.mark.parametrize(

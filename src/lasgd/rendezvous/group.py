@@ -15,7 +15,7 @@ from lasgd.errors import PeerError
 from lasgd.network.messenger import LinkStatus
 from lasgd.rendezvous.base import Rendezvous, StaticRendezvous
 from lasgd.rendezvous.membership_policy import MembershipPolicy
-from lasgd.transport.base import Rows, Transport
+from lasgd.transport.base import Rows, Segment, Transport, check_row
 
 T = TypeVar("T")
 
@@ -141,6 +141,27 @@ class RankGroup:
     def wait_all_gather(self, chunk: Tensor, received: Rows, timeout_s: float) -> float:
         """Gathers every member's chunk into the rows of `received`. Returns the completion time."""
         return self._run(self.transport.wait_all_gather, chunk, received, timeout_s)
+
+    def wait_scatter_gather(self, header: Tensor, segments: Sequence[Segment], timeout_s: float) -> float:
+        """Sums the status header, and scatters, reduces and gathers one or more segments. Returns the completion time.
+
+        A transport with a method of this name overlaps the segments. On any other they run one after the other.
+        """
+        collective = getattr(self.transport, "wait_scatter_gather", self._wait_segments)
+        return self._run(collective, header, segments, timeout_s)
+
+    def _wait_segments(self, header: Tensor, segments: Sequence[Segment], timeout_s: float) -> float:
+        transport, arrived_s, deadline_s = self.transport, 0.0, time.monotonic() + timeout_s
+        for outgoing, incoming, reduce, gathered in segments:
+            transport.wait_all_to_all(header, outgoing, incoming, timeout_s)
+            try:
+                row = check_row(transport.rank, reduce(), gathered[transport.rank])
+            except PeerError as error:
+                transport.leave(str(error))  # the other members are waiting for this row
+                raise
+            arrived_s = transport.wait_all_gather(row, gathered, max(0.001, deadline_s - time.monotonic()))
+            header = header.new_zeros(self.world_size, 1)
+        return arrived_s
 
     def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:
         """Overwrites the CPU tensor with that of rank `source`."""

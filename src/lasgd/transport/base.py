@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import torch.distributed as dist
 from torch import Tensor
@@ -21,6 +21,26 @@ from lasgd.network.secret import Secret
 
 Rows = Tensor | Sequence[Tensor]
 """One flat tensor per rank: the rows of a matrix, or a list of tensors that may differ in size and be empty."""
+
+
+class Segment(NamedTuple):
+    """An independent part of `RankGroup.wait_scatter_gather`. Rows are uint8, and segments share no memory."""
+
+    outgoing: Rows
+    """Row k goes to member k."""
+    incoming: Rows
+    """Row j is filled from member j."""
+    reduce: Callable[[], Tensor]
+    """Returns this member's reduced row, given the summed header and `incoming`. May raise PeerError."""
+    gathered: Rows
+    """Row j is filled with the reduced row of member j. It is not accessed before `reduce` has returned."""
+
+
+def check_row(sender: int, row: Tensor, target: Tensor) -> Tensor:
+    """Returns `row`. Raises PeerError if it does not have the size of `target`."""
+    if row.nbytes != target.nbytes:
+        raise PeerError(f"rank {sender} has sent {row.nbytes:,} bytes, and {target.nbytes:,} were expected")
+    return row
 
 
 @dataclass(frozen=True)

@@ -19,7 +19,7 @@ from typing import Any, NoReturn
 from torch import Tensor
 
 from lasgd.errors import ConfigurationError, PeerError
-from lasgd.transport.base import P2PMessage, Rows
+from lasgd.transport.base import P2PMessage, Rows, check_row
 from lasgd.transport.cost import ring_bytes_sent, total_bytes
 
 
@@ -171,8 +171,8 @@ class ScriptedTransport:
 
         total, rows = self._wait("all-to-all", combine, (header.clone(), [row.clone() for row in pieces]), timeout_s)
         header.copy_(total)
-        for row, sent in zip(received, rows, strict=True):
-            row.copy_(sent[self.rank].view_as(row))
+        for rank, row in enumerate(received):
+            row.copy_(check_row(rank, rows[rank][self.rank], row).view_as(row))
         self.bytes_sent += ring_bytes_sent(header.nbytes, self.world_size)
         self.bytes_sent += total_bytes(pieces) - pieces[self.rank].nbytes
         now_s = time.monotonic()
@@ -182,7 +182,7 @@ class ScriptedTransport:
         """Gathers one tensor from every rank into `received` and returns the completion time."""
         pieces = self._wait(f"all-gather of {total_bytes(received)} bytes", dict, piece.clone(), timeout_s)
         for rank, row in enumerate(received):
-            row.copy_(pieces[rank].view_as(row))
+            row.copy_(check_row(rank, pieces[rank], row).view_as(row))
         self.bytes_sent += (self.world_size - 1) * piece.nbytes
         return time.monotonic()
 

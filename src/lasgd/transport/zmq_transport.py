@@ -6,12 +6,15 @@ one-way latency twice, whatever the number of ranks. Timeouts count the time in 
 
 from __future__ import annotations
 
+import functools
 import itertools
 import threading
 import time
-from collections.abc import Callable, Iterable
+import zlib
+from collections.abc import Callable, Iterable, Sequence
 from typing import NoReturn, TypeVar
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -19,8 +22,8 @@ from lasgd.errors import ConfigurationError, PeerError, format_ranks
 from lasgd.network.message_stream import Message, Priority
 from lasgd.network.messenger import KEEPALIVE_S, LinkStatus
 from lasgd.network.sockets import parse_address
-from lasgd.transport.base import P2PTransport, Rows, TransportOptions
-from lasgd.transport.cost import ring_bytes_sent
+from lasgd.transport.base import P2PTransport, Rows, Segment, TransportOptions, check_row
+from lasgd.transport.cost import ring_bytes_sent, total_bytes
 from lasgd.transport.failure_reports import LINGER_S
 from lasgd.transport.gloo_process_group import megabytes
 from lasgd.transport.zmq_p2p import ZmqP2PTransport, as_bytes
@@ -36,6 +39,10 @@ SEGMENTS, MIN_SEGMENT_BYTES = 4, 2**14
 """An all-reduce is pipelined in this many segments, so that the link stays busy between its two hops."""
 MAX_MESSAGE_BYTES = 2**22
 """A tensor travels in messages of this size, so that the receiver need not buffer all of it."""
+INLINE_BYTES = 2**13
+"""This many bytes of the first row share a message with the status header, which saves a packet on thin links."""
+
+_HEADER, _SCATTER, _GATHER, _BROADCAST = "hsgb"
 
 
 class ZmqTransport:
@@ -52,6 +59,7 @@ class ZmqTransport:
         self._departed: dict[int, str] = {}  # the ranks that have left, with the sentence that explains a failure
         self._sending: list[tuple[int, threading.Event]] = []
         self._number, self._operation, self._timeout_s = 0, "", 0.0
+        self._header = np.zeros(0, np.uint8)  # the rows of the previous status header
         self._created_s = time.monotonic()
         self._is_aborted = self._has_failed = self._has_left = False
         for contact in options.contacts:
@@ -64,51 +72,44 @@ class ZmqTransport:
     def wait_all_reduce(self, header: Tensor, vector: Tensor, timeout_s: float) -> tuple[float, float]:
         """Sums the status header and the vector over all ranks, in place. Returns the completion time of each."""
         self._begin(f"all-reduce of {megabytes(vector)}", timeout_s)
-        self._send_header(header)
-        count = min(SEGMENTS, max(1, vector.nbytes // (self.world_size * MIN_SEGMENT_BYTES))) if vector.numel() else 0
-        shards = vector.view(-1).tensor_split(count * self.world_size) if count else ()
-        segments = [shards[index::count] for index in range(count)]  # each has one part per owning rank
-        for index, parts in enumerate(segments):
-            for peer in self._peers:
-                self._send([peer], f"{self._number} scatter {index}", parts[peer])
-        header_s = self._wait_header(header)
-        for index, parts in enumerate(segments):
-            total, scratch = parts[self.rank], torch.empty_like(parts[self.rank])
-            for peer in self._peers:
-                total.add_(self._wait_into(peer, f"{self._number} scatter {index}", scratch))
-            self._send(self._peers, f"{self._number} gather {index}", total)
-        for index, parts in enumerate(segments):  # an owner's sum proves that the part it replaces has been sent
-            for peer in self._peers:
-                self._wait_into(peer, f"{self._number} gather {index}", parts[peer])
-        self.bytes_sent += ring_bytes_sent(vector.nbytes + header.nbytes, self.world_size)
-        return header_s, self._wait_sent()
+        if not vector.numel():
+            return self._wait_header(
+                header, [[vector] * self.world_size], [vector] * self.world_size
+            ), self._wait_sent()
+        count = min(SEGMENTS, max(1, vector.nbytes // (self.world_size * MIN_SEGMENT_BYTES)))
+        shards = vector.view(-1).tensor_split(count * self.world_size)
+        scratch, segments = vector.new_empty(self.world_size, len(shards[0])), []  # one segment uses it at a time
+        for parts in (shards[index::count] for index in range(count)):  # each has one part per owning rank
+            own = parts[self.rank]
+            rows = [own if rank == self.rank else row[: len(own)] for rank, row in enumerate(scratch)]
+            reduce = functools.partial(functools.reduce, Tensor.add_, [rows[peer] for peer in self._peers], own)
+            segments.append(Segment(parts, rows, reduce, parts))  # an owner's sum proves that its part has been sent
+        return self._wait_segments(header, segments)
+
+    def wait_scatter_gather(self, header: Tensor, segments: Sequence[Segment], timeout_s: float) -> float:
+        """Implements `RankGroup.wait_scatter_gather`. The link stays busy while a segment is reduced."""
+        self._begin("scatter-gather", timeout_s)
+        return self._wait_segments(header, segments)[1]
 
     def wait_all_to_all(self, header: Tensor, chunks: Rows, received: Rows, timeout_s: float) -> tuple[float, float]:
         """Sends one chunk to each rank, receives one from each, and sums the per-rank status header."""
         self._begin("all-to-all", timeout_s)
-        self._send_header(header)
-        for peer in self._peers:
-            self._send([peer], f"{self._number} scatter", chunks[peer])
-        header_s = self._wait_header(header)
-        self._wait_rows("scatter", chunks[self.rank], received)
-        self.bytes_sent += ring_bytes_sent(header.nbytes, self.world_size) + sum(chunks[k].nbytes for k in self._peers)
-        return header_s, self._wait_sent()
+        return self._wait_header(header, [chunks], received), self._wait_sent()
 
     def wait_all_gather(self, chunk: Tensor, received: Rows, timeout_s: float) -> float:
         """Gathers every rank's chunk into `received` on all ranks. Returns the completion time."""
         self._begin("all-gather", timeout_s)
-        self._send(self._peers, f"{self._number} gather", chunk)
-        self._wait_rows("gather", chunk, received)
-        self.bytes_sent += len(self._peers) * chunk.nbytes
+        self._send_reduced(lambda: chunk, received)
+        self._wait_rows(_GATHER, received)
         return self._wait_sent()
 
     def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:
         """Copies the tensor of rank `source` to all ranks."""
         self._begin(f"broadcast of {megabytes(tensor)}", timeout_s)
         if source == self.rank:
-            self._send(self._peers, f"{self._number} broadcast", tensor)
+            self._send(self._peers, self._key(_BROADCAST), _split(as_bytes(tensor)))
         else:
-            self._wait_into(source, f"{self._number} broadcast", tensor)
+            self._wait_into(source, _BROADCAST, as_bytes(tensor))
         self._wait_sent()
 
     def wait_exchange(self, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
@@ -122,7 +123,7 @@ class ZmqTransport:
 
     def publish(self, topic: str, value: bytes, timeout_s: float) -> None:
         """Sends this rank's value for `topic` without waiting. Raises PeerError if the transport is closed."""
-        self._send(self._peers, f"topic {topic}", value, Priority.CONTROL)
+        self._send(self._peers, f"topic {topic}", [value], Priority.CONTROL)
 
     def wait_gradient_group(self, timeout_s: float) -> NoReturn:
         """Raises ConfigurationError, because DistributedDataParallel needs a torch process group."""
@@ -152,39 +153,83 @@ class ZmqTransport:
     def _begin(self, operation: str, timeout_s: float) -> None:
         self._number, self._operation, self._timeout_s = self._number + 1, operation, timeout_s
 
-    def _send(self, peers: Iterable[int], key: str, data: Tensor | bytes, priority: Priority = Priority.NORMAL) -> None:
+    def _key(self, kind: str) -> str:
+        return f"{self._number % 256:x}{kind}"
+
+    def _send(self, peers: Iterable[int], key: str, messages: Iterable, priority: Priority = Priority.NORMAL) -> None:
         if self._has_left or self._has_failed:
             raise PeerError(f"{self._operation}: this rank has left the group")
-        for content, peer in itertools.product([data] if isinstance(data, bytes) else _split(data), peers):
+        for content, peer in itertools.product(messages, peers):
             self._sending.append((peer, self._messenger.send(self._names[peer], self._channel, key, content, priority)))
 
-    def _has_rows(self, header: Tensor) -> bool:
-        return header.dim() == 2 and len(header) == self.world_size
+    def _wait_segments(self, header: Tensor, segments: Sequence[Segment]) -> tuple[float, float]:
+        header_s = self._wait_header(header, [segment.outgoing for segment in segments], segments[0].incoming)
+        for index, segment in enumerate(segments):
+            if index:
+                self._wait_rows(_SCATTER, segment.incoming)
+                segment.incoming[self.rank].copy_(segment.outgoing[self.rank])
+            self._send_reduced(segment.reduce, segment.gathered)
+        for segment in segments:
+            self._wait_rows(_GATHER, segment.gathered)
+        return header_s, self._wait_sent()
 
-    def _send_header(self, header: Tensor) -> None:
-        own = header[self.rank] if self._has_rows(header) else header
-        self._send(self._peers, f"{self._number} header", own.clone(), Priority.CONTROL)
+    def _wait_header(self, header: Tensor, outgoing: Sequence[Rows], incoming: Rows) -> float:
+        """Queues all `outgoing` rows, sums the header, and receives the first rows. Returns when the header was summed.
 
-    def _wait_header(self, header: Tensor) -> float:
-        rows = header if self._has_rows(header) else header.expand(self.world_size, *header.shape).clone()
+        A row of the header travels as its compressed XOR with the previous one, because few of its bytes change.
+        """
+        has_rows = header.dim() == 2 and len(header) == self.world_size
+        rows = header if has_rows else header.expand(self.world_size, *header.shape).clone()
+        table = np.asarray(as_bytes(rows)).reshape(self.world_size, -1)
+        previous = self._header if self._header.shape == table.shape else np.zeros_like(table)
+        packed = zlib.compress(table[self.rank] ^ previous[self.rank], wbits=-9)
         for peer in self._peers:
-            self._wait_into(peer, f"{self._number} header", rows[peer])
-        if rows is not header:
+            view = as_bytes(outgoing[0][peer])
+            priority = Priority.NORMAL if view else Priority.CONTROL
+            self._send([peer], self._key(_HEADER), [packed + view[:INLINE_BYTES]], priority)
+        for index, peer in itertools.product(range(len(outgoing)), self._peers):
+            view = as_bytes(outgoing[index][peer])
+            self._send([peer], self._key(_SCATTER), _split(view, 0 if index else INLINE_BYTES))
+        self.bytes_sent += sum(total_bytes(each) - each[self.rank].nbytes for each in outgoing)
+        self.bytes_sent += ring_bytes_sent(header.nbytes, self.world_size)
+        for peer in self._peers:
+            inflater, view = zlib.decompressobj(wbits=-9), as_bytes(incoming[peer])[:INLINE_BYTES]
+            try:
+                row = inflater.decompress(bytes(self._wait_message(peer, self._key(_HEADER))))
+            except zlib.error:
+                self._fail(f": rank {peer} has sent a malformed status header")
+            self._check_size(peer, len(row), table.shape[1])
+            self._check_size(peer, len(inflater.unused_data), len(view))
+            table[peer], view[:] = np.frombuffer(row, np.uint8) ^ previous[peer], inflater.unused_data
+        self._header, header_s = table.copy(), time.monotonic()
+        if not has_rows:
             header.copy_(sum(rows, torch.zeros_like(header)))  # in rank order, so that all ranks round alike
-        return time.monotonic()
+        self._wait_rows(_SCATTER, incoming, INLINE_BYTES)
+        incoming[self.rank].copy_(outgoing[0][self.rank])
+        return header_s
 
-    def _wait_rows(self, key: str, own: Tensor, received: Rows) -> None:
-        received[self.rank].copy_(own)
+    def _send_reduced(self, reduce: Callable[[], Tensor], gathered: Rows) -> None:
+        try:
+            row = check_row(self.rank, reduce(), gathered[self.rank])
+        except PeerError as error:
+            self._fail(f": {error}")
+        own = gathered[self.rank].copy_(row)  # the next segment may reuse the memory of `row`
+        self._send(self._peers, self._key(_GATHER), _split(as_bytes(own)))
+        self.bytes_sent += len(self._peers) * row.nbytes
+
+    def _wait_rows(self, kind: str, rows: Rows, offset: int = 0) -> None:
         for peer in self._peers:
-            self._wait_into(peer, f"{self._number} {key}", received[peer])
+            self._wait_into(peer, kind, as_bytes(rows[peer]), offset)
 
-    def _wait_into(self, peer: int, key: str, tensor: Tensor) -> Tensor:
-        for part in _split(tensor):
-            message = self._wait_message(peer, key)
-            if message.size != len(part):
-                self._fail(f": rank {peer} has sent {message.size:,} bytes, and {len(part):,} were expected")
+    def _wait_into(self, peer: int, kind: str, view: memoryview, offset: int = 0) -> None:
+        for part in _split(view, offset):
+            message = self._wait_message(peer, self._key(kind))
+            self._check_size(peer, offset + message.size, offset + len(part))
             message.copy_to(part)
-        return tensor
+
+    def _check_size(self, peer: int, size: int, expected: int) -> None:
+        if size != expected:
+            self._fail(f": rank {peer} has sent {size:,} bytes, and {expected:,} were expected")
 
     def _wait_message(self, peer: int, key: str) -> Message:
         return self._wait(
@@ -245,7 +290,6 @@ class ZmqTransport:
             self._departed[self._names.index(message.source)], timeout_s = bytes(message).decode(), 0.0
 
 
-def _split(tensor: Tensor) -> list[memoryview]:
-    """Returns views of the tensor's bytes. The last is short, even empty, so a receiver notices any other size."""
-    view = as_bytes(tensor)
-    return [view[begin : begin + MAX_MESSAGE_BYTES] for begin in range(0, len(view) + 1, MAX_MESSAGE_BYTES)]
+def _split(view: memoryview, offset: int = 0) -> list[memoryview]:
+    """Cuts `view` from `offset` on into messages. The last is short, even empty, so a receiver notices other sizes."""
+    return [view[begin : begin + MAX_MESSAGE_BYTES] for begin in range(offset, len(view) + 1, MAX_MESSAGE_BYTES)]
