@@ -22,50 +22,28 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from shared.char_lm import WIDTH, CharTask
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
-CONTEXT, BATCH_SIZE, WIDTH, STEP_S, PEAK_LR = 32, 8, 128, 0.1, 4e-3
 ALONE, THIN, EQUAL = "three alone", "with a thin rank", "with a thin rank and equal shares"
 
 
 def train(folder: Path, index: int, seed: int, seconds: float, width: int, has_equal_shares: bool) -> None:
     """Trains as the rank behind link `index`, and writes its record to `folder`."""
-    from pydoc_data.topics import topics
-
-    import torch
-    from torch import nn
-
     import lasgd
     from lasgd.core import upload_shares
 
     if has_equal_shares:
         upload_shares.THIN_RATIO = math.inf
-    alphabet, text = torch.tensor([ord(c) for name in sorted(topics) for c in topics[name]]).unique(return_inverse=True)
-    training_text, test_text = text.tensor_split([len(text) * 9 // 10])
-    torch.manual_seed(seed)
-    tokens, positions = nn.Embedding(len(alphabet), width), nn.Embedding(CONTEXT, width)
-    layers = [nn.TransformerEncoderLayer(width, 4, 4 * width, 0.0, batch_first=True, norm_first=True) for _ in range(2)]
-    model = nn.ModuleList([tokens, positions, *layers, nn.Linear(width, len(alphabet))])
-    mask = nn.Transformer.generate_square_subsequent_mask(CONTEXT)
-
-    def loss_on(source: torch.Tensor, generator: torch.Generator, batch_size: int) -> torch.Tensor:
-        indices = torch.randint(len(source) - CONTEXT, (batch_size, 1), generator=generator) + torch.arange(CONTEXT)
-        x = tokens(source[indices]) + 0.3 * positions.weight
-        for layer in layers:
-            x = layer(x, src_mask=mask, is_causal=True)
-        return nn.functional.cross_entropy(model[-1](x).flatten(0, 1), source[indices + 1].flatten())
-
-    optimizer = torch.optim.AdamW(model.parameters(), PEAK_LR, weight_decay=0.05, fused=True)
-    generator, history = torch.Generator().manual_seed(4 * seed + index), []
-    with lasgd.attach(model, optimizer, seconds=seconds, batch_size=BATCH_SIZE) as averaging:
+    task = CharTask(width)
+    model, generator, history = task.model(seed), task.generator(seed, index), []
+    optimizer = task.optimizer(model)
+    with lasgd.attach(model, optimizer, seconds=seconds, batch_size=task.batch_size) as averaging:
         state, begin_s = averaging.run_state, time.monotonic()
         while not averaging.finished:
-            due_s, progress = time.monotonic() + STEP_S, averaging.progress
-            optimizer.param_groups[0]["lr"] = PEAK_LR * min(1.0, 20 * progress + 0.02) * max(0.02, 1 - progress)
-            loss_on(training_text, generator, BATCH_SIZE).backward()
-            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-            optimizer.step()
-            optimizer.zero_grad()
+            due_s = time.monotonic() + task.step_s
+            task.loss(model, generator, task.batch_size).backward()
+            task.update(model, optimizer, averaging.progress)
             history.append((state.round, state.fragments, max(state.shares.periods.values(), default=1)))
             time.sleep(max(0.0, due_s - time.monotonic()))
     record = {"steps": len(history), "wall_s": time.monotonic() - begin_s}
@@ -73,9 +51,7 @@ def train(folder: Path, index: int, seed: int, seconds: float, width: int, has_e
     record |= {"cycle_s": seconds / cycles, "periods": [period for _, _, period in history[::10]]}
     record["weights"] = sum(parameter.detach().double().abs().sum().item() for parameter in model.parameters())
     if index == 0:
-        with torch.no_grad():
-            generator.manual_seed(0)
-            record["loss"] = sum(loss_on(test_text, generator, 64).item() for _ in range(20)) / 20
+        record["loss"] = task.held_out_loss(model)
     (folder / f"{index}.json").write_text(json.dumps(record))
 
 
@@ -102,7 +78,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--equal-shares", action="store_true", help="add a run in which no rank counts as thin")
     arguments = parser.parse_args(argv)
     seconds, width = (4.0, WIDTH // 4) if arguments.quick else (arguments.seconds, WIDTH)
-    settings = {"quick": arguments.quick, "condition": arguments.condition, "seconds": seconds, "step_s": STEP_S}
+    settings = {
+        "quick": arguments.quick,
+        "condition": arguments.condition,
+        "seconds": seconds,
+        "step_s": CharTask.step_s,
+    }
     report = Report("thin_uplink", run_card(settings, [arguments.seed]))
     names = [ALONE, THIN, *[EQUAL] * arguments.equal_shares]
     runs = report.figures = {name: measure(name, arguments.condition, arguments.seed, seconds, width) for name in names}

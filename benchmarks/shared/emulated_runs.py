@@ -22,7 +22,7 @@ from typing import Any, Self
 
 from lasgd.errors import ConfigurationError
 from lasgd.lab.cluster.spec import parse_condition
-from lasgd.lab.emulation.network_namespaces import ShapedNetwork, namespaces_unavailable_reason
+from lasgd.lab.emulation.network_namespaces import ShapedNetwork, namespaces_unavailable_reason, token_bucket_bytes
 from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
 from lasgd.rendezvous.membership_service import MembershipService
@@ -114,6 +114,14 @@ class EmulatedRun(LighthouseRun):
         device = "host" if link is None else f"r{link}"
         [found] = json.loads(self.ip("hub", f"-j -s link show {device}"))
         return found["stats64"]["rx"]["bytes"], found["stats64"]["tx"]["bytes"]
+
+    def set_bandwidth(self, bytes_per_s: float) -> None:
+        """Changes the rate of all ranks' links in both directions. The links must be ones without a router."""
+        burst, limit = token_bucket_bytes(bytes_per_s)
+        tbf = f"root handle 1: tbf rate {round(8 * bytes_per_s)}bit burst {burst}b limit {limit}b"
+        for rank in range(self._ranks):
+            for role, device in (("hub", f"r{rank}"), (f"r{rank}", "link0")):
+                self.ip(role, f"netns exec {self.network.namespace(role)} tc qdisc change dev {device} {tbf}")
 
     def ip(self, role: str, arguments: str) -> str:
         """Runs `ip` in the namespace of `role`, such as `hub`, `r0` or `router0`, and returns its output."""
