@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from lasgd.checkpoint.checkpointer import Checkpointer
     from lasgd.config import AveragingConfig
     from lasgd.core.mean_collector import MeanSnapshot
+    from lasgd.recipe.classifier import load_classifier
     from lasgd.recording.recorder import Recorder
     from lasgd.rendezvous.group import RankGroup
     from lasgd.rendezvous.membership_policy import MembershipPolicy
@@ -41,6 +42,7 @@ __all__ = [
     "__version__",
     "attach",
     "connect",
+    "load_classifier",
 ]
 
 _LAZY_MODULES = {
@@ -55,6 +57,7 @@ _LAZY_MODULES = {
     "SharedLoader": "runtime.data.shared_loader",
     "attach": "api",
     "connect": "api",
+    "load_classifier": "recipe.classifier",
 }
 
 
@@ -62,6 +65,8 @@ def __getattr__(name: str) -> Any:
     # Loads torch only when it is needed, so that `lasgd --help` answers at once (PEP 562).
     if name == "Recorder":
         require("record", "recording a run")
+    if name == "load_classifier":
+        require("train", "loading a classifier")
     if name in _LAZY_MODULES:
         return getattr(importlib.import_module(f"lasgd.{_LAZY_MODULES[name]}"), name)
     raise AttributeError(f"module 'lasgd' has no attribute {name!r}")

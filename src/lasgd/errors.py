@@ -50,7 +50,13 @@ def unknown_name_error(
     known = sorted(known)
     nearest = difflib.get_close_matches(str(name), known, n=1, cutoff=0.5)
     hint = f" Did you mean {nearest[0]!r}?" if nearest else ""
-    return error(f"{kind} {name!r} is not known. Known: {', '.join(known)}.{hint}")
+    names = known if len(known) <= 100 else [*known[:5], f"and {len(known) - 5:,} more"]
+    return error(f"{kind} {name!r} is not known. Known: {', '.join(names)}.{hint}")
+
+
+def format_error(error: BaseException) -> str:
+    """Returns the type and the message of an exception on one line."""
+    return f"{type(error).__name__}: {' '.join(str(error).split())}".removesuffix(": ")
 
 
 def format_count(n: int, noun: str) -> str:

@@ -371,11 +371,11 @@ def test_ctrl_c_ends_the_command_at_once_but_raises_where_cleanup_is_needed(laun
         seen["check"] = signal.getsignal(signal.SIGINT)
         check_settings(*arguments)
 
-    def open_data(*_) -> None:
+    def open_data(*_, **__) -> None:
         seen["open_data"] = signal.getsignal(signal.SIGINT)
 
     monkeypatch.setattr(lasgd.cli.train, "check_settings", noting)
-    monkeypatch.setattr("lasgd.recipe.data.dataset.open_data", open_data)
+    monkeypatch.setattr("lasgd.recipe.setup.open_data", open_data)
     (tmp_path / "images.tar").touch()
     assert main(["train", "--data", "images.tar"]) == 0
     assert seen == {"check": signal.SIG_DFL, "open_data": signal.default_int_handler}

@@ -46,7 +46,7 @@ def check_lasgd(arguments: list[str]) -> None:
     if arguments[0] == "compare":
         build_plan(**{"out": Path("runs/compared"), "selection": ComparisonOptions()} | bound.kwargs)
         return
-    if arguments[0] in ("report", "watch"):
+    if arguments[0] in ("report", "watch", "predict", "evaluate"):
         return
     settings = bound.kwargs.get("settings") or TrainSettings()
     check_settings(settings)

@@ -10,7 +10,8 @@ import pytest
 import safetensors.torch
 import torch
 
-from lasgd.recipe.data.dataset import open_data
+from lasgd import load_classifier
+from lasgd.recipe.data.dataset import open_data, open_validation
 from lasgd.recipe.evaluation import evaluate
 from lasgd.recipe.models import build_model
 from lasgd.run_folder.records import read_metrics, read_run
@@ -95,6 +96,8 @@ def test_a_small_run_leaves_a_complete_folder_and_a_model_that_does_what_it_says
     assert record.final is not None
     assert final.top1 == record.final.top1 == metrics[-1]["top1"]
     assert final.loss == pytest.approx(record.final.loss, rel=1e-4)  # another number of threads, another order of sums
+    loaded, transform = load_classifier(out)
+    assert evaluate([loaded], open_validation("digits", loaded.classes, transform), "cpu", workers=0)[0] == [final]
 
     # What a log shows: few lines, no colours, the results at the end.
     lines = command.out.splitlines()

@@ -1,3 +1,4 @@
+import inspect
 import sys
 
 import pytest
@@ -6,7 +7,7 @@ from torch import nn
 
 from lasgd.errors import ConfigurationError
 from lasgd.recipe.models import BUILT_IN, WeightStandardizedConv2d, build_model, check_model
-from lasgd.recipe.settings import BUILT_IN_MODELS
+from lasgd.recipe.settings import TrainSettings
 
 
 def parameters(model: nn.Module) -> int:
@@ -34,7 +35,7 @@ def test_built_in_models_have_the_published_number_of_parameters(name, count, no
 
 
 def test_the_command_line_knows_the_built_in_models_by_name():
-    assert tuple(sorted(BUILT_IN)) == BUILT_IN_MODELS
+    assert all(f" {name}," in inspect.getsource(TrainSettings) for name in BUILT_IN)
 
 
 @pytest.mark.parametrize(("norm", "kind"), [("group", nn.GroupNorm), ("batch", nn.BatchNorm2d)])
@@ -126,12 +127,6 @@ def test_no_file_in_the_current_folder_takes_the_place_of_an_installed_package(m
     with pytest.raises(ConfigurationError, match=r"pydoc_data.topics has no 'net'"):
         build_model("pydoc_data.topics:net", num_classes=6, channels=3, norm="group")
     assert sys.path[: len(before)] == before
-
-
-def test_a_package_s_models_are_found_one_level_down(module):
-    module("shop_of_models.__init__", "")
-    module("shop_of_models.models", "def net(num_classes=1000): return nn.Linear(4, num_classes)\n")
-    assert build_model("shop_of_models:net", num_classes=3, channels=3, norm="group").out_features == 3
 
 
 @pytest.mark.parametrize(

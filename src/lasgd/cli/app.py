@@ -17,7 +17,7 @@ from pydantic import ValidationError
 from rich.text import Text
 
 from lasgd import __version__
-from lasgd.cli import chaos, compare, doctor, lighthouse, report, run, simulate, train, watch
+from lasgd.cli import chaos, compare, doctor, inference, lighthouse, report, run, simulate, train, watch
 from lasgd.cli.config import format_validation_error
 from lasgd.cli.option_groups import assign_help_groups
 from lasgd.cli.unexpected_errors import describe_unexpected_error
@@ -45,13 +45,10 @@ app = App(
 )
 app.command(lambda: None, name="run", help=run.HELP, sort_key=-1)  # for --help; it parses its own arguments
 app.command(train.train, help=train.HELP, sort_key=0)
-app.command(watch.watch, help=watch.HELP, sort_key=1)
-app.command(report.report, help=report.HELP, sort_key=2)
-app.command(simulate.simulate, help=simulate.HELP, sort_key=3)
-app.command(compare.compare, help=compare.HELP, sort_key=4)
-app.command(chaos.chaos, help=chaos.HELP, sort_key=5)
-app.command(lighthouse.lighthouse, help=lighthouse.HELP, sort_key=6)
-app.command(doctor.doctor, help=doctor.HELP, sort_key=7)
+app.command(inference.predict, help=inference.PREDICT_HELP, sort_key=1)
+app.command(inference.evaluate, help=inference.EVALUATE_HELP, sort_key=2)
+for _index, _module in enumerate((watch, report, simulate, compare, chaos, lighthouse, doctor), start=3):
+    app.command(getattr(_module, _module.__name__.rpartition(".")[2]), help=_module.HELP, sort_key=_index)
 
 
 def main(tokens: Sequence[str] | None = None) -> int:

@@ -52,7 +52,7 @@ HELP = (
 
 SHARED_FIELDS = frozenset(
     {
-        *("data", "image_size", "model", "norm", "batch_size", "samples", "epochs", "seconds"),
+        *("data", "image_size", "model", "pretrained", "norm", "batch_size", "samples", "epochs", "seconds"),
         *("ranks", "device", "seed", "condition", "evaluations", "algorithm"),
     }
 )

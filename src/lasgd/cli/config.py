@@ -13,7 +13,7 @@ from pydantic import ValidationError
 from lasgd.errors import ConfigurationError, unknown_name_error
 from lasgd.lab.cluster.faults import FaultPlan
 from lasgd.recipe import presets
-from lasgd.recipe.settings import MAY_DIFFER, TrainSettings, option
+from lasgd.recipe.settings import MAY_DIFFER, PRETRAINED_LR, TrainSettings, is_import_path, option
 from lasgd.run_folder.records import read_json
 
 SettingsT = TypeVar("SettingsT", bound=TrainSettings)
@@ -69,7 +69,9 @@ def combine_settings(
                 f"{option(name)}: {new} differs from the resumed run's {old}. A resumed run keeps its settings: "
                 "omit the option, or start a new run."
             )
-    if ":" in stored.model and "model" not in values:  # a run folder must not be able to choose the code that runs
+    if (
+        is_import_path(stored.model) and "model" not in values
+    ):  # a run folder must not be able to choose the code that runs
         raise ConfigurationError(
             f"--resume: resuming this run imports and calls {stored.model!r}. If you trust that code, repeat it with "
             "--model."
@@ -102,6 +104,8 @@ def resolve_settings(
         explicit = validate_settings(_override(values, options), schema).model_dump(exclude_unset=True)
         environment = os.environ if "RANK" in os.environ else {}  # RANK is set by torchrun
         values = _override(presets.resolve_preset(preset, explicit, environment, joins), values)
+    if stored is None and (values | options).get("pretrained"):
+        values.setdefault("lr", PRETRAINED_LR)
     return combine_settings(options, values, stored, schema)
 
 

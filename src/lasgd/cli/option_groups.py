@@ -21,7 +21,7 @@ BASELINES = Group.create_ordered("Options of other algorithms")
 EMULATION = Group.create_ordered("Emulation and fault injection")
 
 _FIELDS_BY_GROUP = (
-    (COMMON, "data model algorithm ranks samples epochs seconds batch_size lr seed"),
+    (COMMON, "data model pretrained algorithm ranks samples epochs seconds batch_size lr seed"),
     (CLUSTER, "network compute all_reduce no_gradients model_bytes"),
     (DATA, "image_size augmentation workers norm"),
     (OPTIMIZER, "momentum weight_decay decay_biases label_smoothing warmup"),

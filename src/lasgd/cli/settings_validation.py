@@ -8,7 +8,7 @@ from typing import Literal
 from lasgd.errors import ConfigurationError
 from lasgd.processes.safe_output import print_line
 from lasgd.processes.signals import raise_on_sigint
-from lasgd.recipe.settings import BUILT_IN_MODELS, SimulationSettings, TrainSettings
+from lasgd.recipe.settings import SimulationSettings, TrainSettings
 
 
 def check_settings(settings: TrainSettings, launcher: Literal["local", "torchrun"] | None = None) -> None:
@@ -60,25 +60,20 @@ def _check_elastic_options(settings: TrainSettings, supports_elastic: bool, laun
 
 
 def check_data_and_model(settings: TrainSettings) -> None:
-    """Opens a custom dataset and builds a custom model once, so that errors appear before the ranks start.
+    """Opens the dataset and builds a custom model once, so that errors appear before the ranks start.
 
-    This also unpacks a dataset archive. Raises ConfigurationError or DataError.
+    This also unpacks a dataset archive and downloads pretrained weights. Raises ConfigurationError or DataError.
     """
-    if settings.model not in BUILT_IN_MODELS:
-        from lasgd.recipe.models import build_model
+    from lasgd.recipe.models import BUILT_IN, build_model
+    from lasgd.recipe.setup import check_device, open_images
 
-        build_model(settings.model, num_classes=10, channels=3, norm=settings.norm)
-    if settings.device == "cuda":
-        from lasgd.recipe.setup import check_device
-
-        check_device(settings.device)
-    if settings.data != "digits" or settings.image_size is not None or settings.augmentation == "crop":
-        from lasgd.recipe.data.dataset import open_data
-
-        if Path(settings.data).is_file():
-            print_line(f"opening {settings.data}; the archive is unpacked on first use")
-        with raise_on_sigint():  # so that Ctrl-C removes a partially unpacked archive
-            open_data(settings.data, settings.image_size, settings.augmentation)
+    check_device(settings.device)
+    if Path(settings.data).is_file():
+        print_line(f"opening {settings.data}; the archive is unpacked on first use")
+    with raise_on_sigint():  # so that Ctrl-C removes a partially unpacked archive
+        if settings.model not in BUILT_IN or settings.pretrained:
+            build_model(settings.model, num_classes=10, channels=3, norm=settings.norm, pretrained=settings.pretrained)
+        open_images(settings)
 
 
 def check_simulation(settings: SimulationSettings) -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import functools
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -18,8 +18,11 @@ from torch.nn import functional
 from lasgd.core.flat_layout import FlatLayout
 from lasgd.errors import LasgdError
 from lasgd.processes.cpu_cores import usable_cores
+from lasgd.recipe.classifier import save_classifier
 from lasgd.recipe.data.batches import ValidationLoader
 from lasgd.recipe.data.dataset import DEFAULT_IMAGE_SIZE, ImageSplits
+from lasgd.recipe.data.images import describe_error, open_image
+from lasgd.recipe.data.preprocessing import Preprocessing
 from lasgd.recipe.display.live import ProgressDisplay
 from lasgd.recipe.eval_snapshots import EvalSnapshotStore
 from lasgd.recipe.settings import TrainSettings
@@ -71,6 +74,22 @@ def evaluate(
             model.train(mode)
     scale = 1.0 / num_images if num_images else math.nan
     return [EvalResult(**{name: value * scale for name, value in total.items()}) for total in totals], batches.skipped
+
+
+@torch.no_grad()
+def classify(model: Any, transform: Preprocessing, paths: Sequence[Path], top: int) -> Iterator[dict[str, Any]]:
+    """Yields the `top` most probable of `model.classes` for each image file, or the `error` if it cannot be decoded."""
+    device = next(model.parameters()).device
+    for path in paths:
+        try:
+            with open_image(path) as image:
+                inputs = transform(image)[None]
+        except Exception as error:  # decoders raise errors of many types for damaged files
+            yield {"image": str(path), "error": describe_error(error)}
+            continue
+        values, labels = model(inputs.to(device))[0].float().softmax(0).topk(min(top, len(model.classes)))
+        best = [{"class": model.classes[n], "probability": float(p)} for n, p in zip(labels, values, strict=True)]
+        yield {"image": str(path), **best[0], "top": best}
 
 
 def recorded_settings(settings: TrainSettings, samples: int | None) -> dict[str, Any]:
@@ -125,6 +144,7 @@ class ResultWriter:
             writer.write(lambda out: save_model(out, self.models[0].state_dict()))
         if len(self.models) > 1:
             writer.write(lambda out: save_model(out, self.models[1].state_dict(), "moving-average.safetensors"))
+        writer.write(functools.partial(save_classifier, settings=self.settings, data=cast(ImageSplits, self.data)))
 
     def _evaluate_all(self, writer: FullDiskFallbackWriter, record: RunRecord, final_point: Mapping[str, Any]) -> None:
         """Evaluates the final model before the snapshots, so that an interruption loses only the learning curve."""
@@ -148,7 +168,8 @@ class ResultWriter:
         record.final, record.moving_average = final[0], final[1] if len(final) > 1 else None
         (self.out / "metrics.jsonl").unlink(missing_ok=True)
         per_pass = max(1, min(MAX_MODELS_PER_PASS, MAX_BYTES_PER_PASS // (layout.size * layout.dtype.itemsize)))
-        clones = [make_model(self.settings, data).to(device) for _ in range(min(per_pass, len(store)))]
+        untrained = self.settings.model_copy(update={"pretrained": False})
+        clones = [make_model(untrained, data).to(device) for _ in range(min(per_pass, len(store)))]
         snapshots, num_done = iter(store), 1
         while chunk := list(islice(snapshots, per_pass)):
             for clone, mean in zip(clones, chunk, strict=False):

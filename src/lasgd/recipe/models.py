@@ -8,7 +8,6 @@ from __future__ import annotations
 import copy
 import difflib
 import importlib
-import importlib.util
 import inspect
 import os
 import sys
@@ -20,29 +19,38 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from lasgd.errors import ConfigurationError, unknown_name_error
+from lasgd.errors import ConfigurationError, format_error, unknown_name_error
+from lasgd.recipe.model_libraries import build_library_model
+from lasgd.recipe.settings import is_import_path, is_library_model
 
 NORM_GROUPS = 8
 EPSILON = 1e-4  # added to a filter's squared norm to avoid division by zero
+_LIBRARY_NAMES = "timm:NAME, torchvision:NAME, a ./FOLDER, or a Hugging Face repository such as microsoft/resnet-50"
 
 Norm = Callable[[int], nn.Module]  # channels -> normalization layer
 NORMS: dict[str, Norm] = {"group": lambda channels: nn.GroupNorm(NORM_GROUPS, channels), "batch": nn.BatchNorm2d}
 
 
-def build_model(name: str, *, num_classes: int, channels: int, norm: str = "group") -> nn.Module:
-    """Returns a new model, initialized from torch's global random number generator.
+def build_model(
+    name: str, *, num_classes: int, channels: int, norm: str = "group", pretrained: bool = False
+) -> nn.Module:
+    """Returns a new model, initialized from torch's global random number generator unless it is `pretrained`.
 
-    `name` is a key of `BUILT_IN` or an import path `package.module:callable`. The callable receives only `num_classes`.
-    Raises ConfigurationError if the model is unknown or cannot be constructed.
+    `name` is a key of `BUILT_IN`, a model of model_libraries.py, or an import path `package.module:callable`, which
+    receives only `num_classes`. Raises ConfigurationError if the model is unknown or cannot be constructed.
     """
     if norm not in NORMS:
         raise unknown_name_error("norm", norm, NORMS)
-    if ":" in name:
+    if is_library_model(name):
+        return build_library_model(name, num_classes, pretrained)
+    if pretrained:
+        raise ConfigurationError(f"--pretrained: there are no weights for the model {name!r}. Choose {_LIBRARY_NAMES}.")
+    if is_import_path(name):
         return _build_imported_model(name, num_classes)
     if name not in BUILT_IN:
         raise ConfigurationError(
-            f"{unknown_name_error('model', name, BUILT_IN)} Any other model: an import path package.module:callable, "
-            "such as torchvision:resnet50."
+            f"{unknown_name_error('model', name, BUILT_IN)} Any other model: {_LIBRARY_NAMES}, or an import path "
+            "package.module:callable."
         )
     return BUILT_IN[name](num_classes, channels, NORMS[norm])
 
@@ -58,7 +66,7 @@ def check_model(model: nn.Module, *, channels: int, image_size: int, num_classes
     except Exception as error:  # user code can raise anything
         hint = " The images are grayscale: convert them to RGB if the model expects color." if channels == 1 else ""
         raise ConfigurationError(
-            f"the model cannot process the images: {_format_error(error)}. {expected}{hint}"
+            f"the model cannot process the images: {format_error(error)}. {expected}{hint}"
         ) from error
     finally:
         model.train(was_training)
@@ -78,7 +86,7 @@ def check_single_images(model: nn.Module, *, channels: int, image_size: int) -> 
         if "more than 1 value per channel" not in str(error):
             return
         raise ConfigurationError(
-            f"--batch-size: the model cannot train on one image at a time: {_format_error(error)}. Use a batch size "
+            f"--batch-size: the model cannot train on one image at a time: {format_error(error)}. Use a batch size "
             "of at least 2, or a model without BatchNorm (--norm group for the built-in models)"
         ) from error
 
@@ -247,8 +255,13 @@ def _build_imported_model(name: str, num_classes: int) -> nn.Module:
     module_name, _, attribute = name.partition(":")
     if not module_name or not attribute:
         raise ConfigurationError(f"model {name!r}: expected package.module:callable")
-    _make_current_folder_importable()
-    factory = _find_attribute(name, module_name, attribute)
+    if os.getcwd() not in sys.path:
+        sys.path.append(os.getcwd())  # last, so that a stray file such as numpy.py cannot shadow an installed package
+    module = _import_module(name, module_name)
+    if (factory := getattr(module, attribute, None)) is None:
+        nearest = difflib.get_close_matches(attribute, dir(module), n=1, cutoff=0.5)
+        hint = f" Did you mean {nearest[0]!r}?" if nearest else ""
+        raise ConfigurationError(f"model {name!r}: {module_name} has no {attribute!r}.{hint}")
     if not callable(factory):
         raise ConfigurationError(f"model {name!r}: {attribute} is a {type(factory).__name__}, not callable")
     _check_takes_num_classes(name, factory)
@@ -256,25 +269,11 @@ def _build_imported_model(name: str, num_classes: int) -> nn.Module:
         model = factory(num_classes=num_classes)
     except Exception as error:  # user code can raise anything
         raise ConfigurationError(
-            f"model {name!r}: calling it with num_classes= failed: {_format_error(error)}"
+            f"model {name!r}: calling it with num_classes= failed: {format_error(error)}"
         ) from error
     if not isinstance(model, nn.Module):
         raise ConfigurationError(f"model {name!r}: returns a {type(model).__name__}, expected a torch.nn.Module")
     return model
-
-
-def _find_attribute(name: str, module_name: str, attribute: str) -> object:
-    modules = [_import_module(name, module_name)]
-    inner = f"{module_name}.models"  # as in torchvision.models
-    if not hasattr(modules[0], attribute) and hasattr(modules[0], "__path__") and importlib.util.find_spec(inner):
-        modules.append(_import_module(name, inner))
-    if hasattr(modules[-1], attribute):
-        return getattr(modules[-1], attribute)
-    public = [key for module in modules for key, value in vars(module).items() if key[0] != "_" and callable(value)]
-    nearest = difflib.get_close_matches(attribute, public, n=1, cutoff=0.5)
-    hint = f" Did you mean {nearest[0]!r}?" if nearest else ""
-    where = " and ".join(module.__name__ for module in modules)
-    raise ConfigurationError(f"model {name!r}: {where} has no {attribute!r}.{hint}")
 
 
 def _import_module(name: str, module_name: str) -> ModuleType:
@@ -291,9 +290,9 @@ def _import_module(name: str, module_name: str) -> ModuleType:
         if "torchvision::" in str(error):
             raise ConfigurationError(
                 f"model {name!r}: the installed torchvision does not match torch {torch.__version__} "
-                f"({_format_error(error)}). Install the torchvision build that matches this torch version."
+                f"({format_error(error)}). Install the torchvision build that matches this torch version."
             ) from error
-        raise ConfigurationError(f"model {name!r}: importing {module_name} failed: {_format_error(error)}") from error
+        raise ConfigurationError(f"model {name!r}: importing {module_name} failed: {format_error(error)}") from error
 
 
 def _check_takes_num_classes(name: str, factory: Callable[..., object]) -> None:
@@ -307,18 +306,3 @@ def _check_takes_num_classes(name: str, factory: Callable[..., object]) -> None:
         raise ConfigurationError(
             f"model {name!r}: is called with num_classes= and nothing else, but its signature is {signature} ({error})"
         ) from error
-
-
-def _make_current_folder_importable() -> None:
-    """Appends the working directory to `sys.path`, so that users can import their models from it.
-
-    It comes last, so that a stray file such as numpy.py cannot shadow an installed package.
-    """
-    folder = os.getcwd()
-    if folder not in sys.path:
-        sys.path.append(folder)
-
-
-def _format_error(error: BaseException) -> str:
-    text = " ".join(str(error).split())
-    return f"{type(error).__name__}: {text}" if text else type(error).__name__

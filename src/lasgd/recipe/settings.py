@@ -20,9 +20,7 @@ Timeout = Annotated[float, Field(ge=0.001, le=30 * 86400)]
 """A timeout in seconds, from one millisecond to 30 days. Much larger values overflow system timers."""
 
 DEFAULT_RANKS = 4
-
-BUILT_IN_MODELS = ("cnn4", "resnet20", "resnet50", "resnet56")
-"""The names of the built-in models. They are listed here because models.py imports torch."""
+PRETRAINED_LR = 0.01
 
 _ALGORITHM = (
     "Distributed training algorithm: ad_psgd, cocod_sgd, d_psgd, diloco, easgd, independent, lasgd, local_sgd, osgp, "
@@ -61,7 +59,10 @@ class TrainSettings(BaseModel):
     """Number of DataLoader worker processes per rank. 0 loads data in the training process."""
 
     model: str = "resnet20"
-    """Model: resnet20, resnet50, resnet56, cnn4, or a custom package.module:callable that accepts num_classes."""
+    """Model: resnet20, resnet50, resnet56, cnn4, timm:NAME, torchvision:NAME, a Hugging Face OWNER/NAME or ./FOLDER, or
+    a package.module:callable that accepts num_classes."""
+    pretrained: bool = False
+    """Start from the model's pretrained weights, with a new head and the model's own preprocessing."""
     norm: Literal["group", "batch"] = "group"
     """Normalization layer of the built-in models: GroupNorm or BatchNorm."""
 
@@ -113,7 +114,7 @@ class TrainSettings(BaseModel):
     """Batch size per rank."""
 
     lr: Positive = 0.1
-    """Peak learning rate. The schedule is a warmup followed by cosine decay to zero."""
+    """Peak learning rate; 0.01 by default with --pretrained. A warmup is followed by cosine decay to zero."""
     momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9
     """SGD momentum. lasgd splits it into local and outer momentum: 0.9 becomes 0.5 and 0.8."""
     weight_decay: Annotated[float, Field(ge=0)] = 5e-4
@@ -275,6 +276,16 @@ MAY_DIFFER = frozenset(
 """Settings that may differ between ranks, and may change on resume. Of `data`, only the path may differ."""
 
 
+def is_import_path(model: str) -> bool:
+    """Returns whether building the model executes code that its name chooses, as in `package.module:callable`."""
+    return ":" in model and not is_library_model(model)
+
+
+def is_library_model(model: str) -> bool:
+    """Returns whether the model is one of timm or torchvision, or a Hugging Face repository or folder."""
+    return model.startswith(("timm:", "torchvision:")) or ("/" in model and ":" not in model)
+
+
 def option(name: str) -> str:
     """Returns the command-line option of a setting, such as `--batch-size` for `batch_size`."""
     return "--" + name.replace("_", "-")
@@ -282,7 +293,7 @@ def option(name: str) -> str:
 
 def resume_options(settings: TrainSettings, out: Path) -> str:
     """Returns the command-line options that resume the run in `out`. A model's import path has to be repeated."""
-    return shlex.join(["--resume", str(out), *(["--model", settings.model] if ":" in settings.model else [])])
+    return shlex.join(["--resume", str(out), *(["--model", settings.model] if is_import_path(settings.model) else [])])
 
 
 def run_name(settings: TrainSettings) -> str:
@@ -291,7 +302,7 @@ def run_name(settings: TrainSettings) -> str:
     A simulation adds `-virtual`, and leaves out data and model if it has only --model-bytes.
     """
     data = Path(settings.data).name.split(".")[0]
-    name = f"{data}-{settings.model.split(':')[-1]}-{settings.algorithm}"
+    name = f"{data}-{Path(settings.model.split(':')[-1]).name}-{settings.algorithm}"
     if not isinstance(settings, SimulationSettings):
         return name
     return f"{settings.algorithm if settings.model_bytes is not None else name}-virtual"

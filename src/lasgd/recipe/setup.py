@@ -19,8 +19,9 @@ from lasgd.lab.emulation.delayed_transport import DelayedTransport, EmulatedLink
 from lasgd.recipe.data.dataset import ImageSplits, open_data
 from lasgd.recipe.dataset_consistency import wait_same_data
 from lasgd.recipe.intra_node_ddp import wait_agreed_nodes, wait_node_ddp
+from lasgd.recipe.model_libraries import TransformersModel, find_model, pretrained_preprocessing
 from lasgd.recipe.models import build_model, check_model, check_single_images
-from lasgd.recipe.settings import MAY_DIFFER, TrainSettings
+from lasgd.recipe.settings import MAY_DIFFER, TrainSettings, is_library_model
 from lasgd.run_folder.records import LinkEmulation
 from lasgd.transport.base import TransportFactory
 
@@ -46,7 +47,8 @@ def pick_device(name: str) -> torch.device:
 def make_model(settings: TrainSettings, data: ImageSplits) -> nn.Module:
     """Returns the seeded model that the settings name, after a trial forward pass. Raises ConfigurationError."""
     torch.manual_seed(settings.seed)
-    model = build_model(settings.model, num_classes=len(data.classes), channels=data.channels, norm=settings.norm)
+    options = settings.model_dump(include={"norm", "pretrained"})
+    model = build_model(settings.model, num_classes=len(data.classes), channels=data.channels, **options)
     check_model(model, channels=data.channels, image_size=data.image_size, num_classes=len(data.classes))
     if settings.batch_size == 1:
         check_single_images(model, channels=data.channels, image_size=data.image_size)
@@ -81,9 +83,20 @@ def make_algorithm(settings: TrainSettings) -> Algorithm:
     return algorithm
 
 
+def open_images(settings: TrainSettings) -> ImageSplits:
+    """Returns the dataset, preprocessed for the model. Raises ConfigurationError or DataError."""
+    name, is_library = settings.model, is_library_model(settings.model)
+    return open_data(
+        *(settings.data, settings.image_size, settings.augmentation),
+        needs_rgb=is_library,
+        rounds_crop_down=is_library and isinstance(find_model(name), TransformersModel),
+        pretrained=pretrained_preprocessing(name) if is_library and settings.pretrained else None,
+    )
+
+
 def open_dataset(settings: TrainSettings) -> ImageSplits:
-    """Returns the training and validation images of a run. Raises ConfigurationError or DataError."""
-    data = open_data(settings.data, settings.image_size, settings.augmentation)
+    """Returns the dataset with the augmentation that suits the budget. Raises ConfigurationError or DataError."""
+    data = open_images(settings)
     samples = budget(settings, data)
     return data if samples is None else data.for_run(samples / len(data.train))
 

@@ -9,6 +9,7 @@ logs/              the output of each rank
 ranks/             the lock file and the latest report of each rank (lock.py)
 checkpoints/       the state needed to resume the run
 model.safetensors  the final averaged model
+classifier.json    its class names and preprocessing (recipe/classifier.py)
 means/, replicas/  model snapshots to evaluate, which are deleted when the run has finished
 """
 
@@ -22,13 +23,14 @@ import os
 import platform
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, ValidationError
 
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.run_folder.file_utils import atomic_write
 
+RecordT = TypeVar("RecordT", bound=BaseModel)
 Status = Literal["finished", "failed", "interrupted"]
 LinkEmulation = Literal["none", "namespaces", "user space", "virtual"]
 
@@ -237,14 +239,18 @@ def is_finished(out: Path) -> bool:
 
 def read_run(out: Path) -> RunRecord:
     """Reads run.json in the run folder `out`. Raises ConfigurationError if it is missing or has another format."""
-    path = out / "run.json"
+    return read_record(out / "run.json", RunRecord)
+
+
+def read_record(path: Path, schema: type[RecordT]) -> RecordT:
+    """Reads a JSON file. Raises ConfigurationError if it is missing or does not match `schema`."""
     try:
-        return RunRecord.model_validate(read_json(path))
+        return schema.model_validate(read_json(path))
     except ValidationError as error:
         detail = error.errors()[0]
         location = ".".join(str(key) for key in detail["loc"])
         raise ConfigurationError(
-            f"{path} is not the run.json of this version of lasgd: {location}: {detail['msg']}."
+            f"{path} is not the {path.name} of this version of lasgd: {location}: {detail['msg']}."
         ) from error
 
 

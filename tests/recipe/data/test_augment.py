@@ -5,7 +5,8 @@ from PIL import Image
 
 from lasgd.recipe.data import augment
 from lasgd.recipe.data.augment import build_transform, seeded_rng, stack_images
-from lasgd.recipe.data.dataset import ImageNormalization, open_data
+from lasgd.recipe.data.dataset import open_data
+from lasgd.recipe.data.preprocessing import Preprocessing
 
 KINDS = ["shift", "shift and flip", "crop and flip", "large crop and flip"]
 
@@ -113,5 +114,6 @@ def test_stacking_keeps_every_pixel_and_makes_a_contiguous_copy():
 
 
 def test_normalising_takes_each_channel_s_own_constants():
-    batch = torch.stack([torch.full((2, 2), 10), torch.full((2, 2), 20)])[None].to(torch.uint8)
-    assert ImageNormalization((8.0, 20.0), (2.0, 5.0))(batch)[0, :, 0, 0].tolist() == [1.0, 0.0]
+    batch = torch.stack([torch.full((2, 2), value) for value in (102, 51, 0)])[None].to(torch.uint8)
+    preprocessing = Preprocessing(size=2, resize=2, mean=(0.2, 0.2, 0.4), std=(0.2, 1.0, 0.2))
+    assert preprocessing.normalize(batch)[0, :, 0, 0].tolist() == [1.0, 0.0, -2.0]

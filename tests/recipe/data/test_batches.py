@@ -3,6 +3,7 @@ import itertools
 import os
 import shutil
 import tarfile
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -16,6 +17,7 @@ from lasgd.recipe.data import batches as data_module
 from lasgd.recipe.data.batches import Batch, TrainingLoader, ValidationLoader, training_batches
 from lasgd.recipe.data.dataset import ImageSplits, open_data
 from lasgd.recipe.data.images import FolderImageFiles, ImageDecoder, list_images
+from lasgd.recipe.data.preprocessing import Preprocessing
 from lasgd.runtime.data.shared_loader import SharedLoader
 
 EXAMPLES = Path(os.environ.get("LASGD_TEST_DATA", Path(__file__).parents[4] / "shared" / "data"))
@@ -83,9 +85,8 @@ def test_the_digits_are_split_the_same_way_every_time_and_share_no_image():
 
 def test_the_digits_are_normalised_to_zero_mean_and_unit_variance():
     data = open_data("digits")
-    values = (
-        np.concatenate([data.train.pixels, data.val.pixels]) - data.normalization.mean[0]
-    ) / data.normalization.std[0]
+    values = torch.cat([images for images, _ in ValidationLoader(replace(data, val=data.train), 2000, 0)])
+    values = torch.cat([values, *(images for images, _ in ValidationLoader(data, 2000, 0))])
     assert abs(values.mean()) < 1e-3
     assert abs(values.std() - 1) < 1e-3
 
@@ -177,21 +178,21 @@ def test_a_split_without_class_folders_is_refused(tmp_path):
         open_data(str(tmp_path))
 
 
-def test_hidden_files_do_not_count_and_other_files_are_counted(folder):
+def test_hidden_files_and_files_that_are_no_images_do_not_count(folder):
     (folder / "train" / ".hidden").mkdir()
     (folder / "train" / "cat" / ".DS_Store").write_bytes(b"")
     (folder / "train" / "cat" / "._0.png").write_bytes(b"")
     (folder / "train" / "cat" / "labels.csv").write_bytes(b"")
     (folder / "val" / "dog" / "README").write_bytes(b"")
     data = open_data(str(folder))
-    assert (len(data.train), data.classes, data.ignored_files) == (12, ("cat", "dog"), 2)
+    assert (len(data.train), data.classes) == (12, ("cat", "dog"))
 
 
 def test_images_in_folders_below_a_class_belong_to_it(tmp_path):
     (tmp_path / "images").mkdir()
     for name in ("b.JPEG", "images/a.png", "a.jpg"):
         (tmp_path / name).write_bytes(b"")
-    assert list_images(os.fsencode(tmp_path)) == ([b"a.jpg", b"b.JPEG", b"images/a.png"], 0)
+    assert list_images(os.fsencode(tmp_path)) == [b"a.jpg", b"b.JPEG", b"images/a.png"]
 
 
 def test_names_of_any_bytes_are_found_again_and_shown(tmp_path):
@@ -269,7 +270,8 @@ def test_a_large_photograph_is_decoded_at_reduced_size(tmp_path, suffix, shape):
 def test_a_small_jpeg_has_the_pixels_that_pillow_gives(monkeypatch, mode, times, how):
     file = io.BytesIO()
     picture(32 * times, 32 * times, seed=times, mode=mode).save(file, "JPEG", **how)
-    fit = ImageDecoder("square", 32, mode)
+    preprocessing = Preprocessing(size=32 // min(times, 2), resize=32, mean=(0,) * len(mode), std=(1,) * len(mode))
+    fit = ImageDecoder(preprocessing, keeps_whole=times > 1)  # which decodes at twice the size
     assert fit._decode_jpeg(file.getvalue()) is not None
     pixels = fit.decode(file.getvalue())
     assert pixels.shape == (32, 32, len(mode))
@@ -287,7 +289,7 @@ def test_in_a_short_run_random_crops_are_larger(tmp_path, size, passes, shown):
 def test_validation_shows_the_middle_where_training_shows_crops(tmp_path, train, augmentation):
     folder = make_folder(tmp_path, size=train, train=1, val=1)
     image = np.zeros((70, 140, 3), np.uint8)
-    image[4:66, 39:101] = 255  # a little more than the middle 224/256 of the shorter side
+    image[3:66, 39:101] = 255  # a little more than the middle 32/37 of the shorter side, offset by whole pixels
     Image.fromarray(image).save(folder / "val" / "cat" / "0.png")
     ((images, labels),) = ValidationLoader(open_data(str(folder), 32, augmentation), 8, 0)
     assert labels.tolist() == [0, 1]
@@ -395,12 +397,15 @@ def test_an_unreadable_training_image_is_named_and_replaced_by_the_next(tmp_path
 
 @pytest.mark.parametrize(
     ("limit", "reason"),
-    [("MAX_PIXELS", "has 400 x 300 pixels. Scale it down: at most 0.1 million"), ("MAX_BYTES", "is larger than")],
+    [
+        ("preprocessing.MAX_PIXELS", "has 400 x 300 pixels. Scale it down: at most 0.1 million"),
+        ("images.MAX_BYTES", "is larger than"),
+    ],
 )
 def test_an_image_that_would_take_too_much_memory_is_skipped_and_says_why(folder, monkeypatch, limit, reason):
     data = open_data(str(folder))
     picture(400, 300, seed=0).save(folder / "train" / "cat" / "5.png")
-    monkeypatch.setattr(f"lasgd.recipe.data.images.{limit}", 100_000)
+    monkeypatch.setattr(f"lasgd.recipe.data.{limit}", 100_000)
     (batch,) = batches(data, 1, batch_size=12)
     assert len(batch.skipped) == 1
     assert batch.skipped[0].startswith(f"train/cat/5.png: {reason}")

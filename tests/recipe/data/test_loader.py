@@ -13,7 +13,7 @@ import torch
 from lasgd.errors import DataError
 from lasgd.recipe.data import loader
 from lasgd.recipe.data.batches import Batch, TrainingLoader
-from lasgd.recipe.data.dataset import RGB, open_data
+from lasgd.recipe.data.dataset import DIGITS, open_data
 from lasgd.recipe.data.loader import RestartingDataLoader
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
@@ -121,7 +121,7 @@ def test_batches_are_pinned_before_they_are_requested(fake_accelerator, monkeypa
 def test_large_batches_arrive_unchanged_even_if_shared_memory_is_full(monkeypatch, free_bytes):
     monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=free_bytes))
     pixels = torch.randint(256, (8, 224, 224, 3), dtype=torch.uint8).permute(0, 3, 1, 2)
-    [batch] = RestartingDataLoader([Batch(pixels, torch.arange(8), 0, (), RGB)], [0], 1)
+    [batch] = RestartingDataLoader([Batch(pixels, torch.arange(8), 0, (), DIGITS)], [0], 1)
     assert torch.equal(batch.pixels, pixels) and batch.pixels.stride() == pixels.stride()
     assert batch.pixels.is_shared() == bool(free_bytes)
 

@@ -29,13 +29,14 @@ MIN_AREAS = {"crop and flip": 0.08, "large crop and flip": 0.35}
 
 
 @lru_cache
-def build_transform(kind: Augmentation, size: int) -> Transform:
+def build_transform(kind: Augmentation, size: int, interpolation: str = "bilinear") -> Transform:
     """Returns a function that augments uint8 images (H, W, C) and stacks them into a batch (B, C, size, size).
 
     Importing kornia is slow, so call this once before forking workers.
     """
     if kind in MIN_AREAS:
-        return lambda images: torch.cat([_random_resized_crop(image, size, MIN_AREAS[kind]) for image in images])
+        mode = "bicubic" if interpolation in ("bicubic", "lanczos") else "bilinear"
+        return lambda images: torch.cat([_random_resized_crop(image, size, MIN_AREAS[kind], mode) for image in images])
     from kornia import augmentation as kornia
 
     flip = kornia.RandomHorizontalFlip(p=0.5)
@@ -44,11 +45,11 @@ def build_transform(kind: Augmentation, size: int) -> Transform:
     return lambda images: transform(stack_images(images).float()).to(torch.uint8)  # exact: both only move pixels
 
 
-def _random_resized_crop(image: np.ndarray, size: int, min_area: float) -> Tensor:
+def _random_resized_crop(image: np.ndarray, size: int, min_area: float, mode: str) -> Tensor:
     """Resizes a random crop of a uint8 image (H, W, C) to (1, C, size, size), and flips it with probability 0.5."""
     left, top, width, height = _sample_crop_box(image.shape[1], image.shape[0], min_area)
     crop = torch.from_numpy(image[top : top + height, left : left + width]).permute(2, 0, 1)[None]
-    scaled = functional.interpolate(crop, (size, size), mode="bilinear", antialias=True)
+    scaled = functional.interpolate(crop, (size, size), mode=mode, antialias=True)
     return scaled.flip(3) if torch.rand(()) < 0.5 else scaled
 
 

@@ -20,9 +20,10 @@ from lasgd import ElasticSampler, SharedLoader
 from lasgd.errors import DataError
 from lasgd.processes.safe_output import escape_controls
 from lasgd.recipe.data import augment, sample_order
-from lasgd.recipe.data.dataset import ImageNormalization, ImageSplits
-from lasgd.recipe.data.images import Images, Label, Pixels, format_names
+from lasgd.recipe.data.dataset import DIGIT_ARRAYS, ImageSplits
+from lasgd.recipe.data.images import Images, InMemoryImageDataset, Label, Pixels, format_names
 from lasgd.recipe.data.loader import RestartingDataLoader
+from lasgd.recipe.data.preprocessing import Preprocessing
 
 MAX_CONSECUTIVE_UNREADABLE = 100
 MAX_PIPED_BYTES = 2**20  # larger batches are sent from the worker in shared memory
@@ -40,11 +41,12 @@ class Batch:
     labels: Tensor  # (B,) int64
     indices: tuple[int, ...]  # of the requested images in the dataset
     skipped: tuple[str, ...]  # names of unreadable files, each with the reason
-    normalization: ImageNormalization
+    preprocessing: Preprocessing
 
     def on(self, device: torch.device | str) -> tuple[Tensor, Tensor]:
         """Returns the normalized float32 images and the labels on `device`."""
-        return self.normalization(self.pixels.to(device, non_blocking=True)), self.labels.to(device, non_blocking=True)
+        pixels = self.pixels.to(device, non_blocking=True)
+        return self.preprocessing.normalize(pixels), self.labels.to(device, non_blocking=True)
 
     def pin_memory(self) -> Batch:
         """Returns a copy of the batch in pinned memory. Called by the DataLoader's pinning thread."""
@@ -52,7 +54,7 @@ class Batch:
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickles a small batch by value, which is faster, and a large one as shared memory if /dev/shm has space."""
-        fields = (self.labels.numpy(), self.indices, self.skipped, self.normalization)
+        fields = (self.labels.numpy(), self.indices, self.skipped, self.preprocessing)
         if self.pixels.nbytes <= MAX_PIPED_BYTES:
             return _rebuild_batch, (self.pixels.numpy(), None, *fields)
         with suppress(OSError, RuntimeError):  # other workers compete for the space
@@ -126,7 +128,12 @@ class TrainingBatchDataset(Dataset[Any]):
     seed: int
 
     def __post_init__(self) -> None:
-        augment.build_transform(self.data.augmentation, self.data.image_size)  # imports kornia before workers fork
+        self._transform()  # imports kornia before workers fork
+
+    def _transform(self) -> augment.Transform:
+        return augment.build_transform(
+            self.data.augmentation, self.data.image_size, self.data.preprocessing.interpolation
+        )
 
     def __getitem__(self, index: BatchKey | None) -> Batch | DataError | None:
         if index is None:
@@ -136,9 +143,8 @@ class TrainingBatchDataset(Dataset[Any]):
             examples = [_next_readable(self.data.train, image_index, skipped) for image_index in indices]
         except DataError as error:
             return error
-        transform = augment.build_transform(self.data.augmentation, self.data.image_size)
         with augment.seeded_rng(sample_order.derive_seed(sample_order.AUGMENTATION, self.seed, epoch, indices[0])):
-            return _collate(self.data, examples, transform, indices, skipped)
+            return _collate(self.data, examples, self._transform(), indices, skipped)
 
 
 class _WorkerPool:
@@ -285,7 +291,8 @@ def _collate(
 ) -> Batch:
     pixels = transform([image for image, _ in examples]) if examples else torch.empty(0, dtype=torch.uint8)
     labels = torch.tensor([label for _, label in examples], dtype=torch.int64)
-    return Batch(pixels, labels, tuple(indices), tuple(map(escape_controls, skipped)), data.normalization)
+    preprocessing = DIGIT_ARRAYS if isinstance(data.val, InMemoryImageDataset) else data.preprocessing
+    return Batch(pixels, labels, tuple(indices), tuple(map(escape_controls, skipped)), preprocessing)
 
 
 def _next_readable(images: Images, index: int, skipped: list[str]) -> tuple[Pixels, Label]:

@@ -6,13 +6,13 @@ import difflib
 import functools
 import importlib.util
 import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
 import numpy as np
-import torch
-from torch import Tensor
 
 from lasgd.errors import DataError, unknown_name_error
 from lasgd.recipe.data import archive, augment, sample_order
@@ -28,6 +28,7 @@ from lasgd.recipe.data.images import (
     list_classes,
     open_image,
 )
+from lasgd.recipe.data.preprocessing import Preprocessing
 from lasgd.recipe.data.webdataset import WebDatasetFiles, find_shards
 
 BUILT_IN_DATASETS = ("digits",)
@@ -36,31 +37,11 @@ DEFAULT_IMAGE_SIZE = 224
 SHORT_RUN_EPOCHS = 30  # shorter runs use larger random crops
 NUM_PROBED_FILES = 64  # files whose headers are read to decide size and channels
 
-
-@dataclass(frozen=True)
-class ImageNormalization:
-    """Normalizes images with a per-channel mean and standard deviation, both given in raw pixel values."""
-
-    mean: tuple[float, ...]
-    std: tuple[float, ...]
-
-    def __call__(self, pixels: Tensor) -> Tensor:
-        """Returns (pixels - mean) / std as a new float32 tensor, for uint8 `pixels` of shape (B, C, H, W)."""
-        mean, std = _statistics_on_device(self, pixels.device)
-        return pixels.to(torch.float32).sub_(mean).div_(std)
-
-
-@functools.lru_cache
-def _statistics_on_device(normalization: ImageNormalization, device: torch.device) -> Tensor:
-    """Returns mean and standard deviation as a (2, C, 1, 1) tensor. Cached because copying to a GPU synchronizes."""
-    return torch.tensor([normalization.mean, normalization.std], device=device).view(2, -1, 1, 1)
-
-
-# The standard ImageNet statistics, scaled to pixel values of 0 to 255. Grey is the average over the channels.
-RGB = ImageNormalization((0.485 * 255, 0.456 * 255, 0.406 * 255), (0.229 * 255, 0.224 * 255, 0.225 * 255))
-GREY = ImageNormalization((0.449 * 255,), (0.226 * 255,))
-# Statistics of all 1797 digits, whose pixel values range from 0 to 16.
-DIGITS = ImageNormalization((4.884,), (6.017,))
+# The standard ImageNet statistics. Grey is the average over the channels.
+RGB: dict[str, Any] = {"mean": (0.485, 0.456, 0.406), "std": (0.229, 0.224, 0.225)}
+GREY: dict[str, Any] = {"mean": (0.449,), "std": (0.226,)}
+# The statistics of all 1797 digits. White is 255 in a picture of a digit, and 16 in the dataset's arrays.
+DIGITS, DIGIT_ARRAYS = (Preprocessing(size=8, resize=8, mean=(4.884 / n,), std=(6.017 / n,)) for n in (16, 255))
 
 
 @dataclass(frozen=True)
@@ -70,15 +51,20 @@ class ImageSplits:
     name: str
     classes: tuple[str, ...]
     """The class names; a label is an index into them."""
-    channels: int  # 1 or 3
-    image_size: int
-    """The side length of the model's input images, in pixels."""
     train: Images
     val: Images
     augmentation: augment.Augmentation
-    normalization: ImageNormalization
-    ignored_files: int = 0
-    """The number of files in class folders that have no image extension."""
+    preprocessing: Preprocessing
+
+    @property
+    def channels(self) -> int:
+        """The number of channels of the model's input images, 1 or 3."""
+        return len(self.preprocessing.mean)
+
+    @property
+    def image_size(self) -> int:
+        """The side length of the model's input images, in pixels."""
+        return self.preprocessing.size
 
     def for_run(self, epochs: float) -> ImageSplits:
         """Returns the dataset with augmentation suited to a run of `epochs`: short runs use larger random crops.
@@ -95,25 +81,89 @@ def open_data(
     image_size: int | None = None,
     augmentation: Literal["auto", "shift", "crop"] = "auto",
     cache: Path | None = None,
+    *,
+    needs_rgb: bool = False,
+    rounds_crop_down: bool = False,
+    pretrained: Preprocessing | None = None,
 ) -> ImageSplits:
     """Opens `digits`, a folder or tar archive with train/<class>/* and val/<class>/*, or a folder of WebDataset shards.
 
     By default, square images of one size up to 96 pixels keep their size and are augmented with random shifts. Other
-    images get random crops resized to 224 pixels. Unpacked archives and shard indexes are stored in `cache`, which
-    defaults to ~/.cache/lasgd. Raises DataError if the dataset is missing or has another layout.
+    images get random crops resized to 224 pixels. A `pretrained` model gets random crops and its own preprocessing.
+    Unpacked archives and shard indexes are stored in `cache`, which defaults to ~/.cache/lasgd. Raises DataError if the
+    dataset is missing or has another layout.
     """
     if name_or_path == "digits":
+        if needs_rgb:
+            raise DataError(
+                "the digits have 8x8 gray pixels, and this model needs pictures. Give them with --data DIR."
+            )
         return _open_digits(image_size, augmentation)
-    path = Path(name_or_path).expanduser()
+    with _dataset_folder(name_or_path, cache) as (folder, name):
+        classes, train, val = _list_files(folder, cache or archive.default_cache())
+    native_size, is_grey = _probe(train)
+    _probe(val)  # fails before training if no validation image can be read
+    is_small = native_size is not None and (native_size <= MAX_NATIVE_SIZE or native_size == image_size)
+    crops = augmentation == "crop" or (augmentation == "auto" and (pretrained is not None or not is_small))
+    if pretrained is not None:
+        preprocessing = pretrained.scaled(image_size or pretrained.size)
+    else:
+        size = image_size or (native_size if is_small and native_size else DEFAULT_IMAGE_SIZE)
+        options: dict[str, Any] = (GREY if is_grey and not needs_rgb else RGB) | {"rounds_crop_down": rounds_crop_down}
+        preprocessing = Preprocessing(size=size, resize=round(size * 256 / 224) if crops else size, **options)
+    return ImageSplits(
+        name=name,
+        classes=_printable(classes),
+        train=ImageFileDataset(train, ImageDecoder(preprocessing, keeps_whole=crops)),
+        val=ImageFileDataset(val, ImageDecoder(preprocessing)),
+        augmentation="crop and flip" if crops else "shift and flip",
+        preprocessing=preprocessing,
+    )
+
+
+def open_validation(name_or_path: str, classes: tuple[str, ...], preprocessing: Preprocessing) -> ImageSplits:
+    """Opens the validation split of a dataset, or a folder of class folders, for a model that knows `classes`.
+
+    Classes are matched by name, and some may be absent. Raises DataError for one that the model does not know.
+    """
+    if name_or_path == "digits":
+        if preprocessing != DIGITS:
+            raise DataError("the model was not trained on the digits. Give a folder of images with --data.")
+        return _open_digits(None, "auto")
+    with _dataset_folder(name_or_path, None) as (folder, name):
+        if splits := find_shards(folder):
+            files: ImageFiles = WebDatasetFiles("val", splits["val"], archive.default_cache())
+            present = [str(label) for label in range(int(files.labels.max()) + 1)]
+        else:
+            root = find_dataset_root(folder) if any(folder.glob("*/val/")) else folder
+            split = root / "val" if (root / "val").is_dir() and "val" not in classes else root
+            files = FolderImageFiles(split, present := list_classes(split))
+    if unknown := sorted(set(names := _printable(present)) - set(classes)):
+        raise DataError(
+            f"{name_or_path}: the model was not trained on the classes {format_names(unknown)}. Expected some or all "
+            f"of {format_names(classes)}."
+        )
+    images = ImageFileDataset(files, ImageDecoder(preprocessing), [classes.index(name) for name in names])
+    return ImageSplits(name, classes, images, images, "shift", preprocessing)
+
+
+@contextmanager
+def _dataset_folder(name: str, cache: Path | None) -> Iterator[tuple[Path, str]]:
+    """Yields the folder and the name of a dataset, unpacking it if necessary. An OSError becomes a DataError."""
+    path = Path(name).expanduser()
     try:
         if path.is_dir():
-            return _open_folder(path, path.resolve().name, image_size, augmentation, cache)
-        if path.is_file():
-            folder = archive.unpack_cached(path, cache, check=find_dataset_root)
-            return _open_folder(folder, archive.archive_stem(path), image_size, augmentation, cache)
-        raise _not_found_error(name_or_path, path)
+            yield path, path.resolve().name
+        elif path.is_file():
+            yield archive.unpack_cached(path, cache, check=find_dataset_root), archive.archive_stem(path)
+        else:
+            raise _not_found_error(name, path)
     except OSError as error:
-        raise DataError(f"{name_or_path}: cannot be read: {error}") from error
+        raise DataError(f"{name}: cannot be read: {error}") from error
+
+
+def _printable(names: Sequence[str]) -> tuple[str, ...]:
+    return tuple(os.fsencode(name).decode(errors="backslashreplace") for name in names)
 
 
 def _not_found_error(name: str, path: Path) -> DataError:
@@ -142,12 +192,10 @@ def _open_digits(image_size: int | None, augmentation: str) -> ImageSplits:
     return ImageSplits(
         name="digits",
         classes=tuple(str(label) for label in range(10)),
-        channels=1,
-        image_size=8,
         train=InMemoryImageDataset(pixels[~held_out], labels[~held_out]),
         val=InMemoryImageDataset(pixels[held_out], labels[held_out]),
         augmentation="shift",
-        normalization=DIGITS,
+        preprocessing=DIGITS,
     )
 
 
@@ -176,27 +224,6 @@ def _list_files(folder: Path, cache: Path) -> tuple[list[str], ImageFiles, Image
     classes = list_classes(root / "train")
     _check_same_classes(root, classes, list_classes(root / "val"))
     return classes, FolderImageFiles(root / "train", classes), FolderImageFiles(root / "val", classes)
-
-
-def _open_folder(folder: Path, name: str, image_size: int | None, augmentation: str, cache: Path | None) -> ImageSplits:
-    classes, train, val = _list_files(folder, cache or archive.default_cache())
-    native_size, is_grey = _probe(train)
-    _probe(val)  # fails before training if no validation image can be read
-    mode = "L" if is_grey else "RGB"
-    is_small = native_size is not None and (native_size <= MAX_NATIVE_SIZE or native_size == image_size)
-    size = image_size or (native_size if is_small and native_size else DEFAULT_IMAGE_SIZE)
-    crops = augmentation == "crop" or (augmentation == "auto" and not is_small)
-    return ImageSplits(
-        name=name,
-        classes=tuple(classes),
-        channels=len(mode),
-        image_size=size,
-        train=ImageFileDataset(train, ImageDecoder("whole" if crops else "square", size, mode)),
-        val=ImageFileDataset(val, ImageDecoder("centre" if crops else "square", size, mode)),
-        augmentation="crop and flip" if crops else "shift and flip",
-        normalization=GREY if is_grey else RGB,
-        ignored_files=train.ignored_files + val.ignored_files,
-    )
 
 
 def _check_same_classes(root: Path, train: list[str], val: list[str]) -> None:

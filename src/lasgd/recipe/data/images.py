@@ -13,19 +13,16 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
 
 import numpy as np
+import simplejpeg
+from PIL import Image, UnidentifiedImageError
 
 from lasgd.errors import DataError
-
-if TYPE_CHECKING:
-    from PIL import Image
+from lasgd.recipe.data.preprocessing import Preprocessing
 
 EXTENSIONS = (b".jpg", b".jpeg", b".png", b".bmp", b".webp", b".ppm", b".pgm", b".tif", b".tiff")
 
-MAX_PIXELS = 90 * 10**6
-"""Limit on decoded pixels per image, at up to 12 bytes each. JPEG files are downscaled first and may be larger."""
 MAX_BYTES = 2**30  # per file, because files are read whole
 
 Label = int
@@ -48,87 +45,52 @@ class InMemoryImageDataset:
 
 @dataclass(frozen=True)
 class ImageDecoder:
-    """Decodes image files into uint8 arrays, cropping and resizing them as configured."""
+    """Decodes image files into uint8 arrays, which `preprocessing` has resized and cropped."""
 
-    shape: Literal["square", "whole", "centre"]
-    """`square` resizes the central square to `size`. `whole` keeps the aspect ratio and downscales to no less than
-    twice `size`. `centre` resizes the shorter side to 256/224 of `size` and takes a center crop of `size`."""
-    size: int
-    mode: Literal["L", "RGB"]
+    preprocessing: Preprocessing
+    keeps_whole: bool = False
+    """If True, images are only downscaled to no less than twice the input size, so that random crops can follow."""
 
     def decode(self, file: bytes) -> Pixels:
         """Decodes the contents of an image file into a uint8 array (H, W, C). Propagates Pillow's errors."""
-        array = self._decode_jpeg(file)
-        if array is None:
-            with open_image(file) as image:
-                array = np.array(self._crop_and_resize(image))
-        return array if array.ndim == 3 else array[:, :, None]
+        if (array := self._decode_jpeg(file)) is not None:
+            return array
+        preprocessing, min_side = self.preprocessing, 2 * self.preprocessing.size
+        with open_image(file) as image:
+            if not self.keeps_whole:
+                return np.atleast_3d(np.array(preprocessing.crop(preprocessing.load(image))))
+            image.draft(preprocessing.mode, (min_side, min_side))  # decoding a JPEG at a smaller size is quicker
+            whole = preprocessing.load(image)
+            return np.atleast_3d(np.array(whole.reduce(max(1, min(whole.size) // min_side))))
 
     def _decode_jpeg(self, file: bytes) -> Pixels | None:
         """Decodes a JPEG file that needs no resizing with simplejpeg, which is faster than Pillow and bit-identical.
 
         Returns None for all other files, including damaged ones, so that only Pillow determines what is readable.
         """
-        import simplejpeg
-
-        if self.shape == "centre" or not simplejpeg.is_jpeg(file):
+        if not simplejpeg.is_jpeg(file):
             return None
-        target, supported = {"L": ("GRAY", ("Gray",)), "RGB": ("RGB", ("RGB", "YCbCr"))}[self.mode]
-        min_side = self.size if self.shape == "square" else 2 * self.size
+        size, mode = self.preprocessing.size, self.preprocessing.mode
+        target, supported = {"L": ("GRAY", ("Gray",)), "RGB": ("RGB", ("RGB", "YCbCr"))}[mode]
         try:
             height, width, colorspace, _ = simplejpeg.decode_jpeg_header(file)
-            fits = self.shape == "whole" or (height == width and width in [self.size * n for n in (1, 2, 4, 8)])
-            if colorspace not in supported or not fits:
+            fits = self.keeps_whole or height == width == size == self.preprocessing.resize
+            may_be_rotated = b"Exif\0\0" in file or b"tiff:Orientation" in file
+            if colorspace not in supported or not fits or may_be_rotated:
                 return None
-            return simplejpeg.decode_jpeg(file, target, min_height=min_side, min_width=min_side, min_factor=2)
+            return simplejpeg.decode_jpeg(file, target, min_height=2 * size, min_width=2 * size, min_factor=2)
         except ValueError:
             return None
 
-    def _crop_and_resize(self, image: Image.Image) -> Image.Image:
-        from PIL import Image
-
-        short_side = {"square": self.size, "whole": 2 * self.size, "centre": round(self.size * 256 / 224)}[self.shape]
-        if min(image.size) > short_side:
-            image.draft(
-                self.mode, (short_side, short_side)
-            )  # lets the JPEG decoder decode at a smaller size, which is quicker
-        if image.width * image.height > MAX_PIXELS:
-            raise DataError(
-                f"has {image.width:,} x {image.height:,} pixels. Scale it down: at most {MAX_PIXELS / 1e6:g} million "
-                "are decoded"
-            )
-        image = _convert_mode(image, self.mode)
-        if self.shape == "whole" and min(image.size) >= 2 * short_side:
-            image = image.reduce(min(image.size) // short_side)  # otherwise a batch can take gigabytes
-        if self.shape == "whole" or (self.shape == "square" and image.size == (self.size, self.size)):
-            return image
-        # Cropping before scaling gives the same pixels, and keeps an image of 20,000 by 2 small.
-        width, height = image.size
-        side = min(width, height) * self.size / short_side
-        left, top = (width - side) / 2, (height - side) / 2
-        box = (left, top, left + side, top + side)
-        return image.resize((self.size, self.size), Image.Resampling.BILINEAR, box=box)
-
 
 @contextmanager
-def open_image(file: bytes) -> Iterator[Image.Image]:
-    """Opens the contents of an image file with Pillow, without decoding the pixels yet."""
-    from PIL import Image
-
+def open_image(file: bytes | Path) -> Iterator[Image.Image]:
+    """Opens an image file, or its contents, with Pillow, without decoding the pixels yet."""
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", Image.DecompressionBombWarning)  # `ImageDecoder` has a limit of its own
-        image = Image.open(io.BytesIO(file))
+        warnings.simplefilter("ignore", Image.DecompressionBombWarning)  # `Preprocessing` has a limit of its own
+        image = Image.open(io.BytesIO(file) if isinstance(file, bytes) else file)
     with image:
         yield image
-
-
-def _convert_mode(image: Image.Image, mode: str) -> Image.Image:
-    from PIL import Image
-
-    image.load()
-    if image.mode.startswith("I"):  # 16 bits per pixel: `convert` would clip instead of scaling
-        image = Image.fromarray((np.asarray(image) >> 8).clip(0, 255).astype(np.uint8))
-    return image if image.mode == mode else image.convert(mode)
 
 
 class ImageFiles:
@@ -138,7 +100,6 @@ class ImageFiles:
         """`labels` and `name_lengths` have one entry per file, and `names` is the concatenation of the file names."""
         self.split = split  # "train" or "val"
         self.labels = labels
-        self.ignored_files = 0
         self._names = names
         self._offsets = np.concatenate([np.zeros(1, np.int64), np.cumsum(name_lengths)])  # (N + 1,)
 
@@ -174,7 +135,7 @@ class ImageFiles:
                 raise DataError(f"is larger than {MAX_BYTES // 2**30} GiB, which no image should be")
             yield self.read(index)
         except Exception as error:  # decoders raise errors of many types for damaged files
-            raise DataError(f"{self.name(index)}: {_describe_error(error)}") from error
+            raise DataError(f"{self.name(index)}: {describe_error(error)}") from error
 
 
 class FolderImageFiles(ImageFiles):
@@ -185,21 +146,19 @@ class FolderImageFiles(ImageFiles):
         self._parent = os.fsencode(split.parent)
         self._folders = [os.fsencode(split / name) for name in classes]
         names: list[bytes] = []
-        counts, lengths, ignored_files = [], [], 0
+        counts, lengths = [], []
         for folder in self._folders:
-            files, ignored = list_images(folder)
+            files = list_images(folder)
             if not files:
                 raise DataError(
                     f"{os.fsdecode(folder)}: this class is empty. Expected at least one file ending in "
                     f"{', '.join(os.fsdecode(extension) for extension in EXTENSIONS)}."
                 )
-            ignored_files += ignored
             counts.append(len(files))
             lengths.append(np.array([len(name) for name in files], np.int64))
             names.append(b"".join(files))
         labels = np.repeat(np.arange(len(counts), dtype=np.int32), counts)
         super().__init__(split.name, labels, b"".join(names), np.concatenate(lengths))
-        self.ignored_files = ignored_files
 
     def path(self, index: int) -> bytes:
         """Returns the file system path of image file `index`, as bytes."""
@@ -225,6 +184,8 @@ class ImageFileDataset:
 
     files: ImageFiles
     decoder: ImageDecoder
+    model_labels: Sequence[int] | None = None
+    """The model's label for each class of `files`, if they differ."""
 
     def __len__(self) -> int:
         return len(self.files)
@@ -232,15 +193,15 @@ class ImageFileDataset:
     def __getitem__(self, index: int) -> tuple[Pixels, Label]:
         """Returns a decoded image and its label. Raises DataError if the file cannot be read."""
         with self.files.open_file(index) as file:
-            return self.decoder.decode(file), int(self.files.labels[index])
+            label = int(self.files.labels[index])
+            return self.decoder.decode(file), self.model_labels[label] if self.model_labels else label
 
 
 Images = InMemoryImageDataset | ImageFileDataset
 
 
-def _describe_error(error: Exception) -> str:
-    from PIL import UnidentifiedImageError
-
+def describe_error(error: Exception) -> str:
+    """Returns why an image file could not be decoded, as text to follow the file's name."""
     if isinstance(error, UnidentifiedImageError):  # its own message shows a memory address
         return "is not an image that Pillow can read"
     if isinstance(error, OSError) and error.errno is not None:
@@ -248,13 +209,12 @@ def _describe_error(error: Exception) -> str:
     return str(error) or type(error).__name__
 
 
-def list_images(folder: bytes) -> tuple[list[bytes], int]:
-    """Returns the sorted relative paths of the images under a class folder, and the number of other files.
+def list_images(folder: bytes) -> list[bytes]:
+    """Returns the sorted relative paths of the images under a folder.
 
     Hidden files and folders are skipped, and symbolic links to folders are not followed.
     """
     paths: list[bytes] = []
-    ignored = 0
     pending = [b""]
     while pending:
         subfolder = pending.pop()
@@ -266,9 +226,7 @@ def list_images(folder: bytes) -> tuple[list[bytes], int]:
                     pending.append(os.path.join(subfolder, entry.name))
                 elif entry.name.lower().endswith(EXTENSIONS) and entry.is_file():
                     paths.append(os.path.join(subfolder, entry.name))
-                else:
-                    ignored += 1
-    return sorted(paths), ignored
+    return sorted(paths)
 
 
 def list_classes(split: Path) -> list[str]:

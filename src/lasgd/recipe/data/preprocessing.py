@@ -1,0 +1,95 @@
+"""The preprocessing that turns a picture into a model's input, for validation and for prediction."""
+
+from __future__ import annotations
+
+import functools
+from contextlib import suppress
+from typing import Annotated, Literal
+
+import numpy as np
+import torch
+from PIL import ExifTags, Image, ImageOps
+from pydantic import BaseModel, Field, model_validator
+from torch import Tensor
+
+from lasgd.errors import DataError
+
+MAX_PIXELS = 90 * 10**6
+"""Limit on decoded pixels per image, at up to 12 bytes each. Larger JPEG files are downscaled while decoding."""
+
+
+class Preprocessing(BaseModel, frozen=True, extra="forbid", allow_inf_nan=False):
+    """A transform from a PIL image to a float32 tensor (C, size, size).
+
+    It applies the EXIF orientation and converts the image to RGB, or to grayscale if `mean` has one element. The rest
+    equals torchvision's `Resize(resize, interpolation)`, `CenterCrop(size)`, `ToTensor()` and `Normalize(mean, std)`.
+    """
+
+    size: Annotated[int, Field(ge=1, le=16384)]
+    resize: int
+    mean: tuple[float, ...]
+    std: tuple[Annotated[float, Field(gt=0)], ...]
+    interpolation: Literal["nearest", "bilinear", "bicubic", "lanczos"] = "bilinear"
+    keeps_aspect_ratio: bool = True
+    """If False, both sides are resized to `resize`, instead of only the shorter one."""
+    rounds_crop_down: bool = False
+    """Whether a crop offset of half a pixel is rounded down, as in Transformers, instead of to an even number."""
+
+    @model_validator(mode="after")
+    def _check(self) -> Preprocessing:
+        if self.resize < self.size or (len(self.mean), len(self.std)) not in ((1, 1), (3, 3)):
+            raise ValueError("expected resize >= size, and a mean and std for 1 or 3 channels")
+        return self
+
+    def __call__(self, image: Image.Image) -> Tensor:
+        """Returns the model's input (C, size, size) for `image`. Propagates Pillow's errors for a damaged file."""
+        pixels = np.atleast_3d(np.array(self.crop(self.load(image))))
+        return self.normalize(torch.from_numpy(pixels).permute(2, 0, 1).contiguous())
+
+    @property
+    def mode(self) -> str:
+        """Pillow's name for the color mode of the model's input."""
+        return "L" if len(self.mean) == 1 else "RGB"
+
+    def scaled(self, size: int) -> Preprocessing:
+        """Returns the preprocessing that shows the same part of an image at another resolution."""
+        return self.model_copy(update={"size": size, "resize": round(self.resize * size / self.size)})
+
+    def load(self, image: Image.Image) -> Image.Image:
+        """Decodes an opened image, and returns it upright and in the model's color mode. Raises DataError."""
+        if image.width * image.height > MAX_PIXELS:
+            image.draft(self.mode, (self.resize, self.resize))
+        if image.width * image.height > MAX_PIXELS:
+            raise DataError(
+                f"has {image.width:,} x {image.height:,} pixels. Scale it down: at most {MAX_PIXELS / 1e6:g} million "
+                "are decoded"
+            )
+        image.load()
+        with suppress(Exception):  # damaged metadata does not make the pixels unusable
+            if image.getexif().get(ExifTags.Base.Orientation, 1) != 1:
+                ImageOps.exif_transpose(image := image.copy(), in_place=True)
+        if image.mode.startswith("I"):  # 16 bits per pixel: `convert` would clip instead of scaling
+            image = Image.fromarray((np.asarray(image) >> 8).clip(0, 255).astype(np.uint8))
+        return image if image.mode == self.mode else image.convert(self.mode)
+
+    def crop(self, image: Image.Image) -> Image.Image:
+        """Resizes `image` and returns its center. Only the center is computed, so 20,000 x 2 pixels stay small."""
+        spans, to_integer = [], int if self.rounds_crop_down else round
+        for side in image.size:
+            resized = int(self.resize * side / min(image.size)) if self.keeps_aspect_ratio else self.resize
+            offset = to_integer((resized - self.size) / 2)
+            spans.append((offset * side / resized, (offset + self.size) * side / resized))
+        (left, right), (top, bottom) = spans
+        resampling = Image.Resampling[self.interpolation.upper()]
+        return image.resize((self.size, self.size), resampling, box=(left, top, right, bottom))
+
+    def normalize(self, pixels: Tensor) -> Tensor:
+        """Returns (pixels / 255 - mean) / std as a new float32 tensor, for uint8 `pixels` of shape (..., C, H, W)."""
+        mean, std = _statistics_on_device(self.mean, self.std, pixels.device)
+        return pixels.to(torch.float32).sub_(mean).div_(std)
+
+
+@functools.lru_cache
+def _statistics_on_device(mean: tuple[float, ...], std: tuple[float, ...], device: torch.device) -> Tensor:
+    """Returns both in pixel values, as a (2, C, 1, 1) tensor. Cached because copying to a GPU synchronizes."""
+    return torch.tensor([[255 * value for value in row] for row in (mean, std)], device=device).view(2, -1, 1, 1)
