@@ -25,7 +25,7 @@ RATE = {"parameter_server": 0.1}
 WAIT_FOR_ALL = ["local_sgd", "sync_sgd", "post_local_sgd", "diloco", "overlap_local_sgd", "cocod_sgd"]
 WAIT_FOR_NEIGHBOURS = ["d_psgd", "sgp"]
 WAIT_FOR_A_SERVER = ["parameter_server", "easgd"]
-NEVER_WAIT = ["lasgd", "osgp", "ad_psgd", "independent"]
+NEVER_WAIT = ["lasgd", "plain_lasgd", "osgp", "ad_psgd", "independent"]
 
 TARGETS = [[-2.0, 1.0], [0.5, 3.0], [4.5, -1.0], [1.0, 1.0]]
 OPTIMUM = torch.tensor(TARGETS, dtype=torch.float64).mean(0)
@@ -194,7 +194,7 @@ def test_times_add_up_whoever_waits_for_whom(name):
 @pytest.mark.parametrize("name", AGREEING)
 def test_staleness_is_counted_by_those_whose_averages_are_sent_meanwhile(name):
     tallies = [rank.counters for rank in run(name, steps=60, network=NetworkModel(4, 10.0), round_s=2.5).ranks]
-    stale = {"lasgd", "cocod_sgd", "osgp", "ad_psgd", "parameter_server"}
+    stale = {"lasgd", "plain_lasgd", "cocod_sgd", "osgp", "ad_psgd", "parameter_server"}
     assert (max(counters.staleness.max_steps for counters in tallies) > 0) == (name in stale)
 
 

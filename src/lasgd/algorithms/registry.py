@@ -163,6 +163,13 @@ _ALGORITHMS = {
             supports_elastic=True,
             must_run_after_leaving=False,
         ),
+        Algorithm(
+            "plain_lasgd",  # as in the paper: the whole model in fp32, without outer momentum or the boost
+            lasgd.compute,
+            partial(lasgd.communicate, settings=lasgd.AlgorithmSettings()),
+            supports_elastic=True,
+            must_run_after_leaving=False,
+        ),
         Algorithm("local_sgd", local_sgd.compute),
         Algorithm("sync_sgd", sync_sgd.compute, supports_uneven_steps=False, averages_gradients=True),
         Algorithm(

@@ -24,7 +24,7 @@ PRETRAINED_LR = 0.01
 
 _ALGORITHM = (
     "Distributed training algorithm: ad_psgd, cocod_sgd, d_psgd, diloco, easgd, independent, lasgd, local_sgd, osgp, "
-    "overlap_local_sgd, parameter_server, post_local_sgd, sgp or sync_sgd (docs/reference/baselines.md)."
+    "overlap_local_sgd, parameter_server, plain_lasgd, post_local_sgd, sgp or sync_sgd (docs/reference/baselines.md)."
 )
 
 

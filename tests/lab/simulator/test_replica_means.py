@@ -75,7 +75,9 @@ def test_keeping_means_changes_nothing_that_happens(name):
     options = {"step_s": [1.0, 1.3, 0.8, 3.0], "round_s": 0.4}
     _, with_them = watched(name, **options)
     _, without = watched(name, evaluations=0, **options)
-    assert with_them.trace == without.trace or name in ("lasgd", *WRITING), "rounds are due at evaluations, too"
+    assert with_them.trace == without.trace or name in ("lasgd", "plain_lasgd", *WRITING), (
+        "rounds are due at evaluations, too"
+    )
     torch.testing.assert_close(with_them.xs, without.xs, rtol=0, atol=0.3)
 
 

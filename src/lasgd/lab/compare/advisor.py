@@ -45,6 +45,7 @@ HARMFUL_AGE_STEPS = 5.0
 SAME_THROUGHPUT = {
     "diloco": "local_sgd",
     "post_local_sgd": "local_sgd:steps-per-round=1, then as local_sgd",
+    "plain_lasgd": "lasgd:fragments=1:wire=fp32",
 }
 """Maps algorithms that are not simulated to an algorithm with the same throughput."""
 
