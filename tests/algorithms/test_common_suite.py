@@ -22,7 +22,7 @@ SETTINGS = {"diloco": {"outer_lr": 0.5, "outer_momentum": 0.5}, "easgd": {"pull"
 RATE = {"parameter_server": 0.1}
 """n workers take n updates where the others take one of their mean."""
 
-WAIT_FOR_ALL = ["local_sgd", "sync_sgd", "post_local_sgd", "diloco", "overlap_local_sgd", "cocod_sgd"]
+WAIT_FOR_ALL = ["local_sgd", "sync_sgd", "post_local_sgd", "diloco", "overlap_local_sgd", "cocod_sgd", "sparseloco"]
 WAIT_FOR_NEIGHBOURS = ["d_psgd", "sgp"]
 WAIT_FOR_A_SERVER = ["parameter_server", "easgd"]
 NEVER_WAIT = ["lasgd", "plain_lasgd", "osgp", "ad_psgd", "independent"]
@@ -76,7 +76,7 @@ def test_fewer_rounds_end_there_too(name, steps_per_round):
     torch.testing.assert_close(ended.x(0), OPTIMUM, rtol=0, atol=0.2)
 
 
-@pytest.mark.parametrize("name", sorted(set(NAMES) - {"diloco", "overlap_local_sgd", "easgd"}))
+@pytest.mark.parametrize("name", sorted(set(NAMES) - {"diloco", "sparseloco", "overlap_local_sgd", "easgd"}))
 def test_one_rank_is_torchs_sgd_with_momentum_bit_for_bit(name):
     """But for an outer step, an anchor or a centre, which are momentum or averages over time of one replica too."""
     iterates: list[torch.Tensor] = []

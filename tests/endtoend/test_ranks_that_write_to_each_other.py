@@ -33,7 +33,7 @@ def assert_complete(out: Path) -> RunRecord:
     assert len(metrics) >= 2 and all("consensus" in line for line in metrics[:-1])
     for rank in record.ranks:
         assert rank.rounds >= 1
-        assert rank.bytes_sent > BYTES  # one replica at least, beside headers and the last average
+        assert rank.bytes_sent > BYTES * (1 / 200 if record.algorithm == "sparseloco" else 1)  # one message at least
     assert not (out / "replicas").exists()
     return record
 

@@ -23,6 +23,7 @@ from lasgd.algorithms import (
     parameter_server,
     post_local_sgd,
     sgp,
+    sparseloco,
     sync_sgd,
 )
 from lasgd.core.algorithm_requests import Requests
@@ -65,7 +66,7 @@ class Algorithm:
     averages_gradients: bool = False
     """True if every step waits for the mean gradient, which DDP may compute during the backward pass."""
     uses_p2p: bool = False
-    """True if ranks exchange models point-to-point, and all-reduce only the header and the final average."""
+    """True if ranks exchange updates point-to-point, and all-reduce only the header and the final average."""
 
     def fragments(self, requested: int | Literal["auto"]) -> int | Literal["auto"]:
         """Returns the `requested` number of model fragments, or 1 if the algorithm always averages the whole model."""
@@ -179,6 +180,7 @@ _ALGORITHMS = {
             supports_uneven_steps=False,
         ),
         Algorithm("diloco", diloco.compute, settings=diloco.AlgorithmSettings()),
+        Algorithm("sparseloco", sparseloco.compute, settings=sparseloco.AlgorithmSettings(), uses_p2p=True),
         Algorithm("overlap_local_sgd", overlap_local_sgd.compute, settings=overlap_local_sgd.AlgorithmSettings()),
         Algorithm("cocod_sgd", cocod_sgd.compute),
         _p2p_algorithm(d_psgd),

@@ -29,7 +29,7 @@ _FIELDS_BY_GROUP = (
     (HARDWARE, "device nodes within_node precision channels_last compile averages_on"),
     (ELASTIC, "elastic max_restarts min_ranks wait_for_ranks timeout_s start_timeout_s"),
     (AVERAGING, "wire fragments steps_per_round outer_momentum boost"),
-    (BASELINES, "outer_lr pull anchor_momentum synchronous_fraction staleness_aware topology"),
+    (BASELINES, "outer_lr top_k error_decay pull anchor_momentum synchronous_fraction staleness_aware topology"),
     (EMULATION, "condition faults"),
 )
 

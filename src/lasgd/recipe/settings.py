@@ -24,7 +24,8 @@ PRETRAINED_LR = 0.01
 
 _ALGORITHM = (
     "Distributed training algorithm: ad_psgd, cocod_sgd, d_psgd, diloco, easgd, independent, lasgd, local_sgd, osgp, "
-    "overlap_local_sgd, parameter_server, plain_lasgd, post_local_sgd, sgp or sync_sgd (docs/reference/baselines.md)."
+    "overlap_local_sgd, parameter_server, plain_lasgd, post_local_sgd, sgp, sparseloco or sync_sgd "
+    "(docs/reference/baselines.md)."
 )
 
 
@@ -74,7 +75,11 @@ class TrainSettings(BaseModel):
     steps_per_round: Annotated[float, Field(gt=0, le=1e6)] = 1.0
     """Local steps between averaging rounds. lasgd counts the steps of the median rank and waits at most 30 s."""
     outer_lr: Positive | None = None
-    """Learning rate of diloco's outer optimizer. Default: 0.7."""
+    """Learning rate of the outer step. Default: 0.7 (diloco), 1 (sparseloco)."""
+    top_k: Annotated[int, Field(ge=1, le=4096)] | None = None
+    """Number of entries that sparseloco sends of every 4,096. Default: 64."""
+    error_decay: Annotated[float, Field(ge=0, le=1)] | None = None
+    """Factor by which sparseloco multiplies its unsent updates in every round. Default: 0.95."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] | None = None
     """Outer momentum, applied to the averaged model. Default: derived from --momentum (lasgd), 0.9 (diloco)."""
     boost: Annotated[float, Field(ge=0, le=10)] | None = None
@@ -243,6 +248,8 @@ class SimulationSettings(TrainSettings):
 
 _ALGORITHM_SPECIFIC = (
     "outer_lr",
+    "top_k",
+    "error_decay",
     "outer_momentum",
     "boost",
     "pull",

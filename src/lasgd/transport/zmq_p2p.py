@@ -25,7 +25,7 @@ MAX_QUEUED_MESSAGES = 1000
 """Maximum number of messages that wait to be sent to a rank. Algorithms wait for replies, so one or two are typical."""
 
 _HEADER = struct.Struct("<qdqd")  # dtype, weight, tag, due_s
-_DTYPES = (None, torch.float32, torch.float64, torch.bfloat16, torch.float16)
+_DTYPES = (None, torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.uint8)
 
 
 class ZmqP2PTransport:

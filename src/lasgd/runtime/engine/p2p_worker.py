@@ -69,7 +69,8 @@ class P2PWorker(BackgroundComponent):
             is_last_poll = self._is_aborted() or (request.until_end and self._run_state.end is not None)
             message = self._p2p.wait_receive(channel, request.peer, 0.0 if is_last_poll else POLL_INTERVAL_S)
             if message is not None:
-                if message.values is not None and message.values.shape != (size,):
+                # An algorithm that sends bytes checks their number itself.
+                if message.values is not None and message.values.is_floating_point() and len(message.values) != size:
                     raise PeerError(
                         f"{self._lifecycle.where}: rank {message.source} has sent {message.values.numel():,} values, "
                         f"and the model has {size:,}"
