@@ -260,3 +260,11 @@ def test_entries_whose_learning_rate_is_given_are_named_where_a_grid_is_tried():
 
     assert said(["0.1,0.2"]).splitlines()[1] == "not tuned, because their learning rate is given: sync_sgd:lr=0.4"
     assert len(said(None).splitlines()) == 1
+
+
+def test_the_entry_alone_is_one_rank_that_is_no_straggler():
+    shared = TrainSettings(ranks=4, samples=1000)
+    [entry] = parse_entries(["alone:lr=0.05"], shared)
+    settings = entry.settings(shared, "link=1mbit+straggler=last:4x+step=20ms", seed=0)
+    assert (entry.label, settings.world_size, settings.lr) == ("alone:lr=0.05", 1, 0.05)
+    assert str(settings.condition) == "step=20ms"

@@ -25,6 +25,7 @@ from lasgd.cli.unexpected_errors import report_unexpected_errors
 from lasgd.errors import ConfigurationError, unknown_name_error
 from lasgd.lab.cluster.spec import ClusterSpec, parse_condition
 from lasgd.lab.compare.plan import (
+    ALONE,
     PLAN_FILE,
     TARGET_FRACTION,
     ComparisonEntry,
@@ -86,7 +87,7 @@ class ComparisonOptions(BaseModel):
     algorithms: StringList = Field(
         default=[DEFAULT_ALGORITHMS],
         description="Algorithms, separated by commas. Each may have settings of its own, as in "
-        "lasgd,local_sgd:steps-per-round=10.",
+        "lasgd,local_sgd:steps-per-round=10. The entry `alone` is one machine by itself.",
     )
     condition: StringList = ["fast"]
     """Emulated slowdowns, as in `lasgd train --help`. Repeat the option for several conditions."""
@@ -348,6 +349,8 @@ def _parse_entry(spec: str, shared: TrainSettings, label_counts: Counter[str]) -
     label = ":".join(
         [name, *(f"{field.replace('_', '-')}={_format_value(value)}" for field, value in overrides.items())]
     )
+    if name == ALONE:
+        name, overrides = DEFAULT_REFERENCE, overrides | {"ranks": 1}
     label_counts[label] += 1
     entry = ComparisonEntry(label if label_counts[label] == 1 else f"{label} ({label_counts[label]})", name, overrides)
     with _prefix_errors(context):

@@ -10,7 +10,6 @@ from rich.console import Console
 
 from lasgd.algorithms import registry
 from lasgd.core.outer_momentum import MIN_FRAGMENTS
-from lasgd.core.quantization import chunk_bytes, find_codec
 from lasgd.core.status_header import RankStatusField
 from lasgd.errors import ConfigurationError
 from lasgd.lab.cluster.compute_models import (
@@ -30,6 +29,7 @@ from lasgd.lab.compare.advisor import (
     advise,
     mixing_rounds,
     rank_estimates,
+    sample_efficiency,
 )
 from lasgd.lab.compare.cluster_profile import ClusterProfile
 from lasgd.lab.compare.throughput_estimator import CachedStepTimes, ThroughputEstimator
@@ -81,6 +81,7 @@ def test_lasgd_is_cut_as_a_training_would_cut_it_with_its_outer_momentum(bytes_p
 
 def test_a_network_that_costs_nothing_makes_all_equally_fast():
     estimates = run_advisor(bytes_per_s=math.inf, algorithms=None)
+    assert estimates.pop().algorithm == "alone"
     assert [advice.retention for advice in estimates] == pytest.approx([1.0] * len(estimates))
     assert [(estimates[0].algorithm, estimates[0].age_steps), estimates[1].setting] == [
         ("sync_sgd", 0),
@@ -142,16 +143,38 @@ def test_stalls_hold_up_blocking_algorithms_the_less_the_more_steps_are_in_a_rou
     assert shares == sorted(shares)
 
 
-def test_averages_are_as_stale_as_a_round_takes():
+def test_averages_are_as_stale_as_a_compressed_round_takes():
     lasgd = select(run_advisor(), "lasgd")
-    assert lasgd.fragments == 8 and "the whole vector as int8 takes 8 steps, one of 8 fragments" in lasgd.reason
-    coded_bytes = 8 * chunk_bytes(
-        find_codec("int8"), MODEL.elements // 8, 8
-    )  # the wire format that averages so late choose
-    part_steps = 2 * 7 / 8 * (coded_bytes + HEADER_BYTES) / SLOW_LINK / 0.2
-    assert part_steps < lasgd.staleness_steps < part_steps + 1  # shown at the next step boundary
-    assert lasgd.steps_between_averages == pytest.approx(8 * part_steps, rel=0.05)
+    assert "the whole vector takes 31.5 steps in fp32; compressed about 3 to 1" in lasgd.reason
+    part_steps = throughput_estimator.PASS_STEPS / MIN_FRAGMENTS
+    assert part_steps < lasgd.staleness_steps <= part_steps + 1  # shown at the next step boundary
     assert lasgd.bytes_per_s == pytest.approx(SLOW_LINK, rel=0.02)  # back to back, the link is always busy
+
+
+def advice_at(delay_steps: float, compute=STEP, ranks: int = 4) -> tuple[list[ThroughputEstimate], str]:
+    bytes_per_s = 2 * (ranks - 1) / ranks * MODEL.nbytes / (0.2 * delay_steps)
+    estimates = run_advisor(compute, bytes_per_s, ranks, algorithms=("lasgd", "sync_sgd", "alone"))
+    return estimates, " ".join(printed(estimates, ranks=ranks).split())
+
+
+def test_lasgd_is_advised_over_one_machine_when_the_model_takes_hundreds_of_steps():
+    estimates, text = advice_at(400)
+    assert select(estimates, "alone").samples_per_s == pytest.approx(32 / 0.2)
+    assert "Try first: lasgd." in text and "times as fast as the fastest one alone" in text
+
+
+def test_one_machine_is_advised_when_the_others_would_add_too_little():
+    assert "Try first: one machine alone." in advice_at(30_000)[1]
+    estimates, text = advice_at(400, StepTimesWithStragglers(STEP, {0: 20.0}), ranks=2)
+    assert select(estimates, "alone").samples_per_s == pytest.approx(32 / 0.2), "the faster of the two"
+    assert "Try first: one machine alone." in text
+
+
+def test_the_sample_efficiency_falls_with_the_delay_and_is_known_up_to_ten_thousand_steps():
+    for ranks in (2, 4, 64):
+        efficiencies = [sample_efficiency(ranks, delay) or 0.0 for delay in (30, 100, 400, 1600, 10_000)]
+        assert efficiencies == sorted(efficiencies, reverse=True) and 0 < efficiencies[-1] < efficiencies[0] <= 1
+    assert sample_efficiency(4, 400, latency_steps=300) is None
 
 
 def test_one_rank_never_waits():
@@ -203,7 +226,7 @@ def test_every_algorithm_that_communicates_is_advised_on_and_progress_reports_so
     lines: list[str] = []
     estimates = run_advisor(bytes_per_s=FAST_LAN, algorithms=None, progress=lines.append)
     tried = {name for name in registry.names() if registry.find(name).shares_run_state} - set(SAME_THROUGHPUT)
-    assert {advice.algorithm for advice in estimates} == tried
+    assert {advice.algorithm for advice in estimates} == tried | {"alone"}
     assert [line for line in lines if "," not in line] == [f"simulating {n}" for n in registry.names() if n in tried]
     assert (
         "diloco takes the same time as local_sgd. post_local_sgd takes the same time as local_sgd:steps-per-round=1, "
@@ -227,9 +250,10 @@ def test_what_is_not_tried_takes_the_time_of_what_is(name, other):
 
 def test_where_too_many_ranks_would_exchange_messages_those_algorithms_are_left_out_and_named():
     estimates = run_advisor(ranks=MAX_P2P_RANKS + 1, bytes_per_s=math.inf, algorithms=None)
-    assert {a.algorithm for a in estimates} == {"lasgd", "local_sgd", "sync_sgd", "overlap_local_sgd", "cocod_sgd"}
+    names = {a.algorithm for a in estimates}
+    assert names == {"lasgd", "local_sgd", "sync_sgd", "overlap_local_sgd", "cocod_sgd", "alone"}
     text = " ".join(printed(estimates, ranks=MAX_P2P_RANKS + 1).split())
-    assert "Not simulated, because messages between more than 128 ranks take too long: d_psgd, sgp, osgp," in text
+    assert "Not simulated, because messages between 129 ranks take too long: sparseloco, d_psgd, sgp, osgp," in text
 
 
 def test_a_server_is_as_slow_as_its_link_that_all_share():
@@ -257,15 +281,6 @@ def test_the_limit_is_what_independent_reaches():
     )
     first = run_advisor(compute)[0]
     assert first.samples_per_s / first.retention == pytest.approx(simulate(simulation).samples_per_s)
-
-
-@pytest.mark.parametrize("bytes_per_s, latency_s", [(SLOW_LINK, 0.0), (1.25e8, 0.0), (1.25e8, 5e-3), (2.5e6, 0.02)])
-def test_the_number_of_fragments_is_the_one_that_auto_comes_to(bytes_per_s, latency_s):
-    network = NetworkModel(8, bytes_per_s, latency_s=latency_s)
-    default = registry.find("lasgd", {"outer_momentum": 0.8})
-    simulation = SimulationConfig(default, 8, STEP, network, MODEL, samples=8 * 32 * 2000, wire="auto")
-    estimates = select(run_advisor(network=network), "lasgd").fragments
-    assert estimates == pytest.approx(simulate(simulation).fragments, abs=1)
 
 
 def test_steps_grouped_into_one_change_little_of_what_a_long_round_shows():
@@ -297,7 +312,7 @@ def test_step_times_that_are_kept_are_those_of_the_model():
 
 def advice(name: str, s_per_sample: float, staleness: float = 0.0, apart: float = 0.0) -> ThroughputEstimate:
     return ThroughputEstimate(
-        name, 1 / s_per_sample, 1.0, staleness, 0.0, 0.0, 1, "fp32", 1.0, 1.0, 0.0, [], "", "because", apart
+        name, 1 / s_per_sample, 1.0, staleness, 0.0, 0.0, 1, 1.0, 1.0, 1.0, 0.0, [], "", "because", apart
     )
 
 
@@ -313,7 +328,7 @@ def test_the_table_fits_eighty_columns_and_reports_what_to_try_first():
     assert max(map(len, text.splitlines())) <= 80
     assert "..." not in text and "…" not in text
     assert "Try first: lasgd." in text
-    assert "expect less accuracy per sample" in " ".join(text.split())
+    assert "times sooner" in " ".join(text.split())
     assert "not the time to an accuracy" in " ".join(text.split())
 
 

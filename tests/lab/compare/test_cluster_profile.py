@@ -13,7 +13,6 @@ import pytest
 import safetensors.torch
 import torch
 
-from lasgd.core.quantization import chunk_bytes, find_codec
 from lasgd.core.status_header import HEADER_COLUMNS
 from lasgd.errors import ConfigurationError, DataError
 from lasgd.lab.cluster.network_model import NetworkModel
@@ -140,48 +139,15 @@ def test_without_a_model_the_bytes_of_uncut_rounds_give_its_length(folder):
         read_cluster_profile(path)
 
 
-def test_two_sizes_of_rounds_separate_latency_from_bandwidth(folder):
-    profile = read_cluster_profile(folder.write())
-    assert links(profile) == pytest.approx((LINK["bandwidth_bytes_per_s"], LINK["latency_s"]), rel=1e-3)
-    assert "an estimate, 20 Mbit/s and 2 ms latency" in profile.notes[2]
-
-
-def test_a_run_without_outer_momentum_began_with_the_whole_vector(folder):
-    rounds = [round_s(1)] * 4 + [round_s(5)] * 30
-    for settings in ({"momentum": 0.0}, {"outer_momentum": 0.0}, {"algorithm_settings": {"outer_momentum": 0.0}}):
-        profile = read_cluster_profile(folder.write(rounds=rounds, fragments=5, settings=settings))
-        assert links(profile) == pytest.approx((LINK["bandwidth_bytes_per_s"], LINK["latency_s"]), rel=1e-3)
-
-
-def test_a_run_that_chose_a_quantized_wire_format_began_in_fp32(folder):
-    quantized_bytes = RANKS * chunk_bytes(find_codec("int8"), ELEMENTS // 4, RANKS)
-    rounds = [round_s(4)] * 4 + [ring_all_reduce_s(quantized_bytes + HEADER_BYTES, RANKS, **LINK)] * 40
-    profile = read_cluster_profile(folder.write(rounds=rounds, fragments=4, wire="int8", settings={"wire": "auto"}))
-    assert links(profile) == pytest.approx((LINK["bandwidth_bytes_per_s"], LINK["latency_s"]), rel=1e-3)
-
-
-def test_two_fragment_counts_that_hardly_differ_do_not_separate_latency_from_bandwidth(folder):
-    rounds = [1.5 * round_s(4)] * 4 + [round_s(5)] * 30
-    profile = read_cluster_profile(folder.write(rounds=rounds, fragments=5))
-    assert profile.network.all_reduce_s(4 * ELEMENTS / 5 + HEADER_BYTES, range(RANKS)) == pytest.approx(round_s(5))
-    assert "do not show the latency" in profile.notes[2]
-
-
 def test_one_size_of_rounds_is_all_taken_for_bandwidth(folder):
     rounds = [round_s(1, latency_s=0.0)] * 20
     profile = read_cluster_profile(folder.write(rounds=rounds, fragments=1, algorithm="local_sgd"))
     assert links(profile) == pytest.approx((LINK["bandwidth_bytes_per_s"], 0.0), rel=1e-3)
-    assert "do not show the latency" in profile.notes[2]
-
-
-def test_fragments_that_take_as_long_as_the_whole_give_no_bandwidth_below_zero(folder):
-    profile = read_cluster_profile(folder.write(rounds=[0.05] * 40))
-    bandwidth, latency_s = links(profile)
-    assert bandwidth > 0 and latency_s == 0
+    assert "none as latency" in profile.notes[2]
 
 
 def test_the_estimate_gives_back_the_rounds_it_was_made_from(folder):
-    profile = read_cluster_profile(folder.write())
+    profile = read_cluster_profile(folder.write(rounds=[0.5 * round_s(16), 1.5 * round_s(16)] * 20))
     found_s = profile.network.all_reduce_s(4 * ELEMENTS / 16 + HEADER_BYTES, range(RANKS))
     assert found_s == pytest.approx(round_s(16), rel=1e-3)
 
@@ -192,7 +158,7 @@ def test_a_link_that_was_emulated_is_believed_and_a_round_too(folder):
     assert profile.network == NetworkModel(RANKS, 1.25e7 * 8948 / 9014, latency_s=0.02, round_s=1.0)
     assert condition in profile.notes[2]
     ran_without = read_cluster_profile(folder.write(condition="link=100mbit"))
-    assert "an estimate, 20 Mbit/s" in ran_without.notes[2]
+    assert "an estimate" in ran_without.notes[2]
 
 
 def test_more_ranks_repeat_the_measured_ones_from_other_moments_on(folder):

@@ -19,9 +19,11 @@ from rich.text import Text
 
 from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
+from lasgd.algorithms.sparseloco import BLOCK
 from lasgd.errors import format_ranks
 from lasgd.lab.compare.cluster_profile import ClusterProfile
 from lasgd.lab.compare.formatting import format_bytes, format_short_time
+from lasgd.lab.compare.plan import ALONE
 from lasgd.lab.compare.throughput_estimator import THROUGHPUT_TOLERANCE, ThroughputEstimate, ThroughputEstimator
 from lasgd.recipe.display.live import widen_table
 
@@ -35,6 +37,13 @@ SAMPLE_EFFICIENCY: dict[int, dict[float, float]] = {
 Keyed by ranks and by the duration of an fp32 all-reduce in local steps (small CNN, docs/results/many_ranks.md).
 """
 
+SLOW_LINK_LOSS = {100: 1.461, 400: 1.500, 1600: 1.583, 10_000: 1.702}
+SYNCHRONOUS_LOSS, ALONE_LOSS = 1.432, 1.702
+"""The loss of `lasgd` on four ranks by the duration of an fp32 all-reduce in local steps, and that of synchronous SGD
+and of one machine, after equally many steps (small transformer, docs/results/slow_links.md)."""
+
+MIN_GAIN = 1.2
+"""One machine is recommended if all together are predicted to learn less than this many times as fast."""
 
 STEPS_PER_ROUND = (1, 4, 16, 64)
 """The numbers of local steps per round that are simulated for algorithms with a fixed averaging period."""
@@ -49,8 +58,8 @@ SAME_THROUGHPUT = {
 }
 """Maps algorithms that are not simulated to an algorithm with the same throughput."""
 
-MAX_P2P_RANKS = 128
-"""Above this number of ranks, point-to-point algorithms are skipped, because simulating them takes too long."""
+MAX_P2P_RANKS, MAX_ALL_GATHER_RANKS = 128, 16
+"""Above these numbers of ranks, point-to-point algorithms are skipped, because simulating them takes too long."""
 
 
 def advise(
@@ -60,22 +69,30 @@ def advise(
     algorithms: Sequence[str] | None = None,
     progress: Callable[[str], None] = lambda text: None,
 ) -> list[ThroughputEstimate]:
-    """Simulates `algorithms` (by default all that communicate) on `cluster` and returns their estimates, best first.
+    """Simulates `algorithms` (by default all, and one machine alone) on `cluster`. Returns estimates, fastest first.
 
     Local SGD is listed with every averaging period that was simulated, other algorithms with their best one. `progress`
     receives a status line for each simulation. Raises ConfigurationError if `all_reduce` does not suit the network.
     """
     estimator = ThroughputEstimator(cluster, all_reduce)
     estimates: list[ThroughputEstimate] = []
-    for name in registry.names() if algorithms is None else algorithms:
+    names = (*registry.names(), ALONE) if algorithms is None else algorithms
+    for name in (name for name in names if name != ALONE):
         algorithm = registry.find(name)
-        is_slow_to_simulate = algorithm.uses_p2p and cluster.ranks > MAX_P2P_RANKS
-        if not algorithm.shares_run_state or name in SAME_THROUGHPUT or is_slow_to_simulate:
+        if not algorithm.shares_run_state or name in SAME_THROUGHPUT or _is_slow_to_simulate(algorithm, cluster.ranks):
             continue
         progress(f"simulating {name}")
         variants = _estimate_variants(estimator, algorithm)
         estimates += variants if name == "local_sgd" else rank_estimates(variants)[:1]
+    if ALONE in names and cluster.ranks > 1:
+        rate, reason = estimator.alone_samples_per_s, "the fastest machine trains by itself"
+        alone = ThroughputEstimate(ALONE, rate, rate / estimator.ideal_samples_per_s, 0, 0, 0, 1, 1, 0, 0, 0, ())
+        estimates.append(replace(alone, reason=reason, sample_efficiency=1.0))
     return rank_estimates(estimates)
+
+
+def _is_slow_to_simulate(algorithm: Algorithm, ranks: int) -> bool:
+    return algorithm.uses_p2p and ranks > (MAX_P2P_RANKS if algorithm.communicate else MAX_ALL_GATHER_RANKS)
 
 
 def _estimate_variants(estimator: ThroughputEstimator, algorithm: Algorithm) -> list[ThroughputEstimate]:
@@ -99,7 +116,7 @@ def _estimate_variants(estimator: ThroughputEstimator, algorithm: Algorithm) -> 
     if algorithm.averages_gradients:
         efficiency = 1.0
     elif algorithm.supports_fragments:
-        efficiency = sample_efficiency(ranks, estimator.round_steps(1))
+        efficiency = sample_efficiency(ranks, estimator.round_steps(1), estimator.round_steps(math.inf))
     variants = []
     for steps, estimate in estimates.items():
         period = estimate.steps_per_round * estimate.fragments * mixing_rounds(algorithm, ranks)
@@ -117,18 +134,22 @@ def _estimate_variants(estimator: ThroughputEstimator, algorithm: Algorithm) -> 
     return variants
 
 
-def sample_efficiency(ranks: int, delay_steps: float) -> float | None:
+def sample_efficiency(ranks: int, delay_steps: float, latency_steps: float = 0.0) -> float | None:
     """Returns the sample efficiency of `lasgd` relative to synchronous SGD (at most 1), or None if not measured.
 
-    It is interpolated between measurements on logarithmic axes. `delay_steps` is the duration of an all-reduce.
+    It is interpolated between measurements on logarithmic axes. `delay_steps` is the duration of an fp32 all-reduce,
+    and `latency_steps` the part of it that compression cannot shorten. On slow links, a loss halfway between those of
+    synchronous SGD and of one machine counts as the samples of the square root of `ranks` machines.
     """
-    if ranks == 1:
-        return 1.0
-    if ranks > max(SAMPLE_EFFICIENCY) or delay_steps > max(SAMPLE_EFFICIENCY[max(SAMPLE_EFFICIENCY)]):
+    dense_steps, log_delay = max(SAMPLE_EFFICIENCY[max(SAMPLE_EFFICIENCY)]), math.log(max(1.0, delay_steps))
+    if ranks == 1 or delay_steps > 2 * max(SLOW_LINK_LOSS):
+        return 1 / ranks
+    if ranks > max(SAMPLE_EFFICIENCY) or latency_steps > dense_steps:
         return None
-    log_delay = math.log(max(1.0, delay_steps))
+    loss = np.interp(log_delay, np.log([dense_steps, *SLOW_LINK_LOSS]), [SYNCHRONOUS_LOSS, *SLOW_LINK_LOSS.values()])
+    limit = ranks ** -max(0.0, (loss - SYNCHRONOUS_LOSS) / (ALONE_LOSS - SYNCHRONOUS_LOSS))
     by_ranks = [np.interp(log_delay, np.log(list(row)), list(row.values())) for row in SAMPLE_EFFICIENCY.values()]
-    return min(1.0, float(np.interp(math.log(ranks), np.log(list(SAMPLE_EFFICIENCY)), by_ranks)))
+    return float(min(limit, np.interp(math.log(ranks), np.log(list(SAMPLE_EFFICIENCY)), by_ranks)))
 
 
 def rank_estimates(estimates: Sequence[ThroughputEstimate]) -> list[ThroughputEstimate]:
@@ -176,7 +197,8 @@ def advice_table(estimates: Sequence[ThroughputEstimate], ranks: int = 1) -> Gro
 
 
 def _recommend(estimates: Sequence[ThroughputEstimate], ranks: int) -> list[str]:
-    if not estimates:
+    alone = next((estimate for estimate in estimates if estimate.algorithm == ALONE), None)
+    if not (estimates := [estimate for estimate in estimates if estimate is not alone]):
         return []
     best = estimates[0]
     sync = next((estimate for estimate in estimates if estimate.algorithm == "sync_sgd"), best)
@@ -188,11 +210,13 @@ def _recommend(estimates: Sequence[ThroughputEstimate], ranks: int) -> list[str]
             )
     else:
         lines = [f"Try first: {_format_name(best)}.", *_accuracy_remarks(best, sync, estimates[1:])]
-    if ranks > MAX_P2P_RANKS:
-        skipped = ", ".join(name for name in registry.names() if registry.find(name).uses_p2p)
-        lines.append(
-            f"Not simulated, because messages between more than {MAX_P2P_RANKS} ranks take too long: {skipped}."
-        )
+    if alone is not None and best.sample_efficiency is not None:
+        factor = max(best.samples_per_s * best.sample_efficiency, sync.samples_per_s) / alone.samples_per_s
+        if factor < MIN_GAIN:
+            lines = ["Try first: one machine alone. On this network, the other machines would add little or nothing."]
+        lines.append(f"All machines together should learn about {factor:.1f} times as fast as the fastest one alone.")
+    if skipped := ", ".join(name for name in registry.names() if _is_slow_to_simulate(registry.find(name), ranks)):
+        lines.append(f"Not simulated, because messages between {ranks} ranks take too long: {skipped}.")
     lines.append(" ".join(f"{name} takes the same time as {other}." for name, other in SAME_THROUGHPUT.items()))
     lines.append(
         "The table predicts the time per sample, not the time to an accuracy: stale or infrequent averages lower the "
@@ -231,9 +255,7 @@ def _accuracy_remarks(
 
 def _describe_efficiency(efficiency: float) -> str:
     amount = "about as many samples as" if efficiency > 0.95 else f"about {1 / efficiency:.1f} times the samples of"
-    return (
-        f"needs {amount} sync_sgd for the same accuracy, as measured with a small network (docs/results/many_ranks.md)"
-    )
+    return f"needs {amount} sync_sgd for the same accuracy, as measured with small networks (docs/results.md)"
 
 
 def _format_name(estimate: ThroughputEstimate) -> str:
@@ -247,6 +269,8 @@ def mixing_rounds(algorithm: Algorithm, ranks: int) -> float:
     settings: Any = algorithm.settings
     if hasattr(settings, "alpha"):  # EASGD: at every exchange the centre moves by this fraction of the distance
         return 1 / settings.alpha(ranks)
+    if hasattr(settings, "top_k"):  # SparseLoCo: a parameter is sent once in this many rounds, on average
+        return BLOCK / settings.top_k
     name = getattr(settings, "topology", "complete")
     if name == "ring":
         return ranks / 2
@@ -270,15 +294,13 @@ def _explain(estimator: ThroughputEstimator, estimate: ThroughputEstimate, perio
         return f"waits {estimate.wait_fraction:.0%} of the time; averages are {staleness} stale"
     if math.isinf(period):
         return f"never waits and never averages over all ranks; averages are {staleness} stale"
-    wire = "" if estimate.wire == "fp32" else f" as {estimate.wire}"
-    full_round = f"averaging the whole vector{wire} takes {_format_steps(estimator.round_steps(1, estimate.wire))}"
-    if estimate.fragments == 1:
-        return f"never waits; {full_round}, so averages are {staleness} stale"
-    fragment_round = _format_steps(estimator.round_steps(estimate.fragments, estimate.wire))
-    return (
-        f"never waits; {full_round}, one of {estimate.fragments} fragments {fragment_round}, so averages are "
-        f"{staleness} stale, and each fragment is averaged every {_format_steps(period)}"
-    )
+    full_round = f"averaging the whole vector takes {_format_steps(estimator.round_steps(1))}"
+    if estimate.compression >= 1.5:
+        full_round += f" in fp32; compressed about {estimate.compression:,.0f} to 1"
+    if estimate.fragments > 1:
+        fragment_round = _format_steps(estimator.round_steps(estimate.fragments * estimate.compression))
+        full_round += f", one of {estimate.fragments} fragments takes {fragment_round}"
+    return f"never waits; {full_round}, so averages are {staleness} stale"
 
 
 def _describe_waits(network_s: float, peer_wait_s: Sequence[float], round_s: float) -> str:

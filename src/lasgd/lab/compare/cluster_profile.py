@@ -1,11 +1,8 @@
 """Derives a cluster's step times, network speed and model size from a finished run, as input for the simulator.
 
-    step times   the `compute` and `update` intervals in timeline.json.gz, without each rank's first step
-    network      the emulated link of the run, or else an estimate from the `round` intervals
-    model size   the floating-point tensors in model.safetensors, or else the bytes sent per round
-
-Latency and bandwidth can only be separated if the run has rounds of two sizes. That is the case with `--fragments auto`
-on a slow link, where a run starts with few fp32 fragments and ends with more or with quantized ones.
+step times   the `compute` and `update` intervals in timeline.json.gz, without each rank's first step
+network      the emulated link of the run, or else an estimate from the `round` intervals
+model size   the floating-point tensors in model.safetensors, or else the bytes sent per round
 """
 
 from __future__ import annotations
@@ -21,22 +18,18 @@ from typing import Any
 from safetensors import SafetensorError, safe_open
 
 from lasgd.algorithms import registry
-from lasgd.core.communication_tuning import FragmentCountTuner
-from lasgd.core.outer_momentum import MIN_FRAGMENTS
-from lasgd.core.quantization import chunk_bytes, find_codec
 from lasgd.core.status_header import HEADER_COLUMNS
 from lasgd.errors import ConfigurationError, DataError
 from lasgd.lab.cluster.compute_models import ComputeModel, RecordedStepTimes
 from lasgd.lab.cluster.network_model import NetworkModel, payload_fraction
 from lasgd.lab.cluster.spec import parse_condition
 from lasgd.lab.cluster.step_time_files import read_step_times
-from lasgd.lab.compare.formatting import format_short_time
+from lasgd.lab.compare.formatting import format_bytes, format_short_time
 from lasgd.lab.simulator.size_only_replica import ModelSize
 from lasgd.recipe.display.live import OVERRUN_LIMIT
-from lasgd.recipe.settings import TrainSettings
 from lasgd.run_folder.records import RunRecord, has_checkpoint, read_run
 from lasgd.run_folder.timeline import read_chrome_trace
-from lasgd.transport.cost import ring_all_reduce_s, ring_bytes_sent
+from lasgd.transport.cost import ring_bytes_sent
 
 _MAX_STEPS = 2000  # per rank; the latest steps are kept
 _HEADER_ROW_BYTES = 8 * HEADER_COLUMNS
@@ -97,7 +90,7 @@ def read_cluster_profile(run_folder: Path, ranks: int | None = None) -> ClusterP
         notes.append(f"{run.padding_overrun:.1%} of the steps took longer than emulated: these times are unreliable")
     vector, source = _measure_model(run_folder, run)
     notes.append(f"vector: {vector.elements:,} values, {vector.nbytes / 1e6:.3g} MB, {source}")
-    network, source = _measure_network(run_folder, run, intervals, vector, ranks)
+    network, source = _measure_network(run_folder, run, intervals, ranks)
     notes.append(f"network: {source}")
     batch_size = run.settings.get("batch_size")
     if not isinstance(batch_size, int) or batch_size < 1:
@@ -156,7 +149,7 @@ def _measure_model(run_folder: Path, run: RunRecord) -> tuple[ModelSize, str]:
         return _read_model_size(path), "the floating-point tensors of model.safetensors"
     rounds, sent = run.ranks[0].rounds if run.ranks else 0, run.ranks[0].bytes_sent if run.ranks else 0
     is_fragmented = run.fragments != 1 or run.settings.get("fragments") == "auto"
-    if not rounds or not sent or is_fragmented or find_codec(_final_wire(run)) is not None:
+    if not rounds or not sent or is_fragmented or (run.wire or run.settings.get("wire", "fp32")) != "fp32":
         raise ConfigurationError(
             f"{path} does not exist, and the model size cannot be derived from the bytes sent, because "
             "the model was fragmented, quantized or never sent."
@@ -179,7 +172,7 @@ def _read_model_size(path: Path) -> ModelSize:
 
 
 def _measure_network(
-    run_folder: Path, run: RunRecord, intervals: Sequence[dict[str, Any]], vector: ModelSize, ranks: int
+    run_folder: Path, run: RunRecord, intervals: Sequence[dict[str, Any]], ranks: int
 ) -> tuple[NetworkModel, str]:
     """Returns a model of a finished run's network, and a note that states where its parameters come from."""
     condition = parse_condition(run.condition)
@@ -192,29 +185,17 @@ def _measure_network(
     elif condition.round_s is not None:
         network = NetworkModel(ranks, math.inf)
     else:
-        network, source = _fit_network(run_folder, run, intervals, vector, ranks)
+        network, source = _fit_network(run_folder, run, intervals, ranks)
     if condition.round_s is not None:
         network = dataclasses.replace(network, round_s=condition.round_s)
     return network, source
-
-
-def _final_wire(run: RunRecord) -> str:
-    return run.wire or run.settings.get("wire", "fp32")
-
-
-def fragment_bytes(vector: ModelSize, fragments: int, wire: str, ranks: int) -> float:
-    """Returns the size of one model fragment in an all-reduce over `ranks` ranks, in the wire format `wire`."""
-    codec = find_codec(wire)
-    if codec is None:
-        return vector.nbytes / fragments
-    return ranks * chunk_bytes(codec, vector.elements // fragments, ranks)
 
 
 def _unmeasurable_reason(run: RunRecord, rounds: Sequence[float]) -> str | None:
     """Returns why the network speed cannot be estimated from a run's round durations, or None if it can."""
     if run.world_size == 1:
         return "had one rank"
-    if not rounds:
+    if not (rounds and any(rank.rounds and rank.bytes_sent for rank in run.ranks)):
         return "had no rounds"
     algorithm = registry.find(run.algorithm) if run.algorithm in registry.names() else None
     if algorithm is not None and algorithm.averages_gradients and run.settings.get("ddp", True):
@@ -224,63 +205,24 @@ def _unmeasurable_reason(run: RunRecord, rounds: Sequence[float]) -> str | None:
     return None
 
 
-def _initial_fragments(run: RunRecord, vector: ModelSize) -> tuple[int, float]:
-    """Returns the number and the size in bytes of the fragments with which a run with `fragments="auto"` started."""
-    settings = run.settings.get("algorithm_settings")  # recorded by custom training loops
-    if settings is None:
-        momenta = {name: run.settings[name] for name in ("momentum", "outer_momentum") if name in run.settings}
-        settings = TrainSettings(algorithm=run.algorithm, ranks=run.world_size, **momenta).algorithm_settings()
-    fragments = MIN_FRAGMENTS if settings.get("outer_momentum") else 1
-    wire = "fp32" if run.settings.get("wire") == "auto" else _final_wire(run)
-    return fragments, fragment_bytes(vector, fragments, wire, run.world_size)
-
-
 def _fit_network(
-    run_folder: Path, run: RunRecord, intervals: Sequence[dict[str, Any]], vector: ModelSize, ranks: int
+    run_folder: Path, run: RunRecord, intervals: Sequence[dict[str, Any]], ranks: int
 ) -> tuple[NetworkModel, str]:
-    """Fits the bandwidth and latency of a ring all-reduce to the durations of a run's averaging rounds."""
-    n = run.world_size
-    rounds = _round_times(intervals, n)
+    """Estimates the bandwidth from the bytes that a rank sent per round and the duration of the rounds."""
+    rounds = _round_times(intervals, run.world_size)
     if (reason := _unmeasurable_reason(run, rounds)) is not None:
         raise ConfigurationError(
             f"{run_folder}: the run {reason}, and its condition '{run.condition}' specifies no link, so the network "
             f"speed is unknown. Give the network yourself, as in --network 100mbit, with the run's step times: "
             f"--compute trace={run_folder / 'timeline.json.gz'}"
         )
-    fragments = run.fragments or 1
-    n_bytes = fragment_bytes(vector, fragments, _final_wire(run), n) + n * _HEADER_ROW_BYTES
-    # The run's last rounds have its final number of fragments. Its first round is slow, because ranks are starting.
-    final_s = statistics.median(rounds[-max(fragments, len(rounds) // 2) :])
-    messages = 2 * (n - 1)
-    if fragments > 1 and run.settings.get("fragments") == "auto":
-        first_fragments, first_bytes = _initial_fragments(run, vector)
-        first_bytes += n * _HEADER_ROW_BYTES
-        initial_rounds = max(FragmentCountTuner.MIN_ROUNDS, first_fragments)  # before the first retuning
-        if first_bytes >= FragmentCountTuner.MIN_COUNT_RATIO * n_bytes and len(rounds) > initial_rounds + fragments:
-            s_per_byte = (min(rounds[1:initial_rounds]) - final_s) / (first_bytes - n_bytes)
-            fixed_s = final_s - s_per_byte * n_bytes
-            if s_per_byte > 0 and fixed_s >= 0:
-                network = NetworkModel(ranks, messages / n / s_per_byte, latency_s=fixed_s / messages)
-                initial, final = _describe_fragment(first_fragments), _describe_fragment(fragments)
-                return network, _describe_fit(network, f"rounds of {initial} at first and of {final} later")
-    network = NetworkModel(
-        ranks, n_bytes / final_s * ring_all_reduce_s(1.0, n, latency_s=0.0, bandwidth_bytes_per_s=1.0)
+    sent_bytes = sum(rank.bytes_sent for rank in run.ranks) / sum(rank.rounds for rank in run.ranks)
+    round_s = statistics.fmean(rounds)
+    mbit_per_s = float(f"{sent_bytes / round_s * 8 / 1e6:.3g}")
+    return NetworkModel(ranks, sent_bytes / round_s), (
+        f"an estimate, {mbit_per_s:,g} Mbit/s, from rounds that sent {format_bytes(sent_bytes)} in "
+        f"{format_short_time(round_s)} on average. All of this time counts as bandwidth, and none as latency"
     )
-    return network, (
-        _describe_fit(network, f"rounds of {_describe_fragment(fragments)}, median {format_short_time(final_s)}")
-        + ". All of this time counts as bandwidth, because rounds of one size do not show the latency"
-    )
-
-
-def _describe_fragment(fragments: int) -> str:
-    return "the whole vector" if fragments == 1 else f"one of {fragments} fragments"
-
-
-def _describe_fit(network: NetworkModel, source: str) -> str:
-    assert isinstance(network.up_bytes_per_s, float) and isinstance(network.latency_s, float)
-    latency = f" and {format_short_time(network.latency_s)} latency" if network.latency_s else ""
-    mbit_per_s = float(f"{network.up_bytes_per_s * 8 / 1e6:.3g}")
-    return f"an estimate, {mbit_per_s:,g} Mbit/s{latency}, from {source}"
 
 
 def _round_times(intervals: Sequence[dict[str, Any]], world_size: int) -> list[float]:

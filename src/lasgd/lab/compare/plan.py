@@ -19,12 +19,16 @@ from pathlib import Path
 from typing import Any, Literal
 
 from lasgd.errors import ConfigurationError
+from lasgd.lab.cluster.spec import ClusterSpec, parse_condition
 from lasgd.recipe.settings import TrainSettings, option
 from lasgd.run_folder.records import read_json, write_json_atomically
 
 PLAN_FILE = "compare.json"
 TARGET_FRACTION = 0.95
 """The default target accuracy, as a fraction of the reference algorithm's final accuracy."""
+
+ALONE = "alone"
+"""The name of the entry in which one machine, which is no straggler, trains by itself."""
 
 TuningMode = Literal["real", "virtual"]
 
@@ -109,6 +113,11 @@ class ComparisonEntry:
         """
         values = shared.model_dump(exclude_unset=True) | dict(self.overrides)
         values |= {"algorithm": self.algorithm, "condition": condition, "seed": seed}
+        if self.overrides.get("ranks") == 1:
+            spec = parse_condition(condition)
+            values["condition"] = ClusterSpec(
+                step_s=spec.step_s, stall_s=spec.stall_s, stall_probability=spec.stall_probability
+            )
         return TrainSettings.model_validate(values if lr is None else values | {"lr": lr})
 
 

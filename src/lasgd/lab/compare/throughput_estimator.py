@@ -8,21 +8,23 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count, islice
 
 from lasgd.algorithms.registry import Algorithm
-from lasgd.core.communication_tuning import FragmentCountTuner, WireFormatTuner
 from lasgd.core.outer_momentum import MIN_FRAGMENTS
-from lasgd.core.rank_counters import RECENT_STEPS
 from lasgd.core.status_header import RankStatusField
 from lasgd.lab.cluster.compute_models import CHUNK, ComputeModel
-from lasgd.lab.compare.cluster_profile import ClusterProfile, fragment_bytes
+from lasgd.lab.compare.cluster_profile import ClusterProfile
 from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster, collect_result, make_timing_replicas
+from lasgd.lab.simulator.size_only_replica import ModelSize
 from lasgd.transport.cost import ring_bytes_sent
 
 THROUGHPUT_TOLERANCE = 0.05
 """Throughputs that differ by less than this fraction are considered equal."""
+
+PASS_STEPS, MAX_COMPRESSION = 10.0, 32_000.0
+"""An approximation of `wire="auto"`: the model is compressed, by up to that factor, to travel in ten steps."""
 
 _DELAYED_BY_ONE_ROUND = frozenset({"overlap_local_sgd", "parameter_server"})
 """Algorithms that merge averages one round late, which their staleness counters do not reflect."""
@@ -119,7 +121,8 @@ class ThroughputEstimate:
     bytes_per_s: float
     """The bytes that a rank sends per second, averaged over the ranks."""
     fragments: int
-    wire: str
+    compression: float
+    """The bytes of the model in fp32, divided by the bytes that stand for it on the network."""
     round_s: float
     steps_per_round: float
     """The local steps of the median rank in one round."""
@@ -166,26 +169,26 @@ class ThroughputEstimator:
         times = [self.compute.first(rank, n_steps) for rank in range(cluster.ranks)]
         self.step_s = statistics.median_low(map(statistics.median_low, times))
         self.ideal_samples_per_s = sum(cluster.batch_size * n_steps / math.fsum(durations) for durations in times)
+        self.alone_samples_per_s = cluster.batch_size * n_steps / min(map(math.fsum, times))
         self.is_steady = all(len(set(durations)) == 1 for durations in times)
         self._header_bytes = cluster.ranks * len(RankStatusField) * 8
 
-    def round_steps(self, fragments: int, wire: str = "fp32") -> float:
-        """Returns the duration of the all-reduce of one model fragment, in local steps of the median rank."""
-        network, vector, ranks = self.cluster.network, self.cluster.vector, self.cluster.ranks
-        n_bytes = fragment_bytes(vector, fragments, wire, ranks)
-        fraction = n_bytes / vector.nbytes
-        duration_s = network.all_reduce_s(
-            n_bytes + self._header_bytes, range(ranks), self.all_reduce, fraction=fraction
-        )
+    def round_steps(self, parts: float) -> float:
+        """Returns the duration of an fp32 all-reduce of 1 / `parts` of the model, in steps of the median rank."""
+        n_bytes, ranks = self.cluster.vector.nbytes / parts + self._header_bytes, range(self.cluster.ranks)
+        duration_s = self.cluster.network.all_reduce_s(n_bytes, ranks, self.all_reduce, fraction=1 / parts)
         return duration_s / self.step_s
 
     def estimate(self, algorithm: Algorithm, steps_per_round: int) -> ThroughputEstimate:
         """Simulates enough rounds of `algorithm` to predict its throughput and staleness."""
         if algorithm.uses_p2p:
             return self._estimate_p2p(algorithm, steps_per_round)
-        fragments, wire = self._autotune() if algorithm.supports_fragments else (1, "fp32")
+        fragments = min(MIN_FRAGMENTS, self.cluster.vector.elements) if algorithm.supports_fragments else 1
+        transfer_steps = self.round_steps(1) - self.round_steps(math.inf)  # compression does not shorten the latency
+        max_compression = MAX_COMPRESSION if algorithm.supports_quantization else 1.0
+        compression = min(max(1.0, transfer_steps / PASS_STEPS), max_compression)
         never_waits = algorithm.communicate is not None
-        round_steps = max(1.0, self.round_steps(fragments, wire)) if never_waits else steps_per_round
+        round_steps = max(1.0, self.round_steps(fragments * compression)) if never_waits else steps_per_round
         rounds = (_STEADY_ASYNC_ROUNDS if never_waits else _STEADY_ROUNDS) if self.is_steady else _MAX_ROUNDS
         round_budget = _MAX_TOTAL_STEPS / (self.cluster.ranks * round_steps)
         group_size = 1
@@ -195,7 +198,7 @@ class ThroughputEstimator:
         rounds = max(_MIN_ROUNDS, min(rounds, int(round_budget)))
         steps = max(1, round(rounds * round_steps / group_size))
         return self._simulate(
-            algorithm, steps_per_round, steps=steps, group_size=group_size, fragments=fragments, wire=wire
+            algorithm, steps_per_round, steps=steps, group_size=group_size, fragments=fragments, compression=compression
         )
 
     def filter_p2p_steps(self, steps_per_round: Sequence[int]) -> Sequence[int]:
@@ -225,20 +228,20 @@ class ThroughputEstimator:
         steps: int,
         group_size: int,
         fragments: int = 1,
-        wire: str = "fp32",
+        compression: float = 1.0,
     ) -> ThroughputEstimate:
         """Simulates `steps` steps per rank, each of which represents `group_size` local steps."""
+        network, vector = self.cluster.network, self.cluster.vector
         simulation = SimulationConfig(
             algorithm,
             self.cluster.ranks,
             _SummedStepTimes(self.compute, group_size),
-            self.cluster.network,
-            self.cluster.vector,
+            replace(network, round_s=network.round_s and network.round_s / compression),
+            ModelSize(max(fragments, round(vector.elements / compression)), vector.element_bytes),
             samples=self.cluster.ranks * self.cluster.batch_size * group_size * steps,
             batch_size=self.cluster.batch_size * group_size,
             steps_per_round=max(1, steps_per_round // group_size),
             fragments=fragments,
-            wire=wire,
             all_reduce=self.all_reduce,
         )
         waits, replicas = _WaitRecorder(self.cluster.ranks), make_timing_replicas(simulation)
@@ -252,7 +255,7 @@ class ThroughputEstimator:
         ideal_per_s = sum(rank.counters.samples / rank.compute_s for rank in run.ranks)
         rounds = run_states[0].round or run.rounds  # excludes the final average
         bytes_sent = statistics.fmean(rank.bytes_sent for rank in run.ranks) - self._final_average_bytes(
-            run.rounds - rounds
+            simulation.vector, run.rounds - rounds
         )
         median_steps = statistics.median_low(rank.counters.local_steps for rank in run.ranks)
         if algorithm.uses_p2p:
@@ -270,26 +273,14 @@ class ThroughputEstimator:
             wait_fraction=run.wait_fraction,
             bytes_per_s=bytes_sent / run.virtual_s,
             fragments=run.fragments,
-            wire=wire,
+            compression=compression,
             round_s=run.virtual_s / max(1, rounds),
             steps_per_round=round_steps,
             network_wait_s=network_wait_s,
             peer_wait_s=peer_wait_s,
         )
 
-    def _final_average_bytes(self, rounds: int) -> int:
+    def _final_average_bytes(self, vector: ModelSize, rounds: int) -> int:
         """Returns the bytes that a rank sends for the final average of a run, which takes `rounds` rounds."""
-        n_bytes = self.cluster.vector.nbytes + rounds * self._header_bytes
+        n_bytes = vector.nbytes + rounds * self._header_bytes
         return ring_bytes_sent(n_bytes, self.cluster.ranks) if rounds else 0
-
-    def _autotune(self) -> tuple[int, str]:
-        """Returns the fragment count and wire format to which the autotuner of a real run would converge."""
-        max_fragments = self.cluster.vector.elements
-        if not self.round_steps(1):
-            return min(MIN_FRAGMENTS, max_fragments), "fp32"
-        fragment_tuner, wire_tuner, fragments = FragmentCountTuner(MIN_FRAGMENTS), WireFormatTuner(), MIN_FRAGMENTS
-        for _ in range(20 * RECENT_STEPS):
-            fragments = fragment_tuner.fragments(fragments, fragments, self.round_steps(fragments, wire_tuner.wire))
-            if fragment_tuner.steps and wire_tuner.update(fragment_tuner.steps):
-                fragment_tuner = FragmentCountTuner(MIN_FRAGMENTS)
-        return min(fragments, max_fragments), wire_tuner.wire
