@@ -16,6 +16,7 @@ from shared.comparison_runs import DDP, EntryRuns, group_runs
 from shared.drawing import BLUE, GREEN, GREY, IMAGES, ORANGE, PURPLE, pyplot, save
 from shared.headline import BUDGET, CONDITION, read_headline
 from shared.reporting import Result, read_results
+from shared.slow_link_tables import LANGUAGE_MODEL_ENTRIES
 from simulator import calibrate, clusters, scale
 
 ACCURACY = IMAGES / "accuracy.svg"
@@ -112,12 +113,43 @@ def draw_many_ranks(panels: Mapping[str, Mapping[str, Sequence[Sequence[float]]]
     save(figure, IMAGES / "many_ranks.svg", panels)
 
 
+# Held-out loss against seconds, for docs/results/language_model.md
+
+
+def language_model_data(result: Result) -> dict[str, list[list[float]]]:
+    """Returns (seconds, held-out loss) of each entry, from the pretrained model to the final one."""
+    runs = result["figures"]["runs"]
+    return {
+        entry: [[0.0, runs["initial"]["loss"]], *runs[entry]["curve"], [runs[entry]["wall_s"], runs[entry]["loss"]]]
+        for entry in LANGUAGE_MODEL_ENTRIES
+        if entry in runs
+    }
+
+
+def draw_language_model(results: Mapping[str, Result]) -> None:
+    """Plots the loss of every entry against time, if the benchmark has been run."""
+    if "language_model" not in results:
+        return
+    curves = language_model_data(results["language_model"])
+    figure, axes = pyplot().subplots(figsize=(7.2, 3.8), layout="constrained")
+    colors = dict(zip(LANGUAGE_MODEL_ENTRIES, (ORANGE, GREEN, GREY), strict=True))
+    for entry, curve in curves.items():
+        label = f"{LANGUAGE_MODEL_ENTRIES[entry]}: {curve[-1][1]:.3f}"
+        axes.plot(*zip(*curve, strict=True), "o-", color=colors[entry], label=label)
+    axes.set_title("Fine-tuning distilgpt2 on four ranks whose fp32 all-reduce takes 400 steps", loc="left")
+    axes.set(xlabel="seconds, including the start and the end", ylabel="held-out loss")
+    axes.grid(True)
+    axes.legend(frameon=False, labelcolor="linecolor")
+    save(figure, IMAGES / "language_model.svg", curves)
+
+
 # The command
 
 FIGURES: dict[str, Callable[[Mapping[str, Result]], None]] = {
     "accuracy": lambda results: draw_accuracy(accuracy_data(results["comparison_cifar10"])),
     "calibration": lambda results: calibrate.draw(results["calibrate"]),
     "clusters": lambda results: clusters.draw(results["clusters"]),
+    "language_model": draw_language_model,
     "many_ranks": lambda results: draw_many_ranks(many_ranks_data(results)),
     "scale": lambda results: scale.draw(results["scale"]),
 }

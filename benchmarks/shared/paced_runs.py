@@ -7,6 +7,7 @@ loop is a module-level function of a `PacedRank`, such as `train_lasgd`.
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import json
 import os
@@ -86,6 +87,7 @@ class PacedRank:
         """
         task, begin_s = self.plan.task, time.monotonic()
         self._padded_s = task.step_s * self._slowdown * batches * self.batch_size / task.batch_size
+        self._padded_s += task.step_s * self.plan.settings.get("transfer_steps", 0)
         self._step_begin_s: float | None = begin_s
         if self.index == 0 and progress * (self.plan.evaluations + 1) >= len(self.copies) + 1 and progress < 1:
             self.copies.append((begin_s - self.begin_s, [each.detach().clone() for each in model.parameters()]))
@@ -118,6 +120,7 @@ def train_lasgd(rank: PacedRank) -> None:
     rank.record["round_log"] = rounds[1:]  # (rounds, local steps, time.monotonic(), bytes sent)
 
 
+@functools.cache
 def parameter_count(task: CharTask) -> int:
     """Returns the number of parameters of the task's model."""
     return sum(parameter.numel() for parameter in task.model(0).parameters())

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from shared import slow_link_tables
 from shared.comparison_runs import DDP, REFERENCE, EntryRuns, group_runs, is_lasgd, target_accuracy
 from shared.headline import BUDGET, read_headline
 from shared.reporting import Result
@@ -148,6 +149,17 @@ def throughput_retention(results: Mapping[str, Result]) -> str:
     return table(columns, ([description, cells[cell]] for cell, description in SPEEDS.items()))
 
 
+def _rows_table(rows: Callable[..., Iterable[Sequence[str]]], results: Mapping[str, Result]) -> str:
+    head, *body = rows(results)
+    return table(head, body) if body else "Not measured yet.\n"
+
+
+def language_model_losses(results: Mapping[str, Result]) -> str:
+    """Returns the figure and the table of language_model.py."""
+    figure = "![Held-out loss against seconds](../images/language_model.svg)\n\n" * ("language_model" in results)
+    return figure + _rows_table(slow_link_tables.language_model_rows, results)
+
+
 TABLES = {
     "headline": headline_text,
     "powersgd": powersgd_table,
@@ -158,5 +170,9 @@ TABLES = {
     "rank_overhead": rank_overhead,
     "throughput_retention": throughput_retention,
     "node_accuracy": node_accuracy,
+    "slow_link_losses": partial(_rows_table, slow_link_tables.loss_rows),
+    "slow_link_times": partial(_rows_table, slow_link_tables.baseline_rows),
+    "slow_link_tuning": partial(_rows_table, slow_link_tables.tuning_rows),
+    "language_model_losses": language_model_losses,
 }
 """The table builders, keyed by the name of their block in the Markdown pages."""

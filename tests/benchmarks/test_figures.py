@@ -15,6 +15,7 @@ FIGURE_DATA = {
     "accuracy": lambda: figures.accuracy_data(RESULTS["comparison_cifar10"]),
     "calibration": lambda: calibrate.figure_data(RESULTS["calibrate"]),
     "crossover": lambda: RESULTS["clusters"]["figures"]["curves"],
+    "language_model": lambda: figures.language_model_data(RESULTS["language_model"]),
     "many_ranks": lambda: figures.many_ranks_data(RESULTS),
     "ranks": lambda: RESULTS["clusters"]["figures"]["ranks"],
     "scale": lambda: RESULTS["scale"]["figures"],
