@@ -1,0 +1,190 @@
+"""Measures the final accuracy of image classifiers that are trained to the end, and the virtual time to reach it.
+
+    python benchmarks/accuracy/converged.py cifar10 --data cifar10.tar.xz               a ResNet-20 on eight ranks
+    python benchmarks/accuracy/converged.py cifar10 --data cifar10.tar.xz --entries lasgd,sync_sgd --seed 1
+    python benchmarks/accuracy/converged.py pretrained --data tiny-imagenet-20.tar.xz   a pretrained ResNet-50
+
+An entry is an algorithm, `powersgd` or `muon`, followed by settings, as in `sync_sgd:batch_size=128`. Its learning rate
+is doubled or halved on shorter runs with seed 0 until both neighbors have a higher validation loss. Every run is stored
+when it ends and is never repeated, so the command can be interrupted, and several may run at once with other entries.
+Delete the stored result after a change to the code.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import math
+import statistics
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from lasgd.errors import DivergenceError
+from lasgd.lab.compare.results import first_crossing
+from lasgd.lab.simulator import recipe_run
+from lasgd.recipe.settings import SimulationSettings
+from lasgd.recipe.setup import make_model, make_optimizer, open_dataset
+from lasgd.run_folder.records import read_metrics, read_run
+from shared.reporting import Bar, Report, make_parser, result_path, run_card
+from shared.synchronous_variants import add_muon, add_powersgd, compressed_size
+
+Run = dict[str, Any]
+
+VARIANTS = {"powersgd": add_powersgd, "muon": add_muon}
+SYNCHRONOUS, GOSSIP = ("sync_sgd", *VARIANTS), ("ad_psgd", "sgp")
+STUDIES: dict[str, dict[str, Any]] = {
+    "cifar10": {"model": "resnet20", "norm": "batch", "ranks": 8, "batch_size": 32, "epochs": 10.0, "lr": 0.1},
+    "pretrained": {"model": "microsoft/resnet-50", "pretrained": True, "image_size": 64, "ranks": 8, "batch_size": 16}
+    | {"epochs": 2.0, "lr": 0.01},
+}
+ENTRIES = {
+    "cifar10": ["lasgd", "plain_lasgd", *GOSSIP, *SYNCHRONOUS, *(f"{name}:batch_size=128" for name in SYNCHRONOUS)],
+    "pretrained": ["lasgd", "lasgd:boost=0", "sync_sgd", "lasgd:ranks=4", "sync_sgd:ranks=4"],
+}
+LINKS = {"cifar10": (20.0, 5.0), "pretrained": (10_000.0, 0.1)}
+"""The bandwidth in Mbit/s and the latency in ms. Ranks exceed the budget by about two rounds, so a short run needs a
+fast link for the entries to see equal numbers of samples."""
+STEP_MS_PER_SAMPLE = 3.0
+TUNING_FRACTION, MAX_TRIALS = 0.2, 10
+
+
+def simulate(link: tuple[float, float], entry: str, values: dict[str, Any]) -> Run:
+    """Trains `entry` in virtual time, with a straggler that is four times slower, and returns its accuracy curve."""
+    name, *options = entry.split(":")
+    values = values | dict(option.split("=") for option in options)
+    settings = SimulationSettings.model_validate(values | {"algorithm": "sync_sgd" if name in VARIANTS else name})
+    mbit, latency_ms = link
+    if name == "powersgd":  # the whole model on this link takes as long as two all-reduces of its factors
+        tensors = list(make_model(settings, open_dataset(settings)).parameters())
+        mbit *= sum(tensor.numel() for tensor in tensors) / sum(map(compressed_size, tensors))
+        latency_ms *= 2
+    step_ms = STEP_MS_PER_SAMPLE * settings.batch_size
+    condition = f"link={mbit:.3f}mbit,latency={latency_ms:g}ms+straggler=last:4x+step={step_ms:g}ms"
+    settings = SimulationSettings.model_validate(settings.model_dump() | {"condition": condition})
+
+    def make_variant(settings: SimulationSettings, model: Any) -> Any:
+        optimizer = make_optimizer(settings, model)
+        VARIANTS.get(name, lambda *_: None)(optimizer, model)
+        return optimizer
+
+    with tempfile.TemporaryDirectory() as folder, patch.object(recipe_run, "make_optimizer", make_variant):
+        try:
+            if recipe_run.run_simulation(settings, Path(folder)):
+                sys.exit(130)
+        except DivergenceError:
+            return {"top1": 0.0, "loss": None, "curve": []}
+        final, metrics = read_run(Path(folder)).final, read_metrics(Path(folder) / "metrics.jsonl")
+    curve = [{key: line[key] for key in ("virtual_s", "samples", "top1")} for line in metrics]
+    return {"top1": final.top1, "loss": final.loss, "curve": curve}
+
+
+def tune(loss_at: Callable[[float], float | None], lr: float) -> float:
+    """Returns a learning rate `lr` times a power of two whose loss is below those at half and at twice its value."""
+    losses: dict[float, float] = {}
+    while untried := [rate for rate in (lr, lr / 2, lr * 2) if rate not in losses]:
+        if len(losses) >= MAX_TRIALS:
+            raise RuntimeError(f"the best learning rate is at an end of those tried: {losses}")
+        losses |= {rate: math.inf if (loss := loss_at(rate)) is None else loss for rate in untried}
+        lr = min(sorted(losses), key=losses.__getitem__)
+    return lr
+
+
+def bars(study: str, runs: Sequence[Run]) -> list[Bar]:
+    """Returns the bars for the full runs that exist, averaged over seeds."""
+    entries: dict[str, list[Run]] = {}
+    for run in runs:
+        if not run["is_trial"]:
+            entries.setdefault(run["entry"], []).append(run)
+    top1 = {entry: 100 * statistics.mean(run["top1"] for run in each) for entry, each in entries.items()}
+
+    def gap(entry: str, other: str, minimum: float) -> Bar:
+        value = top1[entry] - top1[other] if {entry, other} <= top1.keys() else None
+        return Bar(f"final top-1 of {entry} minus that of {other}", value, at_least=minimum, unit=" points")
+
+    if study == "pretrained":
+        return [gap("lasgd", "sync_sgd", -1), gap("lasgd:ranks=4", "sync_sgd:ranks=4", -1)]
+    reference = max((entry for entry in top1 if entry.startswith("sync_sgd")), key=top1.__getitem__, default="sync_sgd")
+
+    def seconds(entry: str) -> float:
+        times = [first_crossing(run["curve"], (top1[reference] - 1) / 100, "virtual_s") for run in entries[entry]]
+        return statistics.mean(math.inf if time_s is None else time_s for time_s in times)
+
+    def speedup(names: Sequence[str], minimum: float) -> Bar:
+        rivals = [entry for entry in entries if entry.partition(":")[0] in names]
+        if not rivals or not {"lasgd", reference} <= entries.keys():
+            return Bar(f"speedup over the fastest of {', '.join(names)}", None, at_least=minimum, unit="x")
+        what = f"speedup over {(best := min(rivals, key=seconds))} to within one point of {reference}"
+        if math.isinf(seconds(best)):
+            return Bar(f"{what}: only lasgd gets there", math.isfinite(seconds("lasgd")))
+        return Bar(what, seconds(best) / seconds("lasgd"), at_least=minimum, unit="x")
+
+    return [
+        Bar(f"final top-1 of {reference}", top1.get(reference), at_least=80, unit=" %"),
+        gap("lasgd", reference, -0.5),
+        *(gap("lasgd", name, 0) for name in GOSSIP),
+        speedup(SYNCHRONOUS, 2),
+        speedup(GOSSIP, 1.5),
+    ]
+
+
+@contextlib.contextmanager
+def stored_runs(path: Path) -> Iterator[list[Run]]:
+    """Yields the runs in the result file, and keeps other commands from changing it within the block."""
+    with open(Path(tempfile.gettempdir()) / f"lasgd-{path.name}.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield json.loads(path.read_text(encoding="utf-8"))["figures"]["runs"] if path.exists() else []
+
+
+def main() -> int:
+    parser = make_parser("converged_STUDY", __doc__)
+    parser.add_argument("study", choices=STUDIES)
+    parser.add_argument("--data", required=True)
+    parser.add_argument("--entries", help="separated by commas; default: all of the study")
+    parser.add_argument("--epochs", type=float)
+    parser.add_argument("--lr", type=float, help="use this learning rate instead of tuning it")
+    arguments = parser.parse_args()
+    study, name = arguments.study, f"converged_{arguments.study}"
+    shared = STUDIES[study] | ({"epochs": arguments.epochs} if arguments.epochs else {})
+    shared |= {"epochs": 0.5, "batch_size": 4} if arguments.quick else {}
+    link = LINKS["pretrained" if arguments.quick else study]
+    report = Report(name, run_card(shared | {"link_mbit": link[0], "quick": arguments.quick}, []))
+    scratch = tempfile.TemporaryDirectory()
+    path = result_path(name, arguments) or Path(scratch.name) / f"{name}.json"
+
+    def measure(entry: str, lr: float, is_trial: bool) -> Run:
+        key = {"entry": entry, "is_trial": is_trial, "lr": lr, "seed": 0 if is_trial else arguments.seed}
+        with stored_runs(path) as runs:
+            if any(run["shared"] != shared for run in runs):
+                parser.error(f"{path} has runs with other settings. Delete it, or give --out")
+            if earlier := [run for run in runs if key.items() <= run.items()]:
+                return earlier[0]
+        budget = {
+            "epochs": shared["epochs"] * (TUNING_FRACTION if is_trial else 1),
+            "evaluations": 0 if is_trial else 20,
+        }
+        values = shared | budget | {"data": arguments.data, "lr": lr, "seed": key["seed"], "workers": 0}
+        run = key | {"shared": shared, "commit": report.card["commit"]} | simulate(link, entry, values)
+        with stored_runs(path) as runs:
+            report.figures["runs"] = [*runs, run]
+            report.store(path)
+        return run
+
+    for entry in arguments.entries.split(",") if arguments.entries else ENTRIES[study]:
+        lr = arguments.lr or tune(lambda lr, entry=entry: measure(entry, lr, True)["loss"], shared["lr"])
+        measure(entry, lr, False)
+    with scratch, stored_runs(path) as runs:
+        report.figures["runs"], report.card["seeds"] = runs, sorted({run["seed"] for run in runs})
+        for bar in bars(study, runs):
+            report.add(bar)
+        return report.finish(path)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

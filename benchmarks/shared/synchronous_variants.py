@@ -1,0 +1,56 @@
+"""PowerSGD and Muon for simulated synchronous SGD, as hooks that run on the mean gradient before each SGD step."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+MATRIX_RANK = 2
+"""The rank of PowerSGD's approximation, which its authors use for a ResNet on CIFAR-10."""
+
+
+def compressed_size(tensor: Tensor) -> int:
+    """Returns the number of values that PowerSGD sends. Like PyTorch's hook, it compresses if that saves half."""
+    factors = MATRIX_RANK * (len(tensor) + tensor[0].numel()) if tensor.dim() > 1 else tensor.numel()
+    return factors if 2 * factors < tensor.numel() else tensor.numel()
+
+
+def add_powersgd(optimizer: Optimizer, model: nn.Module) -> None:
+    """Replaces each gradient matrix with its PowerSGD approximation, with error feedback and warm start.
+
+    Both all-reduces of PowerSGD are linear in the ranks' gradients and errors, so compressing their mean gives the same
+    update. Source: T. Vogels, S. P. Karimireddy, M. Jaggi, arXiv 1905.13727 (2019), lemma 3.
+    """
+    generator = torch.Generator().manual_seed(0)
+    matrices = [parameter for parameter in model.parameters() if compressed_size(parameter) < parameter.numel()]
+    errors = [torch.zeros_like(matrix).flatten(1) for matrix in matrices]
+    factors = [torch.randn(error.shape[1], MATRIX_RANK, generator=generator) for error in errors]
+
+    def compress(*_: object) -> None:
+        for matrix, error, right in zip(matrices, errors, factors, strict=True):
+            error += matrix.grad.flatten(1)
+            left = torch.linalg.qr(error @ right).Q
+            if (product := error.T @ left).any():  # a zero gradient must not erase the warm start
+                right.copy_(product)
+            matrix.grad.copy_((left @ product.T).view(matrix.shape))
+            error -= matrix.grad.flatten(1)
+
+    optimizer.register_step_pre_hook(compress)
+
+
+def add_muon(optimizer: Optimizer, model: nn.Module) -> None:
+    """Updates the hidden convolutions with torch's Muon at SGD's learning rate, and leaves the rest to SGD."""
+    filters = [parameter for parameter in model.parameters() if parameter.dim() == 4][1:]
+    matrices = [torch.zeros_like(parameter).flatten(1) for parameter in filters]  # Muon takes only matrices
+    muon = torch.optim.Muon(matrices, weight_decay=0.01)
+
+    @torch.no_grad()
+    def step(*_: object) -> None:
+        for matrix, parameter in zip(matrices, filters, strict=True):
+            matrix.data, matrix.grad = parameter.view(matrix.shape), parameter.grad.flatten(1)
+            parameter.grad = None
+        muon.param_groups[0]["lr"] = optimizer.param_groups[0]["lr"]
+        muon.step()
+
+    optimizer.register_step_pre_hook(step)

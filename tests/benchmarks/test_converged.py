@@ -1,0 +1,52 @@
+"""The tuning, the bars and the synchronous baselines of benchmarks/accuracy/converged.py."""
+
+import math
+
+import pytest
+import torch
+from torch import nn
+
+from accuracy.converged import bars, tune
+from shared.synchronous_variants import MATRIX_RANK, add_muon, add_powersgd
+
+
+@pytest.mark.parametrize("best", [0.0125, 0.1, 0.8])
+def test_the_learning_rate_is_searched_until_both_neighbors_are_worse(best):
+    assert tune(lambda lr: None if lr > 1 else abs(math.log(lr / best)), 0.1) == best
+
+
+def test_a_learning_rate_at_an_end_of_the_search_is_an_error():
+    with pytest.raises(RuntimeError, match="at an end"):
+        tune(lambda lr: lr, 0.1)
+
+
+def test_lasgd_is_compared_with_the_most_accurate_and_with_the_fastest_synchronous_entry():
+    def run(entry, top1, seconds, is_trial=False):
+        return {"entry": entry, "is_trial": is_trial, "top1": top1, "curve": [{"top1": top1, "virtual_s": seconds}]}
+
+    runs = [run("lasgd", 0.845, 10), run("lasgd", 0.1, 1, is_trial=True), run("sync_sgd", 0.85, 90)]
+    runs += [run("sync_sgd:batch_size=128", 0.8, 5), run("powersgd", 0.85, 15), run("sgp", 0.7, 1)]
+    assert [bar.value for bar in bars("cifar10", runs)] == pytest.approx([85, -0.5, None, 14.5, 1.5, True])
+
+
+def test_powersgd_takes_steps_of_low_rank_that_add_up_to_the_gradient():
+    torch.manual_seed(0)
+    model, gradient = nn.Linear(20, 20, bias=False), torch.randn(20, 20)
+    nn.init.zeros_(model.weight)
+    add_powersgd(optimizer := torch.optim.SGD(model.parameters(), lr=1.0), model)
+    for step in range(100):
+        model.weight.grad = gradient * (step == 0)
+        optimizer.step()
+        assert step or torch.linalg.matrix_rank(model.weight) == MATRIX_RANK
+    assert torch.allclose(model.weight, -gradient, atol=1e-3)
+
+
+def test_muon_moves_a_hidden_convolution_by_an_orthogonalized_gradient():
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Conv2d(1, 4, 3), nn.Conv2d(4, 4, 3))
+    before = model[1].weight.detach().clone()
+    add_muon(optimizer := torch.optim.SGD(model.parameters(), lr=0.1), model)
+    (1000 * model(torch.randn(8, 1, 8, 8)).square().sum()).backward()
+    optimizer.step()
+    singular_values = torch.linalg.svdvals((before - model[1].weight).flatten(1) / 0.1)
+    assert 0.5 < singular_values.min() <= singular_values.max() < 1.5  # Newton-Schulz is approximate
