@@ -97,7 +97,7 @@ def relay_attack(secret: Secret | None) -> Callable[[Address], bool]:
             if secret is not None:
                 configure_client(dealer, secret)
             dealer.connect(f"tcp://{endpoint[0]}:{endpoint[1]}")
-            dealer.send_multipart([ENVELOPE.pack(os.urandom(8), os.urandom(8), DATA), os.urandom(1000)])
+            dealer.send_multipart([ENVELOPE.pack(DATA, os.urandom(8), os.urandom(8)), os.urandom(1000)])
             return bool(dealer.poll(int(1000 * WAIT_S)))
 
     return attempt

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lasgd.network.congestion import INITIAL_WINDOW_BYTES, RecentRange
+from lasgd.network.congestion import INITIAL_WINDOW_BYTES, MIN_WINDOW_BYTES, RecentRange
 from lasgd.network.message_stream import Message, MessageStream, OutgoingMessage, Priority
 
 
@@ -22,7 +22,7 @@ class Link:
         self.streams, self.now_s = [MessageStream("b"), MessageStream("a")], 1000.0
         self.bytes_per_s, self.delay_s, self.is_lost = bytes_per_s, delay_s, lambda: False
         self.received: list[tuple[float, Message]] = []
-        self.content_bytes, self.longest_queue_s = 0, 0.0
+        self.content_bytes, self.longest_queue_s, self.packets, self.probe_s = 0, 0.0, [0, 0], 0.25
         self._free_s, self._sent_s, self._packets, self._order = [0.0, 0.0], [0.0, 0.0], [], itertools.count()
 
     def send(self, key: str, data: bytes, priority: Priority = Priority.NORMAL, channel: str = "c") -> None:
@@ -32,7 +32,7 @@ class Link:
         end_s = self.now_s + seconds
         while self.now_s < end_s and len(self.received) < until:
             for side, stream in enumerate(self.streams):
-                is_due = self.now_s - self._sent_s[side] > 0.25
+                is_due = self.now_s - self._sent_s[side] > self.probe_s
                 for header, content in stream.packets(self.now_s + 3600 * side, False, is_due):
                     self._transmit(side, header, content)
             self.now_s = min(self.now_s + 0.05, self._packets[0][0] if self._packets else math.inf)
@@ -43,6 +43,7 @@ class Link:
 
     def _transmit(self, side: int, header: bytes, content: bytes) -> None:
         self._sent_s[side], self.content_bytes = self.now_s, self.content_bytes + len(content)
+        self.packets[side] += 1
         self._free_s[side] = max(self.now_s, self._free_s[side]) + (len(header) + len(content)) / self.bytes_per_s
         self.longest_queue_s = max(self.longest_queue_s, self._free_s[side] - self.now_s)
         if not self.is_lost():
@@ -72,7 +73,7 @@ def test_a_long_transfer_fills_the_link_and_not_its_buffer(bytes_per_s, delay_s)
     link.run(100, until=1)
     assert 30 < link.received[0][0] - 1000 < 34
     assert link.longest_queue_s < 1.3
-    assert link.streams[0].window.bytes_per_s == pytest.approx(bytes_per_s, rel=0.15)
+    assert link.streams[0].bytes_per_s == pytest.approx(bytes_per_s, rel=0.15)
 
 
 def test_a_transfer_with_a_limit_on_queueing_still_fills_the_link():
@@ -151,4 +152,57 @@ def test_short_messages_reveal_that_a_link_has_become_faster():
         for _ in range(100):
             link.send("part", bytes(500))
             link.run(0.3)
-        assert link.streams[0].window.bytes_per_s > link.bytes_per_s / 10
+        assert link.streams[0].bytes_per_s > link.bytes_per_s / 10
+
+
+def test_short_messages_are_acknowledged_by_the_next_message_in_the_other_direction():
+    link = Link()
+    link.probe_s = math.inf
+    for _ in range(50):
+        link.send("question", bytes(4000))
+        link.run(0.3)
+        link.streams[1].queues[Priority.NORMAL].append(OutgoingMessage("c", "answer", memoryview(bytes(4000))))
+        link.run(0.3)
+        assert link.streams[0].is_idle
+    assert link.packets == [50, 50]
+
+
+def test_a_sender_that_waits_for_acknowledgements_asks_for_them():
+    link = Link(1e5)
+    link.probe_s = math.inf
+    link.send("bulk", bytes(3_000_000))
+    link.run(34, until=1)
+    assert link.received
+    link.send("short", b"1")
+    link.run(1)
+    assert not link.streams[0].is_idle
+    link.streams[0].is_flushing = True
+    link.run(1)
+    assert link.streams[0].is_idle
+
+
+@pytest.mark.parametrize("bytes_per_s", [2500, 16_000, 64_000])
+def test_a_link_that_drops_to_a_tenth_and_recovers_is_full_again_within_seconds(bytes_per_s):
+    link = Link(bytes_per_s)
+    link.probe_s = 6.0
+    link.send("bulk", bytes(int(300 * bytes_per_s)))
+    link.run(30)
+    link.bytes_per_s /= 10
+    link.run(90)
+    link.bytes_per_s = bytes_per_s
+    link.run(3 + max(0.0, link._free_s[0] - link.now_s))  # queued packets keep the old rate
+    before = link.content_bytes
+    link.run(20)
+    assert link.content_bytes - before > 0.85 * 20 * bytes_per_s
+    link.run(60)  # the delays of the slow link are remembered for a while
+    link.longest_queue_s = 0.0
+    link.run(30)
+    assert link.longest_queue_s < 1.3 + 4 * MIN_WINDOW_BYTES / bytes_per_s
+
+
+def test_the_round_trip_is_measured_while_the_timestamps_wrap_around():
+    link = Link()
+    link.now_s = 2**31 * 1e-5 - 1
+    link.run(2)
+    round_trips = link.streams[0].window.round_trips
+    assert (round_trips.min, round_trips.max) == pytest.approx((0.1, 0.1), rel=0.01)

@@ -29,3 +29,9 @@ def test_one_outage_raises_the_timeout_a_little_and_for_a_while():
 
 def test_a_heartbeat_that_is_still_stuck_after_an_outage_raises_the_timeout():
     assert measured(0.0003).timeout_s(unanswered_s=5.0) > 10
+
+
+def test_a_rank_that_sends_fewer_heartbeats_may_be_silent_for_two_of_them():
+    timeout = measured(0.0003)
+    timeout.pause_s = 2.5
+    assert 2 * 2.7 < timeout.timeout_s() <= 7

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import deque
+from contextlib import closing
 
 import pytest
 
 from helpers import LIMIT_S, wait_all
 from lasgd.errors import PeerError
 from lasgd.network.secret import Secret
+from lasgd.network.sockets import parse_address
 from lasgd.network.store_client import SharedStore, StoreClient
 from lasgd.network.store_server import StoreServer
 from lasgd.rendezvous.group import RankGroup
@@ -52,20 +54,31 @@ def test_ranks_average_without_one_that_reaches_the_lighthouse_but_not_all_of_th
 def test_startup_values_may_grow_while_they_are_written():
     group, left = LighthouseRendezvous.__new__(LighthouseRendezvous), {}
     group.generation, group.rank, group.members, group._stored_generations = "generation", 0, (0,), deque()
-    group._startup_values, group._stored_values = {"data": b"1"}, {"startup/data": b"1"}
+    group._startup_values, group._stored = {"data": b"1"}, None
 
     class Store:
-        def check(self, keys):
-            group._startup_values["model"] = b"2"  # the training thread has come that far
-            return False
-
         def multi_set(self, keys, values):
+            group._startup_values["model"] = b"2"  # the training thread has come that far
             left.update(zip(keys, values, strict=True))
 
     group._maintain_store(Store())
     assert left == {"startup/data": b"1"}
     group._maintain_store(Store())
     assert left == {"startup/data": b"1", "startup/model": b"2"}
+
+
+@pytest.mark.timeout(60)
+def test_a_restarted_lighthouse_gets_the_startup_values_again():
+    secret, address = Secret.generate(), ("127.0.0.1", 0)
+    for is_new in (True, False):
+        with StoreServer(*address, secret, [MembershipService(1, is_new=is_new)]) as server:
+            if is_new:
+                group, address = connect(server.address, secret, 30.0), parse_address(server.address)
+                group.wait_exchange("data", b"digest", LIMIT_S)
+            with closing(StoreClient(server.address, secret)) as client:
+                assert SharedStore(client, LIMIT_S).get("startup/data") == b"digest"
+            if not is_new:
+                group.leave()
 
 
 @pytest.mark.timeout(60)

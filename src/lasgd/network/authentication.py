@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
+import math
 import secrets
 import socket
 import threading
@@ -28,7 +29,7 @@ from lasgd.network.secret import Secret
 HANDSHAKE_TIMEOUT_S = 40.0
 """A handshake takes five round trips, each of which can take seconds on a saturated link."""
 DEAD_CONNECTION_S = 20.0
-"""A connection is closed after this long without traffic, for example because a host's address has changed."""
+"""A connection is closed after this long without an answer, for example because a host's address has changed."""
 MAX_PENDING_PER_SOURCE = 64
 """Number of pending handshakes from one IP address at which new connections from that address are dropped."""
 MAX_PENDING_HANDSHAKES = 256
@@ -45,6 +46,7 @@ class _HandshakeLimiter:
         self.listeners: dict[zmq.Socket, socket.socket] = {}  # by the monitor socket that reports their events
         self._pending: dict[int, tuple[str, float]] = {}  # source address and accept time, by file descriptor
         self._blocked: set[str | None] = set()  # None stands for all sources
+        self.disconnected_s = -math.inf
 
     def update(self, authenticated_source: str | None) -> None:
         """Updates the blocked addresses from new connection events and the address of a just authenticated client."""
@@ -57,6 +59,8 @@ class _HandshakeLimiter:
                     with contextlib.suppress(OSError), sockets.borrow(descriptor) as connection:  # may be closed by now
                         if connection.family != socket.AF_UNIX:
                             self._pending[descriptor] = connection.getpeername()[0], time.monotonic()
+                else:
+                    self.disconnected_s = time.monotonic()
         # ZeroMQ reports the address of an authenticated client, but not its descriptor. The newest connection from
         # that address is assumed. If that is wrong, the entry left behind expires.
         for descriptor, (source, accepted_s) in reversed(list(self._pending.items())):
@@ -86,11 +90,17 @@ class CurveAuthenticator:
         self._limiter = _HandshakeLimiter()
         self._thread = threading.Thread(target=self._run, name="lasgd-authenticator", daemon=True)
 
+    @property
+    def has_disconnected(self) -> bool:
+        """Whether an accepted connection has been closed in the last moments. Thread-safe."""
+        return time.monotonic() - self._limiter.disconnected_s < 1.5
+
     def bind(self, server: zmq.Socket, listener: socket.socket, max_frame_bytes: int) -> None:
         """Binds the ROUTER socket `server` with authentication required. It takes ownership of the TCP `listener`."""
         configure_socket(server, max_frame_bytes)
         for option, value in (
             (zmq.ROUTER_MANDATORY, 1),  # sending to a closed connection raises an error
+            (zmq.HEARTBEAT_IVL, 120_000),  # only clients need to notice a dead connection soon
             (zmq.CURVE_SERVER, 1),
             (zmq.CURVE_SECRETKEY, self._secret.server_keys.private),
             (zmq.CURVE_PUBLICKEY, self._secret.server_keys.public),
@@ -161,7 +171,8 @@ def configure_socket(endpoint: zmq.Socket, max_frame_bytes: int) -> None:
         (zmq.IPV6, 1),
         (zmq.MAXMSGSIZE, max_frame_bytes + CURVE_BYTES),
         (zmq.HANDSHAKE_IVL, int(1000 * HANDSHAKE_TIMEOUT_S)),
-        (zmq.HEARTBEAT_IVL, 2000),
+        (zmq.TCP_MAXRT, int(1000 * DEAD_CONNECTION_S)),
+        (zmq.HEARTBEAT_IVL, int(1000 * DEAD_CONNECTION_S)),  # for proxies, which acknowledge data themselves
         (zmq.HEARTBEAT_TIMEOUT, int(1000 * DEAD_CONNECTION_S)),
     ):
         endpoint.setsockopt(option, value)

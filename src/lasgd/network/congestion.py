@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 
-MIN_WINDOW_BYTES, INITIAL_WINDOW_BYTES, MAX_WINDOW_BYTES = 2**13, 2**15, 2**24
+MIN_WINDOW_BYTES, INITIAL_WINDOW_BYTES, MAX_WINDOW_BYTES = 2**12, 2**15, 2**24
 TARGET_DELAY_S = 0.4
 """The accepted queueing delay, in addition to one round trip. It includes TCP's own pacing and retransmissions, so a
 lower target leaves the link idle."""
@@ -27,20 +27,37 @@ class RecentRange:
 
     def __init__(self, period_s: float):
         self.min = self.max = 0.0
-        self._period_s, self._end_s = period_s, -math.inf
+        self.period_s, self._begin_s = period_s, -math.inf
         self._current: tuple[float, ...] = ()
 
     def add(self, sample: float, now_s: float) -> None:
         """Records a sample that was taken at `now_s`."""
-        if now_s > self._end_s:
+        if now_s > self._begin_s + self.period_s:
             self.min, self.max = self._current or (sample, sample)
-            self._current, self._end_s = (), now_s + self._period_s
+            self._current, self._begin_s = (), now_s
         self._current = min((sample, *self._current)), max((sample, *self._current))
         self.min, self.max = min(self.min, sample), max(self.max, sample)
 
 
+class RateMeter:
+    """Measures the recent rate at which a peer's data arrives, without latency and the times in which it sent none."""
+
+    def __init__(self) -> None:
+        self.bytes_per_s = self._arrived_s = self._busy_s = self._bytes = 0.0
+        self._delays = RecentRange(DRAIN_INTERVAL_S + 1)
+
+    def add(self, n_bytes: int, one_way_s: float, now_s: float) -> None:
+        """Records the arrival of a packet. `one_way_s` may include a constant offset between the two clocks."""
+        self._delays.add(one_way_s, now_s)
+        if n_bytes:
+            decay = math.exp((self._arrived_s - now_s) / RATE_WINDOW_S)
+            self._busy_s = decay * self._busy_s + max(1e-5, min(now_s - self._arrived_s, one_way_s - self._delays.min))
+            self._bytes, self._arrived_s = decay * self._bytes + n_bytes, now_s
+            self.bytes_per_s = self._bytes / self._busy_s
+
+
 class CongestionWindow:
-    """Measures the round trip and the rate of the path to one peer, and decides how many bytes may be in flight."""
+    """Measures the round trip of the path to one peer, and decides how many bytes may be in flight."""
 
     def __init__(self) -> None:
         self.size_bytes = float(INITIAL_WINDOW_BYTES)
@@ -48,7 +65,7 @@ class CongestionWindow:
         """The moving average of the round trip, including queueing. It is 0 until it has been measured."""
         self.max_queueing_s = math.inf
         """Lowers the accepted queueing delay, so that this path yields to others on the same link."""
-        self._drained_s = self._acknowledged_s = self._busy_s = self._delivered_bytes = self._queueing_s = 0.0
+        self._drained_s = self._queueing_s = 0.0
         self.change_path(MAX_WINDOW_BYTES)
 
     def change_path(self, max_bytes: int) -> None:
@@ -56,32 +73,25 @@ class CongestionWindow:
         self.round_trips, self._delays = RecentRange(DRAIN_INTERVAL_S + 1), RecentRange(DRAIN_INTERVAL_S + 1)
         self._max_bytes, self.size_bytes = max_bytes, min(self.size_bytes, max_bytes)
 
-    @property
-    def bytes_per_s(self) -> float:
-        """The recent delivery rate while there was data to send, without latency. It is 0 until it is known."""
-        return self._delivered_bytes / self._busy_s if self._busy_s else 0.0
-
     def allows(self, in_flight_bytes: int, now_s: float) -> bool:
         """Returns whether another packet may be sent."""
-        if not in_flight_bytes:
+        if in_flight_bytes < MIN_WINDOW_BYTES:
             self._drained_s = now_s
         return in_flight_bytes < self.size_bytes and now_s - self._drained_s < DRAIN_INTERVAL_S
 
     def add_delays(self, round_trip_s: float, one_way_s: float, now_s: float) -> None:
         """Records the delays of a packet. `one_way_s` may include a constant offset between the two clocks."""
         self.round_trip_s += (round_trip_s - self.round_trip_s) * (0.125 if self.round_trip_s else 1.0)
+        self.round_trips.period_s = self._delays.period_s = DRAIN_INTERVAL_S + 1 + 2 * round_trip_s  # spans a pause
         self.round_trips.add(round_trip_s, now_s)
         self._delays.add(one_way_s, now_s)
         self._queueing_s = one_way_s - self._delays.min
 
-    def acknowledge(self, n_bytes: int, sent_s: float, is_limiting: bool, now_s: float) -> None:
-        """Records the arrival of `n_bytes`, sent from `sent_s` on. The window grows only if it `is_limiting`."""
+    def acknowledge(self, n_bytes: int, is_limiting: bool) -> None:
+        """Records the arrival of `n_bytes`. The window grows only if it `is_limiting`."""
         base_s = self.round_trips.min
         target_s = min(TARGET_DELAY_S + base_s, self.max_queueing_s)
         gain = min(1.0, max(-0.5, (target_s - self._queueing_s) / (base_s + self._queueing_s + 1e-3)))
         if is_limiting or gain < 0:  # the additive term makes the flows that share a link converge to equal windows
-            size = self.size_bytes + n_bytes * (gain + MIN_WINDOW_BYTES / 4 / self.size_bytes)
+            size = self.size_bytes + n_bytes * (gain + MIN_WINDOW_BYTES / 2 / self.size_bytes)
             self.size_bytes = min(self._max_bytes, max(MIN_WINDOW_BYTES, size))
-        decay = math.exp((self._acknowledged_s - now_s) / RATE_WINDOW_S)
-        self._busy_s = decay * self._busy_s + max(1e-5, now_s - max(self._acknowledged_s, sent_s + base_s))
-        self._delivered_bytes, self._acknowledged_s = decay * self._delivered_bytes + n_bytes, now_s

@@ -2,7 +2,8 @@
 
 A message is cut into numbered chunks, and each packet carries at most one. TCP loses data only when a connection breaks
 or the route changes. The receiver then sees a gap in the numbers, and the sender repeats all unacknowledged chunks
-(go-back-N). No timer causes a retransmission, so a slow receiver is never sent anything twice.
+(go-back-N). No timer causes a retransmission, so a slow receiver is never sent anything twice. An
+acknowledgement waits for the next packet in its direction, unless the sender asks for a reply.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, NamedTuple
 
-from lasgd.network.congestion import CongestionWindow
+from lasgd.network.congestion import CongestionWindow, RateMeter
 
 MIN_CHUNK_BYTES, MAX_CHUNK_BYTES = 2**11, 2**20
 
@@ -30,18 +31,25 @@ class Priority(IntEnum):
 
 
 class _Header(NamedTuple):
-    number: int  # of this packet's chunk, or of the next chunk if the packet has none
-    oldest: int  # the lowest number that the sender can still repeat
-    expected: int  # acknowledges all lower numbers
-    sent_s: float
-    echo_s: float  # `sent_s` of the latest received packet, plus the time since it arrived; 0: none
-    one_way_s: float  # the delay of that packet, including the offset between the clocks
-    gap_s: float  # `sent_s` of the latest packet that came after a gap
-    is_receiving: bool  # data has recently arrived from any peer
+    oldest: int  # the lowest chunk number that the sender can still repeat
+    index: int  # the number of this packet's chunk, or else of the next chunk, minus `oldest`
+    expected: int  # acknowledges all lower numbers; modulo 2**32
+    sent: int  # in ticks
+    one_way: int  # the ticks that the latest received packet took, including the offset between the clocks
+    rate_root: float  # the square root, which fits into 16 bits, of the bytes per second that arrive from the peer
+    attempt: int  # how often the sender has gone back, plus 1; modulo 256
+    gap: int  # `attempt` of the latest packet that came after a gap
+    flags: int
 
 
-_HEADER = struct.Struct("<3q4d?")
-_CHUNK = struct.Struct("<Bq")  # priority; the message's size in its first chunk, else -1. Channel and key follow.
+_HEADER = struct.Struct("<qHIiie3B")
+_HAS_ONE_WAY, _IS_RECEIVING, _WANTS_REPLY = 1, 2, 4  # the second: data has recently arrived from any peer
+_CHUNK = struct.Struct("<BH")  # priority; length of the text "SIZE CHANNEL KEY", which only a first chunk has
+_TICK_S = 1e-5
+
+
+def _wrap(ticks: int) -> int:
+    return (ticks + 2**31) % 2**32 - 2**31
 
 
 @dataclass
@@ -87,17 +95,27 @@ class MessageStream:
         """When the peer last acknowledged data, sent some, or reported that it was receiving some."""
         self.received_s = 0.0
         """When data last arrived from the peer."""
+        self.bytes_per_s = 0.0
+        """The recent rate of sending to the peer, as the peer has measured it. It is 0 until it is known."""
+        self.is_flushing = False
+        """Whether all data should be acknowledged at once."""
         self._oldest = time.time_ns()  # above the numbers of any earlier stream to the same peer
-        self._in_flight: deque[tuple[bytes, bytes, float]] = deque()  # chunk header, content, time of sending
-        self._to_repeat: deque[tuple[bytes, bytes, float]] = deque()
-        self._in_flight_bytes, self._rewound_s, self._last_priority = 0, 0.0, Priority.BACKGROUND
-        self._expected, self._gap_s, self._one_way_s, self._owes_reply = 0, 0.0, 0.0, False
+        self._in_flight: deque[tuple[bytes, bytes]] = deque()  # chunk header and content
+        self._to_repeat: deque[tuple[bytes, bytes]] = deque()
+        self._in_flight_bytes, self._attempt, self._last_priority = 0, 1, Priority.BACKGROUND
+        self._expected, self._gap, self._owes_reply, self._has_asked = 0, 0, False, True
+        self._one_way: int | None = None
+        self.arrivals = RateMeter()
         self._incomplete: dict[int, tuple[Message, int]] = {}  # with its missing bytes, by priority
 
     @property
     def is_idle(self) -> bool:
         """Whether the peer has acknowledged all messages."""
         return not (self._in_flight or self._to_repeat or any(self.queues))
+
+    @property
+    def _is_limited(self) -> bool:
+        return any(self.queues) or self._in_flight_bytes > self.window.size_bytes / 2
 
     def cancel(self, channel: str) -> None:
         """Removes the messages of `channel` from the send queues. The peer discards one that is partly sent."""
@@ -108,23 +126,37 @@ class MessageStream:
             queue.clear()
             queue.extend(remaining)
 
-    def packets(self, now_s: float, is_receiving: bool, needs_one: bool) -> Iterator[tuple[bytes, bytes]]:
-        """Yields the header and the content of each packet that may be sent now; with `needs_one`, at least one."""
-        needs_one, self._owes_reply = needs_one or self._owes_reply, False
-        while (chunk := self._next_chunk(now_s)) or needs_one:
-            number, needs_one = self._oldest + len(self._in_flight), False
-            echo_s = self._one_way_s and now_s - self._one_way_s
-            fields = number, self._oldest, self._expected, now_s, echo_s, self._one_way_s, self._gap_s, is_receiving
-            description, content = chunk or (b"", b"")
+    def packets(self, now_s: float, is_receiving: bool, is_probe: bool) -> Iterator[tuple[bytes, bytes]]:
+        """Yields the header and the content of each packet that may be sent now. `is_probe` forces a reply."""
+        while True:
+            chunk, index = self._next_chunk(now_s), len(self._in_flight)
             if chunk:
-                self._in_flight.append((description, content, now_s))
-                self._in_flight_bytes += len(content)
-            yield _HEADER.pack(*fields) + description, content
+                self._in_flight.append(chunk)
+                self._in_flight_bytes += len(chunk[1])
+                is_probe |= self.is_flushing or self._is_limited
+            elif self._in_flight and (self.is_flushing or self._to_repeat or any(self.queues)):
+                is_probe |= not self._has_asked
+            if not (chunk or is_probe or self._owes_reply):
+                return
+            self._has_asked = is_probe or (self._has_asked and not chunk)
+            flags = _HAS_ONE_WAY * (self._one_way is not None) + _IS_RECEIVING * is_receiving + _WANTS_REPLY * is_probe
+            numbers, times = (
+                (self._oldest, index, self._expected % 2**32),
+                (_wrap(round(now_s / _TICK_S)), self._one_way or 0),
+            )
+            header = _HEADER.pack(
+                *numbers, *times, min(6e4, self.arrivals.bytes_per_s**0.5), self._attempt, self._gap, flags
+            )
+            description, content = chunk or (b"", b"")
+            is_probe = self._owes_reply = False
+            yield header + description, content
 
     def _next_chunk(self, now_s: float) -> tuple[bytes, bytes] | None:
         has_room = self.window.allows(self._in_flight_bytes, now_s)
+        if len(self._in_flight) == 2**16 - 1:  # the largest index
+            return None
         if self._to_repeat:
-            return self._to_repeat.popleft()[:2] if has_room else None
+            return self._to_repeat.popleft() if has_room else None
         bulk = sorted((Priority.NORMAL, Priority.BACKGROUND), key=lambda priority: priority == self._last_priority)
         priority = next((priority for priority in (Priority.CONTROL, *bulk) if self.queues[priority]), None)
         if priority is None:
@@ -132,62 +164,59 @@ class MessageStream:
         message = self.queues[priority][0]
         if not (has_room or (priority is Priority.CONTROL and len(message.data) <= MIN_CHUNK_BYTES)):
             return None
-        if message.offset:
-            description = _CHUNK.pack(priority, -1)
-        else:
-            description = _CHUNK.pack(priority, len(message.data)) + f"{message.channel}\0{message.key}".encode()
+        text = b"" if message.offset else f"{len(message.data):x}\0{message.channel}\0{message.key}".encode()
         size = min(MAX_CHUNK_BYTES, max(MIN_CHUNK_BYTES, int(self.window.size_bytes / 8)))
         content = bytes(message.data[message.offset : message.offset + size])
         message.offset, self._last_priority = message.offset + size, priority or self._last_priority
         if message.offset >= len(message.data):
             self.queues[priority].popleft().is_copied.set()
-        return description, content
+        return _CHUNK.pack(priority, len(text)) + text, content
 
     def receive(self, packet: bytes, parts: Sequence[Any], now_s: float) -> Message | None:
-        """Processes a packet's header and the `parts` of its content. Returns the message that it completes, if any."""
+        """Processes a packet, which continues in `parts`. Returns the message that it completes, if any."""
         header = _Header(*_HEADER.unpack_from(packet))
-        if header.echo_s:
-            self.window.add_delays(max(0.0, now_s - header.echo_s), header.one_way_s, now_s)
-        self._one_way_s = now_s - header.sent_s
-        self._owes_reply |= not header.echo_s
-        if header.is_receiving:
+        self._one_way = _wrap(round(now_s / _TICK_S) - header.sent)
+        if header.flags & _HAS_ONE_WAY:  # the offsets between the clocks cancel
+            round_trip_s = max(1, _wrap(self._one_way + header.one_way)) * _TICK_S
+            self.window.add_delays(round_trip_s, header.one_way * _TICK_S, now_s)
+        if header.flags & _IS_RECEIVING:
             self.progress_s = now_s
+        self.bytes_per_s, number = header.rate_root**2, header.oldest + header.index
         self._acknowledge(header, now_s)
         if header.oldest > self._expected:  # the peer has begun a new stream
             self._expected, self._incomplete = header.oldest, {}
-        if header.number > self._expected:
-            self._gap_s, self._owes_reply = header.sent_s, True
-        description = packet[_HEADER.size :]
-        self._owes_reply |= bool(description)
-        if not description or header.number != self._expected:
+        self._gap = header.attempt if number > self._expected else self._gap
+        self._owes_reply |= number > self._expected or bool(header.flags & _WANTS_REPLY)
+        if len(packet) == _HEADER.size or number != self._expected:
+            self.arrivals.add(0, self._one_way * _TICK_S, now_s)
             return None
         self._expected, self.progress_s, self.received_s = self._expected + 1, now_s, now_s
-        priority, size = _CHUNK.unpack_from(description)
-        if size >= 0:
-            channel, _, key = description[_CHUNK.size :].decode().partition("\0")
-            self._incomplete[priority] = Message(self.peer, channel, key, size), size
+        (priority, length), begin = _CHUNK.unpack_from(packet, _HEADER.size), _HEADER.size + _CHUNK.size
+        parts = [packet[begin + length :], *parts]
+        n_bytes = sum(map(len, parts))
+        is_data = priority == Priority.NORMAL or n_bytes >= MIN_CHUNK_BYTES  # on a thin uplink, all data is short
+        self.arrivals.add(n_bytes * is_data, self._one_way * _TICK_S, now_s)
+        if length:
+            size, channel, key = packet[begin : begin + length].decode().split("\0", 2)
+            self._incomplete[priority] = Message(self.peer, channel, key, int(size, 16)), int(size, 16)
         if priority not in self._incomplete:
             return None
         message, missing = self._incomplete.pop(priority)
         message.parts += parts
-        if (missing := missing - sum(map(len, parts))) > 0:
+        if (missing := missing - n_bytes) > 0:
             self._incomplete[priority] = message, missing
         return None if missing else message
 
     def _acknowledge(self, header: _Header, now_s: float) -> None:
-        n_bytes, sent_s, has_data = 0, now_s, False
-        while self._oldest < header.expected and (self._in_flight or self._to_repeat):
+        count, n_bytes = (header.expected - self._oldest) % 2**32, 0
+        for _ in range(count if count <= len(self._in_flight) + len(self._to_repeat) else 0):  # or it is outdated
             self._oldest, self.progress_s = self._oldest + 1, now_s
             if self._in_flight:
-                description, content, chunk_sent_s = self._in_flight.popleft()
-                has_data |= bool(content) and description[0] == Priority.NORMAL
-                n_bytes, sent_s = n_bytes + len(content), min(sent_s, chunk_sent_s)
+                n_bytes += len(self._in_flight.popleft()[1])
             else:
                 self._to_repeat.popleft()
-        if has_data or n_bytes >= MIN_CHUNK_BYTES:  # a rank with a thin uplink sends only short messages
-            is_limiting = any(self.queues) or self._in_flight_bytes > self.window.size_bytes / 2
-            self.window.acknowledge(n_bytes, sent_s, is_limiting, now_s)
+        self.window.acknowledge(n_bytes, self._is_limited)
         self._in_flight_bytes -= n_bytes
-        if header.gap_s > self._rewound_s:
+        if header.gap == self._attempt:
             self._to_repeat.extendleft(reversed(self._in_flight))
-            self._in_flight, self._in_flight_bytes, self._rewound_s = deque(), 0, now_s
+            self._in_flight, self._in_flight_bytes, self._attempt = deque(), 0, (self._attempt + 1) % 256

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import logging
+import math
 import os
 import socket
 import threading
@@ -22,19 +23,23 @@ from typing import Any, Literal, NamedTuple
 import zmq
 
 from lasgd.errors import ConfigurationError
-from lasgd.network import sockets
+from lasgd.network import interfaces, sockets
 from lasgd.network.authentication import CurveAuthenticator, send_routed
 from lasgd.network.congestion import MAX_WINDOW_BYTES
 from lasgd.network.connection import ClientConnection
 from lasgd.network.message_stream import MAX_CHUNK_BYTES, Message, MessageStream, OutgoingMessage, Priority
-from lasgd.network.relay import DATA, ENVELOPE, HELLO, NO_NAME, UNREACHABLE
+from lasgd.network.relay import DATA, ENVELOPE, HELLO, NO_NAME, PROBE_AFTER_S, UNREACHABLE
 from lasgd.network.secret import Secret
 from lasgd.network.store_server import MAX_FRAME_BYTES
 
-KEEPALIVE_S, BUSY_KEEPALIVE_S = 1.0, 0.25
-"""The longest time without a packet on a route; the second applies while data is unacknowledged."""
-STALE_S = 2.5
-"""A direct connection is avoided after this long, plus three round trips, without a packet."""
+KEEPALIVE_S, MAX_KEEPALIVE_S, THIN_BYTES_PER_S = 1.0, 6.0, 100e3
+"""A peer that is silent for this long is asked for a reply. Below that rate, the time grows in inverse proportion."""
+STALE_S = 1.5
+"""A direct connection is avoided if that reply takes this long, plus three round trips."""
+DIAL_ROUND_TRIPS, ASSUMED_ROUND_TRIP_S = 6, 0.2
+"""A pair needs one connection, so the larger name gives the other this many round trips to make it."""
+MAX_JOINED_BYTES = 2**14
+"""Content up to this size is copied into the frame of its header, because each frame costs about 40 bytes."""
 FORGET_S = 600.0
 """The queues of a peer are discarded after it has been silent for this long."""
 MAX_RELAYED_WINDOW_BYTES = 2**23
@@ -72,17 +77,20 @@ class LinkStatus(NamedTuple):
     """The time since data last moved to or from the peer."""
     max_round_trip_s: float = 0.0
     """The longest recent round trip."""
+    keepalive_s: float = KEEPALIVE_S
+    """How long the peer may be silent before it is asked for a reply. It is longer on thin links."""
 
 
 @dataclass
 class _Peer:
     stream: MessageStream
     heard_s: float
+    dial_s: float = 0.0
     has_answered: bool = False
     connection: ClientConnection | None = None
     route: bytes = b""
     heard_by_route: dict[bytes, float] = field(default_factory=dict)  # only routes that are open
-    sent_by_route: dict[bytes, float] = field(default_factory=dict)
+    sent_by_route: dict[bytes, float] = field(default_factory=dict)  # the latest HELLO
 
 
 class Messenger:
@@ -105,9 +113,10 @@ class Messenger:
         self.contact = Contact(os.urandom(8).hex(), address, loopback_id())
         self._secret, self._context = secret, zmq.Context(io_threads=1)
         self._listener = self._context.socket(zmq.ROUTER)
-        authenticator = CurveAuthenticator(self._context, secret)
-        authenticator.bind(self._listener, listener, MAX_CHUNK_BYTES)
-        authenticator.start()
+        self.max_keepalive_s = KEEPALIVE_S if interfaces.is_loopback(host) else MAX_KEEPALIVE_S
+        self._authenticator = CurveAuthenticator(self._context, secret)
+        self._authenticator.bind(self._listener, listener, MAX_CHUNK_BYTES)
+        self._authenticator.start()
         self._relay = ClientConnection(self._context, relay, secret, MAX_FRAME_BYTES) if relay else None
         self._changed = threading.Condition()  # guards everything below
         self._peers: dict[str, _Peer] = {}
@@ -178,23 +187,38 @@ class Messenger:
             window, now_s = peer.stream.window, time.monotonic()
             route = "none" if peer.route not in peer.heard_by_route else "relay" if peer.route == _RELAY else "direct"
             is_closed, stalled_s = peer.has_answered and not peer.heard_by_route, now_s - peer.stream.progress_s
-            measured = window.round_trip_s, window.bytes_per_s, now_s - peer.heard_s
-            return LinkStatus(route, *measured, is_closed, stalled_s, window.round_trips.max)
+            measured = window.round_trip_s, peer.stream.bytes_per_s, now_s - peer.heard_s
+            return LinkStatus(route, *measured, is_closed, stalled_s, window.round_trips.max, self._keepalive_s(peer))
 
     def close(self, flush: bool = True) -> None:
         """Closes all connections. With `flush`, first waits while responsive peers receive what is queued."""
         with self._changed:
-            while flush and not self._is_closed and any(map(_is_flushing, self._peers.values())):
+            for peer in self._peers.values():
+                peer.stream.is_flushing = True
+            self._wake()
+            while flush and not self._is_closed and any(map(self._is_flushing, self._peers.values())):
                 self._changed.wait(0.01)
             self._is_closed = True
             self._wake()
             self._changed.notify_all()
-        self._thread.join(STALE_S)
+        self._thread.join(KEEPALIVE_S + STALE_S)
 
     def _peer(self, name: str) -> _Peer:
         if name not in self._peers:
-            self._peers[name], self._maintenance_s = _Peer(MessageStream(name), time.monotonic()), 0.0
+            now_s = time.monotonic()
+            dial_s = now_s if self._relay and self.contact.name > name else -math.inf
+            self._peers[name], self._maintenance_s = _Peer(MessageStream(name), now_s, dial_s), 0.0
         return self._peers[name]
+
+    def _keepalive_s(self, peer: _Peer) -> float:
+        # Short messages may pass a rate limit in a burst, but rarely in both directions.
+        rate = min(filter(None, (peer.stream.bytes_per_s, peer.stream.arrivals.bytes_per_s)), default=1.0)
+        return min(self.max_keepalive_s, KEEPALIVE_S * max(1.0, THIN_BYTES_PER_S / rate))
+
+    def _is_flushing(self, peer: _Peer) -> bool:
+        limit_s = self._keepalive_s(peer) + STALE_S + 5 * peer.stream.window.round_trips.max
+        is_open = bool(peer.heard_by_route) or not peer.has_answered
+        return is_open and not peer.stream.is_idle and time.monotonic() - peer.heard_s < limit_s
 
     def _wake(self) -> None:
         if not self._is_awake:
@@ -245,77 +269,94 @@ class Messenger:
             route = _RELAY if self._relay and source is self._relay.socket else _OUTGOING
             route = bytes(frames.pop(0)) if source is self._listener else route
             packet, now_s = bytes(frames[0]), time.monotonic()
-            name, destination, kind = ENVELOPE.unpack_from(packet.ljust(ENVELOPE.size))
-            if destination.hex() != self.contact.name:
-                continue  # a probe of the relay, or a peer has dialed a private address that exists twice
-            peer, packet = self._peer(name.hex()), packet[ENVELOPE.size :]
+            if route != _RELAY and packet.startswith(DATA):
+                peer, kind, packet = self._find_peer(route, source), DATA, packet[len(DATA) :]
+            else:
+                kind, name, destination = ENVELOPE.unpack_from(packet.ljust(ENVELOPE.size))
+                peer = self._peer(name.hex()) if destination.hex() == self.contact.name else None
+                packet = packet[ENVELOPE.size :]
+            if peer is None:
+                continue  # a probe of the relay, a new connection, or a private address that exists twice
             if kind == UNREACHABLE:
                 peer.heard_by_route.pop(_RELAY, None)
                 continue
-            if route not in peer.heard_by_route:
+            if route not in peer.heard_by_route and route != peer.route:
                 peer.sent_by_route[route] = self._maintenance_s = 0.0  # a new route is confirmed at once
             peer.heard_s, peer.heard_by_route[route], peer.has_answered = now_s, now_s, True
             if kind == HELLO:
-                self._addresses[name.hex()] = packet.decode()
-            elif (message := peer.stream.receive(packet, frames[1:], now_s)) is not None:
+                address, _, packet = packet.partition(b"\0")
+                self._addresses[peer.stream.peer] = address.decode()
+            if packet and (message := peer.stream.receive(packet, frames[1:], now_s)) is not None:
                 self._deliver(message)
+
+    def _find_peer(self, route: bytes, source: zmq.Socket) -> _Peer | None:
+        peers = (peer for peer in self._peers.values() if route in peer.heard_by_route)
+        return next((p for p in peers if route != _OUTGOING or (p.connection and p.connection.socket is source)), None)
+
+    def _is_probe_due(self, peer: _Peer, route: bytes, now_s: float) -> bool:
+        interval_s = PROBE_AFTER_S if self._authenticator.has_disconnected else self._keepalive_s(peer)
+        sent_s = peer.sent_by_route.get(route, 0.0)
+        return not sent_s or now_s - max(sent_s, peer.heard_by_route.get(route, 0.0)) > interval_s
 
     def _send_packets(self, now_s: float) -> None:
         if now_s >= self._maintenance_s:
             self._maintenance_s = now_s + TICK_MS / 1000
             self._maintain_routes(now_s)
-        is_receiving = any(now_s - peer.stream.received_s < KEEPALIVE_S for peer in self._peers.values())
-        for peer in self._peers.values():
-            interval_s = KEEPALIVE_S if peer.stream.is_idle else BUSY_KEEPALIVE_S
-            is_due = now_s - peer.sent_by_route.get(peer.route, 0.0) > interval_s
-            for header, content in peer.stream.packets(now_s, is_receiving, is_due) if peer.route else ():
-                self._transmit(peer, peer.route, DATA, header, content, now_s)
+        is_receiving = any(now_s - peer.stream.received_s < self._keepalive_s(peer) for peer in self._peers.values())
+        for peer in (peer for peer in self._peers.values() if peer.route):
+            is_probe = self._is_probe_due(peer, peer.route, now_s)
+            for header, content in peer.stream.packets(now_s, is_receiving, is_probe):
+                self._transmit(peer, peer.route, HELLO if is_probe else DATA, header, content, now_s)
 
     def _maintain_routes(self, now_s: float) -> None:
-        """Connects to the peers, chooses the route to each, and sends keepalives over the other direct connections."""
+        """Connects to the peers, chooses the route to each, and tests the other direct connections if necessary."""
         has_relay = self._relay is not None and self._relay.wait_connected()
         for name, peer in list(self._peers.items()):
             if now_s - peer.heard_s > FORGET_S:
                 self._forget(name, peer)
                 continue
-            if peer.connection is None and self._addresses.get(name):
+            dial_s = peer.dial_s + DIAL_ROUND_TRIPS * (peer.stream.window.round_trips.max or ASSUMED_ROUND_TRIP_S)
+            is_due = peer.route in (b"", _RELAY) and now_s > dial_s
+            if is_due and peer.connection is None and self._addresses.get(name):
                 peer.connection = ClientConnection(self._context, self._addresses[name], self._secret, MAX_CHUNK_BYTES)
                 self._poller.register(peer.connection.socket, zmq.POLLIN)
             if not has_relay:
                 peer.heard_by_route.pop(_RELAY, None)
             if not (is_connected := peer.connection is not None and peer.connection.wait_connected()):
                 peer.heard_by_route.pop(_OUTGOING, None)
-            self._select_route(peer, has_relay, now_s)
+            is_settled = self._select_route(peer, has_relay, now_s) and not self._authenticator.has_disconnected
             for route in {*peer.heard_by_route, *[_OUTGOING] * is_connected} - {_RELAY, peer.route}:
-                if now_s - peer.sent_by_route.get(route, 0.0) > KEEPALIVE_S:
-                    self._transmit(peer, route, HELLO, self.contact.address.encode(), b"", now_s)
+                if not (is_settled and peer.sent_by_route.get(route)) and self._is_probe_due(peer, route, now_s):
+                    self._transmit(peer, route, HELLO, b"", b"", now_s)
         if not has_relay:
             self._relay_sent_s = 0.0
-        elif now_s - self._relay_sent_s > KEEPALIVE_S:  # registers the name, and is a sign of life
+        elif now_s - self._relay_sent_s > self.max_keepalive_s:  # registers the name, and is a sign of life
             self._transmit(_Peer(MessageStream(NO_NAME.hex()), now_s), _RELAY, HELLO, b"", b"", now_s)
 
-    def _select_route(self, peer: _Peer, has_relay: bool, now_s: float) -> None:
-        """Chooses a direct connection that works, or else the relay."""
+    def _select_route(self, peer: _Peer, has_relay: bool, now_s: float) -> bool:
+        """Chooses a direct connection that works, or else the relay. Returns whether there is such a connection."""
         direct = {route: heard_s for route, heard_s in peer.heard_by_route.items() if route != _RELAY}
-        since_s = now_s - STALE_S - 3 * peer.stream.window.round_trips.max
-        route = (
-            peer.route if direct.get(peer.route, 0.0) > since_s else max(direct, key=direct.__getitem__, default=b"")
-        )
-        if has_relay and direct.get(route, 0.0) <= since_s:
-            route = _RELAY
+        since_s = now_s - self._keepalive_s(peer) - STALE_S - 3 * peer.stream.window.round_trips.max
+        # The larger name follows the other, so that TCP's acknowledgements can travel with data.
+        stays = direct.get(peer.route, 0.0) > since_s and self.contact.name < peer.stream.peer
+        route = peer.route if stays else max(direct, key=direct.__getitem__, default=b"")
+        is_working = direct.get(route, 0.0) > since_s
+        route = _RELAY if has_relay and not is_working else route
         if route != peer.route:
             peer.route = route
             peer.stream.window.change_path(MAX_RELAYED_WINDOW_BYTES if route == _RELAY else MAX_WINDOW_BYTES)
-            if route:
-                self._transmit(peer, route, HELLO, self.contact.address.encode(), b"", now_s)
-                del peer.sent_by_route[route]  # the next packet shows the peer what it has missed
+            peer.sent_by_route[route] = 0.0  # the next packet shows the peer what it has missed
+        return is_working
 
     def _transmit(self, peer: _Peer, route: bytes, kind: bytes, header: bytes, content: bytes, now_s: float) -> None:
         """Hands a packet to ZeroMQ without blocking. If that drops it, the peer asks for it again."""
         size, view = MAX_FRAME_BYTES if route == _RELAY else MAX_CHUNK_BYTES, memoryview(content)
-        envelope = ENVELOPE.pack(bytes.fromhex(self.contact.name), bytes.fromhex(peer.stream.peer), kind)
-        frames = [envelope + header, *(view[begin : begin + size] for begin in range(0, len(view), size))]
-        peer.sent_by_route[route] = now_s
+        if kind == HELLO:
+            peer.sent_by_route[route], header = now_s, self.contact.address.encode() + b"\0" + header
+        if kind == HELLO or route == _RELAY:  # otherwise the connection identifies the sender
+            kind = ENVELOPE.pack(kind, bytes.fromhex(self.contact.name), bytes.fromhex(peer.stream.peer))
+        joined = len(view) if len(view) <= MAX_JOINED_BYTES else 0
+        frames = [kind + header + view[:joined], *(view[at : at + size] for at in range(joined, len(view), size))]
         self._relay_sent_s = now_s if route == _RELAY else self._relay_sent_s
         if connection := {_RELAY: self._relay, _OUTGOING: peer.connection}.get(route):
             with contextlib.suppress(zmq.Again):
@@ -328,12 +369,6 @@ class Messenger:
         if peer.connection is not None:
             self._poller.unregister(peer.connection.socket)
             peer.connection.socket.close()
-
-
-def _is_flushing(peer: _Peer) -> bool:
-    silent_s, round_trip_s = time.monotonic() - peer.heard_s, peer.stream.window.round_trips.max
-    is_open = bool(peer.heard_by_route) or not peer.has_answered
-    return is_open and not peer.stream.is_idle and silent_s < STALE_S + 5 * round_trip_s
 
 
 def loopback_id() -> str:

@@ -1,7 +1,7 @@
 """The server side of the relay, which forwards packets between processes that cannot connect to each other.
 
-A packet's first frame begins with the names of its source and its destination. The relay stores nothing: the senders
-limit the bytes in flight, and repeat what is lost. It also observes which processes are alive.
+A packet's first frame begins with its kind and the names of its source and its destination. The relay stores nothing:
+the senders limit the bytes in flight, and repeat what is lost. It also observes which processes are alive.
 """
 
 from __future__ import annotations
@@ -11,14 +11,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-ENVELOPE = struct.Struct("<8s8s5s")
-"""The start of a packet: source, destination and kind. It is longer than the header of a store request."""
+ENVELOPE = struct.Struct("<c8s8s")
+"""The start of a packet: kind, source and destination. No packet has the length of a store request's header."""
 NO_NAME = bytes(8)
-DATA, HELLO, UNREACHABLE = b"data ", b"hello", b"gone "
-"""The kinds of packets: part of a message stream, the sender's address, and the relay's report of a missing name."""
+DATA, HELLO, UNREACHABLE = b"d", b"h", b"u"
+"""The kinds of packets: part of a stream, the same after the sender's address, and the report of a missing name."""
 
-PROBE_AFTER_S = 0.3
-"""The connections of a process that has been silent for this long are tested, to find out if they are closed."""
+PROBE_AFTER_S, SLOW_PROBE_AFTER_S = 0.3, 30.0
+"""A connection that has been silent for this long is tested, to find out if it is closed. The first applies just after
+some connection has closed, because ZeroMQ does not report which."""
 MAX_CONNECTIONS_PER_NAME = 8
 
 
@@ -51,19 +52,19 @@ class Relay:
 
     def forward(self, route: bytes, frames: Sequence[Any], now_s: float) -> None:
         """Forwards a packet that has arrived over the connection `route`, or tells the sender that this failed."""
-        source, destination, _ = ENVELOPE.unpack_from(frames[0])
+        _, source, destination = ENVELOPE.unpack_from(frames[0])
         self.observe(route, source, now_s).relay_route = route
         client = self._clients.get(destination)
         if destination != NO_NAME and not (client and client.relay_route and self._send([client.relay_route, *frames])):
-            self._send([route, ENVELOPE.pack(destination, source, UNREACHABLE)])
+            self._send([route, ENVELOPE.pack(UNREACHABLE, destination, source)])
 
-    def tick(self, now_s: float) -> None:
+    def tick(self, now_s: float, has_disconnected: bool) -> None:
         """Reports the processes that were active since the last call, and those whose connections are all closed."""
         for name, client in list(self._clients.items()):
             if not client.is_reported:
                 client.is_reported = True
                 self._report("alive", name)
-            elif now_s - client.seen_s > PROBE_AFTER_S:
+            elif now_s - client.seen_s > (PROBE_AFTER_S if has_disconnected else SLOW_PROBE_AFTER_S):
                 client.seen_s = now_s
                 if not any(self._send([route, b""]) for route in client.routes):
                     del self._clients[name]

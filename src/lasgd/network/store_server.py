@@ -163,7 +163,7 @@ class StoreServer:
             service.handle_request(event, [name.hex().encode()], lambda _: None)
 
     def _tick(self, now_s: float) -> None:
-        self._call_guarded(lambda: self._relay.tick(now_s))
+        self._call_guarded(lambda: self._relay.tick(now_s, self._authenticator.has_disconnected))
         for service in self._services:
             self._call_guarded(lambda service=service: service.tick(now_s))
         for request_id in [request_id for request_id, request in self._pending.items() if request.deadline_s < now_s]:
@@ -180,7 +180,7 @@ class StoreServer:
 
     def _handle_request(self) -> None:
         route, *frames = self._router.recv_multipart(zmq.NOBLOCK)
-        if len(frames[0]) >= ENVELOPE.size and ENVELOPE.unpack_from(frames[0])[2] in (DATA, HELLO):
+        if ENVELOPE.size <= len(frames[0]) != REQUEST_HEADER.size and frames[0][:1] in (DATA, HELLO):
             self._relay.forward(route, frames, time.monotonic())
             return
         fields = join_frames(frames)

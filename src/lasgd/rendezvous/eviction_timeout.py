@@ -15,11 +15,13 @@ HISTORY_S = 30.0
 class EvictionTimeout:
     """Computes one rank's eviction timeout from the round trips of its heartbeats: 1.2 s on loopback, 7 s at 200 ms.
 
-    It exceeds 7 s only while round trips above two seconds are measured. One thread records, and any thread may read.
+    It exceeds 7 s only while round trips above a second are measured. One thread records, and any thread may read.
     """
 
     def __init__(self) -> None:
         self._round_trips = RecentRange(HISTORY_S)
+        self.pause_s = 0.0
+        """How much longer than on a fast link the rank waits between heartbeats."""
 
     def record(self, round_trip_s: float, now_s: float) -> None:
         """Records the duration of a heartbeat request. A single outage at most triples the timeout."""
@@ -28,8 +30,8 @@ class EvictionTimeout:
     def timeout_s(self, unanswered_s: float = 0.0) -> float:
         """Returns the timeout, given how long the current heartbeat has been waiting for its reply."""
         shortest_s, longest_s = self._round_trips.min or MAX_BASE_S, max(self._round_trips.max, unanswered_s)
-        base_s = min(MAX_BASE_S, MIN_EVICTION_S + BASE_ROUND_TRIPS * shortest_s)
-        return min(MAX_EVICTION_S, max(base_s, HEARTBEAT_MARGIN_S + PEAK_ROUND_TRIPS * longest_s))
+        base_s = min(MAX_BASE_S, MIN_EVICTION_S + BASE_ROUND_TRIPS * shortest_s + 2 * self.pause_s)
+        return min(MAX_EVICTION_S, max(base_s, HEARTBEAT_MARGIN_S + self.pause_s + PEAK_ROUND_TRIPS * longest_s))
 
     @property
     def extension_s(self) -> float:

@@ -18,7 +18,7 @@ from typing import Any
 import torch.distributed as dist
 
 from lasgd.errors import ConfigurationError, PeerError, format_ranks
-from lasgd.network.messenger import Contact
+from lasgd.network.messenger import KEEPALIVE_S, Contact
 from lasgd.network.secret import Secret
 from lasgd.network.sockets import parse_address
 from lasgd.network.store_client import SharedStore, StoreClient
@@ -28,6 +28,7 @@ from lasgd.transport.base import Transport, TransportFactory, TransportOptions
 from lasgd.transport.selection import create_messenger
 
 HEARTBEAT_INTERVAL_S = 0.2
+"""On thin links it grows with the messenger's keepalive interval, except while there is a change to report."""
 REQUEST_TIMEOUT_S = 2.0
 """The timeout of a request on loopback. It grows by three times the longest recent round trip."""
 VALUE_TIMEOUT_S = 10.0
@@ -104,7 +105,7 @@ class LighthouseRendezvous(Rendezvous):
         self._client, self._heartbeat_client = (StoreClient(address, secret, name=name) for _ in range(2))
         self._store = SharedStore(self._client, timeout_s=VALUE_TIMEOUT_S)
         self._startup_values: dict[str, bytes] = {}
-        self._stored_values: dict[str, bytes] = {}
+        self._stored: object = None  # the generation and the startup values that the store is known to have
         self._unreachable_ranks: list[int] = []
         self._max_rank = rank
         self._assigned = ""  # the latest generation that this rank was assigned to, even if connecting failed
@@ -185,10 +186,10 @@ class LighthouseRendezvous(Rendezvous):
 
     def _wait_assignment(self, deadline_s: float, **fields: Any) -> dict[str, Any]:
         """Polls the membership server until it assigns this rank to a set of members, and returns that reply."""
-        has_warned = False
+        has_warned, fields = False, fields | {"contact": self._messenger.contact, "assigned": self._assigned}
         while not self._closed.is_set():
             try:
-                reply = self._request(self._client, "next_generation", contact=self._messenger.contact, **fields)
+                reply = self._request(self._client, "next_generation", **fields)
             except (TimeoutError, PeerError) as error:
                 is_down = time.monotonic() - self._answered_s > OUTAGE_S + self._eviction.extension_s
                 if is_down and self.generation and not has_warned:
@@ -249,15 +250,17 @@ class LighthouseRendezvous(Rendezvous):
 
     def _request(self, client: StoreClient, command: str, **fields: Any) -> dict[str, Any]:
         """Sends a request with this rank's full status, from which a restarted membership server rebuilds its state."""
-        status = {"name": self._name, "rank": self.rank, "max_rank": self._max_rank, "resumes": self._resumes}
-        status |= {"generation": self.generation, "assigned": self._assigned, "run_number": self._run_number}
+        status = {"resumes": self._resumes, "run_number": self._run_number}
         status |= {"has_model": self.has_model, "is_ending": self._is_ending, "is_complete": self.is_complete}
         status |= {
             "machine": os.environ.get("LASGD_MACHINE", ""),
             "usual_timeout_s": round(self._eviction.timeout_s(), 2),
         }
         # After an outage, the heartbeats' connection may recover seconds later than the one that carries this request.
-        eviction_s = self._eviction.timeout_s(time.monotonic() - self._heartbeat_sent_s)
+        is_unanswered = self._heartbeat_sent_s > self._answered_s
+        eviction_s = self._eviction.timeout_s((time.monotonic() - self._heartbeat_sent_s) * is_unanswered)
+        status = {key: value for key, value in status.items() if value}  # the server assumes these defaults
+        status |= {"name": self._name, "rank": self.rank, "max_rank": self._max_rank, "generation": self.generation}
         payload = json.dumps(status | {"timeout_s": round(eviction_s, 2)} | fields, separators=(",", ":")).encode()
         timeout_s = (
             MAX_EVICTION_S if client is self._heartbeat_client else REQUEST_TIMEOUT_S + self._eviction.extension_s
@@ -269,18 +272,25 @@ class LighthouseRendezvous(Rendezvous):
             self._request(self._client, command, **fields)
 
     def _send_heartbeats(self) -> None:
-        logged = ""
+        logged, reported = "", None
         while not self._closed.wait(HEARTBEAT_INTERVAL_S):
             try:
-                generation, previous_s, self._heartbeat_sent_s = (
-                    self.generation,
-                    self._heartbeat_sent_s,
-                    time.monotonic(),
+                generation, since_s = self.generation, time.monotonic() - self._heartbeat_sent_s
+                links = {
+                    rank: self._messenger.link(c.name) for rank, c in self.contacts.items() if c.name != self._name
+                }
+                state = generation, self.has_model, self.is_complete, len(self._startup_values)
+                is_usual = state == reported and not any(link.is_closed for link in links.values())
+                if is_usual and since_s < HEARTBEAT_INTERVAL_S + self._eviction.pause_s:
+                    continue
+                keepalive_s = min(
+                    (link.keepalive_s for link in links.values()), default=self._messenger.max_keepalive_s
                 )
-                links = {rank: self._messenger.link(contact.name) for rank, contact in self.contacts.items()}
-                since_s = min(1.0, self._heartbeat_sent_s - previous_s)
+                self._eviction.pause_s, reported = (keepalive_s - KEEPALIVE_S) / 2, state
+                self._heartbeat_sent_s, since_s = time.monotonic(), min(keepalive_s, since_s)
                 heard = [rank for rank, link in links.items() if link.route == "direct" and link.silent_s < since_s]
                 reply = self._request(self._heartbeat_client, "heartbeat", heard=heard)
+                self._stored = None if reply.get("is_unknown") else self._stored
                 self._answered_s = time.monotonic()
                 self._eviction.record(self._answered_s - self._heartbeat_sent_s, self._answered_s)
                 if generation == self.generation:
@@ -299,9 +309,9 @@ class LighthouseRendezvous(Rendezvous):
     def _maintain_store(self, store: SharedStore) -> None:
         """Writes the startup values for joining ranks if the store lacks them, and deletes old member sets' keys."""
         values = {f"startup/{topic}": value for topic, value in self._startup_values.copy().items()}
-        if values != self._stored_values or not store.check(list(values)):  # a lost run may have left other values
+        if (stored := (self.generation, values)) != self._stored:  # a lost run may have left other values
             store.multi_set(list(values), list(values.values()))
-            self._stored_values = values
+            self._stored = stored
         if len(self._stored_generations) > RETAINED_GENERATIONS:  # one at a time, to keep heartbeats on schedule
             prefix = f"generation/{self._stored_generations[0]}/".encode()
             self._heartbeat_client.request("delete_all", prefix, timeout_s=REQUEST_TIMEOUT_S)

@@ -166,6 +166,7 @@ class MembershipService:
             answer([b"{}"])
             self._decide()
         else:
+            reply = {} if name in self._processes else {"is_unknown": True}  # the store may be new too
             process = self._processes.get(name) or self._register(name, rank, generation)
             process.last_seen_s = self._now_s()
             process.timeout_s = min(MAX_EVICTION_S, float(status.get("timeout_s", 0.0)))
@@ -189,7 +190,7 @@ class MembershipService:
             if operation == "heartbeat":
                 is_due = self._is_ready and any(other.answer is not None for other in self._reachable())
                 has_failed = self._is_ready and (self._has_failed or generation != self._generation)
-                answer([json.dumps({"is_change_requested": is_due, "has_failed": has_failed}).encode()])
+                answer([json.dumps(reply | {"is_change_requested": is_due, "has_failed": has_failed}).encode()])
             else:
                 self._enqueue(process, status, answer)
 
@@ -374,7 +375,7 @@ class MembershipService:
         )
 
     def _begin_generation(self, members: list[_RegisteredProcess]) -> None:
-        self._generation, self._has_failed = os.urandom(8).hex(), False
+        self._generation, self._has_failed = os.urandom(5).hex(), False  # it is in every packet
         members = sorted(members, key=lambda process: process.rank)
         self._members, self._contacts = [each.rank for each in members], [each.contact for each in members]
         for process in members:

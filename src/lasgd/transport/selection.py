@@ -73,7 +73,9 @@ class TransportSelector:
         address = interfaces.local_address(parse_address(relay)[0], interfaces.configured_interface())
         is_near = self.name == "auto" and ipaddress.ip_address(address).is_private
         is_near = is_near and exchange.round_trip_s < FAR_ROUND_TRIP_S and any(_is_fast(exchange) for _ in range(3))
-        rows = exchange.wait_exchange("joining the run", json.dumps([self.name, is_near, *own]).encode(), timeout_s)
+        blocks_s = 3.0 * (exchange.round_trip_s > MAX_CLUSTER_ROUND_TRIP_S and not interfaces.is_loopback(address))
+        row = json.dumps([self.name, is_near, *own], separators=(",", ":")).encode()
+        rows = exchange.wait_exchange("joining the run", row, timeout_s, blocks_s)
         names, are_near, *fields = zip(*map(json.loads, rows), strict=True)
         contacts = list(map(Contact, *fields))
         if len(set(names)) > 1:

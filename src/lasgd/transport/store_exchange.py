@@ -7,6 +7,7 @@ import os
 import socket
 import time
 from collections.abc import Iterator
+from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
@@ -74,18 +75,27 @@ class StoreExchange:
                 f"{self.world_size}. Start all ranks with the same WORLD_SIZE"
             )
 
-    def wait_exchange(self, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
-        """All-gathers a short byte string through the store. Polls, because `Store.wait` logs a timeout warning."""
+    def wait_exchange(self, topic: str, value: bytes, timeout_s: float, blocks_s: float = 0.0) -> list[bytes]:
+        """All-gathers a short byte string through the store. Polls, because TCPStore's `wait` logs a timeout warning.
+
+        With `blocks_s`, each poll first waits in the store for that long. That saves traffic, but delays errors.
+        """
         keys = [f"{topic}/{rank}" for rank in range(self.world_size)]
         begin_s = responded_s = time.monotonic()
         deadline_s, interval_s = begin_s + timeout_s, MIN_POLL_INTERVAL_S
         self.publish(topic, value, timeout_s)
         try:
-            while not (is_complete := self.failure_reports.has_keys(*keys, timeout_s=deadline_s - time.monotonic())):
+            while True:
+                with contextlib.suppress(TimeoutError):
+                    if blocks_s:
+                        self._store.wait(keys, timedelta(seconds=min(blocks_s, timeout_s)))
+                        break
+                if is_complete := self.failure_reports.has_keys(*keys, timeout_s=deadline_s - time.monotonic()):
+                    break
                 now_s = time.monotonic()
                 if is_complete is not None:
                     responded_s = now_s
-                has_failed = interval_s > MIN_POLL_INTERVAL_S and self.failure_reports.has_failure()
+                has_failed = interval_s + blocks_s > MIN_POLL_INTERVAL_S and self.failure_reports.has_failure()
                 if has_failed or now_s > min(deadline_s, responded_s + MAX_STORE_OUTAGE_S):
                     raise self._exchange_error(topic, begin_s)
                 time.sleep(interval_s)

@@ -254,7 +254,7 @@ class ZmqTransport:
             self._read_departures(0.0)
             links, elapsed_s = self.links(), time.monotonic() - begin_s
             link, extension_s = links[peer], TIMEOUT_ROUND_TRIPS * max(each.max_round_trip_s for each in links.values())
-            is_late = min(elapsed_s, link.stalled_s) > self._timeout_s + extension_s
+            is_late = min(elapsed_s, link.stalled_s) > self._timeout_s + extension_s + link.keepalive_s - KEEPALIVE_S
             is_closed = (
                 link.is_closed and min(link.silent_s, time.monotonic() - self._created_s) > RECONNECT_S + extension_s
             )
@@ -269,7 +269,7 @@ class ZmqTransport:
             return " ".join(failures)
         if awaited in self._departed:
             return f"Rank {awaited} has left the group."
-        lost = [rank for rank, link in links.items() if link.is_closed or link.silent_s > 2 * KEEPALIVE_S]
+        lost = [rank for rank, link in links.items() if link.is_closed or link.silent_s > 2 * link.keepalive_s]
         advice = f"Raise timeout_s (now {self._timeout_s:g}) if it is only slow; see" if is_late else "See"
         return f"Silent: {format_ranks(lost or [awaited])}. {advice} docs/how-to/troubleshooting.md#silent-rank"
 
