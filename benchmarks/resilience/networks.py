@@ -3,7 +3,7 @@
 The ranks are real processes in network namespaces, and their steps sleep. All cases but `throughput` need root. Each
 case is stored separately, as results/networks_CASE.json.
 
-    python benchmarks/resilience/networks.py                all cases but `saturated`, about 8 minutes
+    python benchmarks/resilience/networks.py                all cases but `saturated`, about 10 minutes
     python benchmarks/resilience/networks.py saturated      14 minutes, with little CPU load
     python benchmarks/resilience/networks.py nat --quick    smoke test of one case
 """
@@ -137,16 +137,19 @@ def round_time(report: Report, is_quick: bool) -> None:
     round_trip_s, fragment_bytes, rounds = (0.3, 4000, 5) if is_quick else (0.1, 125_000, 30)
     link, bytes_per_s = f"link=5mbit,latency={500 * round_trip_s:g}ms", 625e3
     report.card["settings"] |= {"links": link, "bytes per fragment": fragment_bytes, "rounds": rounds}
-    cases = [(4, "fp32", ""), (4, "int8", ""), (8, "fp32", ""), (8, "int8", ""), (4, "fp32", ",nat")]
-    for size, wire, options in cases[:1] if is_quick else cases:
-        parameters = FRAGMENTS * fragment_bytes // {"fp32": 4, "int8": 1}[wire]
+    cases = [(size, wire, "", 1) for size in (4, 8) for wire in ("fp32", "int8")]
+    cases += [(4, "fp32", ",nat", 1), (4, "fp32", ",buffer=2s", 5), (8, "fp32", "", 5)]
+    for size, wire, options, scale in cases[:1] if is_quick else cases:
+        parameters = FRAGMENTS * scale * fragment_bytes // {"fp32": 4, "int8": 1}[wire]
         workload = Workload(parameters, config={"wire": wire, "fragments": FRAGMENTS})
         with emulated_run(link + options, size) as run, sleeping_ranks(run, size, workload) as ranks:
             begin_s = ranks.wait_started() + (0.0 if is_quick else 2.0)
-            run.wait_until(lambda begin_s=begin_s: len(ranks.events(0, "round", begin_s)) >= rounds)
+            run.wait_until(lambda at_s=begin_s, n=rounds // (1 + (scale > 1)): len(ranks.events(0, "round", at_s)) >= n)
             seconds = [event["seconds"] for index in range(size) for event in ranks.events(index, "round", begin_s)]
-        bytes_s, name = 2 * (size - 1) / size * fragment_bytes / bytes_per_s, f"{size} ranks, {wire}"
-        name += ", through the relay" if options else ""
+        bytes_s, name = 2 * (size - 1) / size * scale * fragment_bytes / bytes_per_s, f"{size} ranks, {wire}"
+        name += (
+            ", through the relay" * ("nat" in options) + ", long" * (scale > 1) + ", 2 s buffer" * ("buffer" in options)
+        )
         report.figures[name] = {"bytes, s": bytes_s, "mean round, s": statistics.fmean(seconds)}
         limit_s, extremes = round(1.3 * bytes_s + 2 * round_trip_s, 3), (min(seconds), max(seconds))
         report.add(Bar(f"median round, {name}", statistics.median(seconds), None, limit_s, " s", extremes))

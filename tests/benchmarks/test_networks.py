@@ -9,7 +9,7 @@ import pytest
 
 from lasgd.lab.cluster.spec import parse_condition
 from lasgd.lab.emulation.network_namespaces import namespaces_unavailable_reason
-from resilience import networks
+from resilience import networks, thin_links
 from shared import emulated_runs, transport_probes
 from shared.reporting import Bar
 from warm_python import server
@@ -72,6 +72,15 @@ def test_all_ranks_average_again_after_an_outage(outage):
 @pytest.mark.root
 def test_the_relay_does_not_store_a_stream_for_a_frozen_receiver():
     timed_bars("frozen_receiver")
+
+
+@pytest.mark.root
+def test_a_round_on_a_thin_link_costs_little_more_than_two_packets_per_peer():
+    link = thin_links.LINK.format(130)
+    if reason := namespaces_unavailable_reason(parse_condition(link).links(4)):
+        pytest.skip(reason)
+    figures = thin_links.measure(link, True, thin_links.exchange_rows, 10, 2.0)
+    assert figures["overhead"] < 2400 and figures["idle"] < 1500  # one more packet per message would add 1,200
 
 
 def test_the_encrypted_transport_is_not_starved_by_a_busy_training_thread():

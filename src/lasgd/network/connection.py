@@ -24,7 +24,8 @@ class ClientConnection:
             (zmq.CONNECT_TIMEOUT, 10_000),
         ):
             self.socket.setsockopt(option, value)
-        self._endpoint, self._retry_s = f"tcp://{address}", time.monotonic() + authentication.HANDSHAKE_TIMEOUT_S
+        self.created_s = time.monotonic()
+        self._endpoint, self._retry_s = f"tcp://{address}", self.created_s + authentication.HANDSHAKE_TIMEOUT_S
         self.socket.connect(self._endpoint)
 
     def wait_connected(self, timeout_ms: int = 0) -> bool:

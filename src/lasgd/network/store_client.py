@@ -27,6 +27,9 @@ from lasgd.network.store_server import MAX_FRAME_BYTES, MAX_VALUE_BYTES, OK, REQ
 RESEND_INTERVAL_S = 1.0
 """The time after which a request without a reply is sent again, in case its connection was lost. It then doubles."""
 
+HANDSHAKE_S = 1.5
+"""A new connection gets this long before a second one tests whether the server is listening."""
+
 POLL_INTERVAL_MS = 100
 """Interval at which a waiting thread checks whether the client was closed."""
 
@@ -45,7 +48,7 @@ class StoreClient:
     def __init__(self, address: str, secret: Secret, waits_for_restart: bool = True, name: str = ""):
         """Creates a client for the server at `address` (`host:port`). It connects on the first request.
 
-        If `waits_for_restart` is False, a request fails immediately when the server is not listening. With the `name`
+        If `waits_for_restart` is False, a request fails early when the server is not listening. With the `name`
         of a messenger, the server counts this client's traffic as a sign of life of that messenger's process.
         """
         self.address, self._name = address, bytes.fromhex(name) or NO_NAME
@@ -89,7 +92,7 @@ class StoreClient:
     ) -> list[bytes]:
         deadline_s = time.monotonic() + timeout_s
         request_id, resend_s = self._name + os.urandom(8), RESEND_INTERVAL_S
-        was_connected, probe_at_s = False, math.inf if self._waits_for_restart else 0.0
+        was_connected, probe_at_s = False, math.inf if self._waits_for_restart else connection.created_s + HANDSHAKE_S
         while (remaining_s := deadline_s - time.monotonic()) > 0 and not self._is_closed:
             if not connection.wait_connected(_poll_timeout_ms(remaining_s)):
                 if time.monotonic() > probe_at_s:  # not too often, because a handshake takes several round trips
