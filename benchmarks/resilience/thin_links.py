@@ -67,7 +67,7 @@ def exchange_rows(barrier: Any, rounds: int, idle_s: float) -> dict[str, float]:
     return {"overhead": overhead, "idle": idle, "round_s": statistics.fmean(seconds)}
 
 
-def train(barrier: Any, training_s: float) -> dict[str, float]:
+def train(barrier: Any, training_s: float) -> dict[str, Any]:
     """Trains a model so small that its start and its end consist of control messages only."""
     torch.manual_seed(0)
     model = torch.nn.Sequential(*(torch.nn.Linear(2, 2) for _ in range(25)))

@@ -32,7 +32,7 @@ class Priority(IntEnum):
 
 class _Header(NamedTuple):
     oldest: int  # the lowest chunk number that the sender can still repeat
-    index: int  # the number of this packet's chunk, or else of the next chunk, minus `oldest`
+    offset: int  # the number of this packet's chunk, or else of the next chunk, minus `oldest`
     expected: int  # acknowledges all lower numbers; modulo 2**32
     sent: int  # in ticks
     one_way: int  # the ticks that the latest received packet took, including the offset between the clocks
@@ -153,7 +153,7 @@ class MessageStream:
 
     def _next_chunk(self, now_s: float) -> tuple[bytes, bytes] | None:
         has_room = self.window.allows(self._in_flight_bytes, now_s)
-        if len(self._in_flight) == 2**16 - 1:  # the largest index
+        if len(self._in_flight) == 2**16 - 1:  # the largest offset
             return None
         if self._to_repeat:
             return self._to_repeat.popleft() if has_room else None
@@ -181,7 +181,7 @@ class MessageStream:
             self.window.add_delays(round_trip_s, header.one_way * _TICK_S, now_s)
         if header.flags & _IS_RECEIVING:
             self.progress_s = now_s
-        self.bytes_per_s, number = header.rate_root**2, header.oldest + header.index
+        self.bytes_per_s, number = header.rate_root**2, header.oldest + header.offset
         self._acknowledge(header, now_s)
         if header.oldest > self._expected:  # the peer has begun a new stream
             self._expected, self._incomplete = header.oldest, {}
