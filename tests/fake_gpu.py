@@ -179,7 +179,8 @@ class FakeGpu(TorchDispatchMode):
             self.synchronize()  # a copy on the host, or a number
             found = func(*args, **kwargs)
             return self._on_host(found) if makes_tensor else found
-        found = func(*args, **kwargs)  # new memory, which a queued operation fills
+        shapes = (*args[:2], torch.zeros_like(args[2])) if func is torch.ops.aten.gather.default else args
+        found = func(*shapes, **kwargs)  # new memory, which a queued operation fills; indices may not exist yet
         values = None if tensors else found.clone()
         if found.is_floating_point():
             found.fill_(NONSENSE)

@@ -17,7 +17,6 @@ import torch
 from torch import Tensor
 
 from lasgd.algorithms import registry
-from lasgd.core.quantization import find_codec
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import SharedRunState
@@ -123,7 +122,7 @@ class Run:
             for replica, work, duration in zip(self.replicas, self.works, each, strict=True)
         ]
         self.run_states = [
-            SharedRunState(n, n * steps, steps_per_round, evaluations=evaluations)
+            SharedRunState(n, n * steps, steps_per_round, evaluations=evaluations, wire=wire)
             for _ in range(1 if text.shares_run_state else n)
         ]
         self.trace: list[tuple[int, str, float, float]] = []
@@ -135,7 +134,6 @@ class Run:
                 lambda n_bytes, share: round_s * share,
                 self.models[0].x.nbytes,
                 network or NetworkModel(n, math.inf),
-                wire=find_codec(wire),
             ),
             lambda *event: self.trace.append(event),
             means=means,

@@ -36,7 +36,7 @@ from torch.nn import functional
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.algorithms import registry
-from lasgd.core.communication_tuning import QUANTIZE_DELAY_STEPS
+from lasgd.core.communication_controller import QUANTIZE_STEPS
 from lasgd.core.outer_momentum import default_outer_settings
 from lasgd.lab.cluster.compute_models import ConstantStepTime, StepTimesWithStragglers
 from lasgd.lab.cluster.network_model import NetworkModel
@@ -135,7 +135,7 @@ class Run:
         delay = self.delay
         if self.algorithm == LASGD:
             options = default_outer_settings(template.optimizer.param_groups, self.ranks, "auto")
-            delay /= 1 if delay < QUANTIZE_DELAY_STEPS else 4
+            delay /= 1 if delay < QUANTIZE_STEPS else 4
         vector = ModelSize(sum(parameter.numel() for parameter in template.model.parameters()))
         all_reduced_bytes = 2 * (self.ranks - 1) / self.ranks * vector.nbytes
         return SimulationConfig(

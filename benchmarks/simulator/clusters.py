@@ -23,7 +23,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.algorithms import registry
-from lasgd.core.communication_tuning import FragmentCountTuner
+from lasgd.core.communication_controller import CommunicationController
 from lasgd.core.status_header import RankStatusField
 from lasgd.lab.cluster.compute_models import ComputeModel, ConstantStepTime, LogNormalStepTime, StepTimesWithStragglers
 from lasgd.lab.cluster.network_model import NetworkModel
@@ -107,14 +107,10 @@ def round_s(network: NetworkModel, num_fragments: int = 1) -> float:
 
 def settled_fragments(delay_steps: Callable[[int], float]) -> int:
     """Returns the count to which `--fragments auto` converges if a round takes `delay_steps(count)` steps."""
-    delay, requested = FragmentCountTuner(), 1
-    for _ in range(20):  # converges after one or two changes
-        num_fragments = requested
-        for _ in range(max(num_fragments, FragmentCountTuner.MIN_ROUNDS)):
-            requested = delay.fragments(requested, num_fragments, delay_steps(num_fragments))
-        if requested == num_fragments:
-            break
-    return requested
+    controller = CommunicationController("fp32", "auto", 1, VECTOR.elements, VECTOR.element_bytes)
+    for _ in range(100):  # converges after one or two changes
+        controller.record(1.0, controller.fragments, delay_steps(controller.fragments))
+    return controller.fragments
 
 
 def run(line: Series, compute: ComputeModel, network: NetworkModel, min_steps: int) -> tuple[SimulationResult, str]:

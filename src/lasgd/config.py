@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, Literal
 
-from lasgd.core.quantization import find_codec
+from lasgd.core.codecs import check_wire
 from lasgd.errors import ConfigurationError, format_count
 from lasgd.network.sockets import parse_address
 from lasgd.rendezvous.membership_policy import MembershipPolicy
@@ -25,7 +25,7 @@ class AveragingConfig:
     algorithm_settings: Mapping[str, Any] | None = None
     """Overrides for the algorithm's hyperparameters, such as {"outer_lr": 1.0} for "diloco" or {"boost": 0}."""
     wire: str = "auto"
-    """The number format in which "lasgd" sends averages: "fp32", "bf16" or "int8". "auto" uses int8 on slow links."""
+    """The format in which "lasgd" sends averages: "fp32", "bf16", "int8" or "sparse". "auto" follows the link."""
     fragments: int | Literal["auto"] = "auto"
     """The number of slices of the model, of which each round averages one. "auto" chooses up to 20 to suit the link."""
     steps_per_round: float = 1.0
@@ -66,7 +66,7 @@ class AveragingConfig:
         check_range(1e-9, 1e6, steps_per_round=self.steps_per_round)
         check_range(0, MAX_TIMEOUT_S, checkpoint_every_s=self.checkpoint_every_s)
         check_range(1e-3, MAX_TIMEOUT_S, start_timeout_s=self.start_timeout_s)
-        find_codec(self.wire)
+        check_wire(self.wire)
         is_count = type(self.fragments) is int and self.fragments >= 1
         self._check("fragments", is_count or self.fragments == "auto", "'auto' or an integer of at least 1")
         self._check("averages_on", self.averages_on in ("device", "host"), "'device' or 'host'")

@@ -190,7 +190,7 @@ def test_one_that_was_recovering_when_it_was_stored_recovers_when_it_continues()
 def test_it_is_found_in_a_fragment_that_has_just_been_cut_out_of_others_too():
     ranks = started(fragments=4)
     for run_state in ranks.run_states:
-        run_state.fragments = 8
+        run_state.controller.fragments = 8
     for _ in range(5):
         ranks.round()
     move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)

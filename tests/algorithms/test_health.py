@@ -126,7 +126,7 @@ def test_a_repartition_while_a_rank_recovers_makes_it_take_a_whole_new_cycle(to)
     ranks.round()
     spoil(ranks, 1, at=3)
     for run_state in ranks.run_states:
-        run_state.fragments = to
+        run_state.controller.fragments = to
     for _ in range(2 + 2 * to):
         ranks.round()
         ranks.boundary()
@@ -140,7 +140,7 @@ def test_a_repartition_before_the_recovered_rank_has_applied_anything_loses_noth
     spoil(ranks, 1)
     ranks.cycle()  # adopted, but rank 1 is in the middle of a long step
     for run_state in ranks.run_states:
-        run_state.fragments = 3
+        run_state.controller.fragments = 3
     ranks.round()
     recovered = []
     ranks.replicas[1].on_recovery = lambda: recovered.append(True)

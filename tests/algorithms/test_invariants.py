@@ -208,7 +208,7 @@ def play(ranks: Ranks, schedule, check) -> None:
             under_way = False
         elif what == "recut":
             for run_state in ranks.run_states:
-                run_state.fragments = number
+                run_state.controller.fragments = number
         check()
 
 

@@ -10,7 +10,6 @@ import contextlib
 import os
 import sys
 from collections.abc import Callable, Iterator
-from types import SimpleNamespace
 from typing import Any, ClassVar
 
 import pytest
@@ -21,12 +20,13 @@ import lasgd
 from fake_gpu import NONSENSE, FakeGpu
 from lasgd.core import replica as replica_module
 from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult
-from lasgd.core.quantization import find_codec
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
+from lasgd.core.run_state import SharedRunState
 from lasgd.core.status_header import HEADER_COLUMNS, RankStatusField
 from lasgd.core.stream_fences import StreamFences, _CudaFences, _OffloadFences
-from lasgd.runtime.engine.averager import QuantizedAverager
+from lasgd.rendezvous.membership_policy import MembershipPolicy
+from lasgd.runtime.engine.averager import CompressingAverager
 from lasgd.transport.scripted import ScriptedNetwork
 
 STRIDE = 1024
@@ -288,12 +288,12 @@ class LoopbackGroup:
     rank, members, world_size, bytes_sent = 0, (0,), 1, 0
     links = dict
 
-    def wait_all_to_all(self, header, pieces, received, timeout_s):
-        received.copy_(pieces)
-        return 0.0, 0.0
+    policy = MembershipPolicy.ABORT
 
-    def wait_all_gather(self, piece, received, timeout_s):
-        received[0].copy_(piece)
+    def wait_scatter_gather(self, header, segments, timeout_s):
+        for outgoing, incoming, reduce, gathered in segments:
+            incoming[0].copy_(outgoing[0])
+            gathered[0].copy_(reduce())
         return 0.0
 
     wait_all_reduce = wait_broadcast = wait_exchange = leave = lambda self, *arguments: (0.0, 0.0)
@@ -307,18 +307,15 @@ def test_averages_in_a_wire_format_lose_no_step_wherever_they_are_quantized(kind
         monkeypatch.setattr(replica_module, "create_fences", lambda device, averages_on_host: kind(device))
         header = gpu.host_zeros(HEADER_COLUMNS).view(1, -1)
         header[0, RankStatusField.WEIGHT] = 1.0
-        run_state: Any = SimpleNamespace(wire=gpu.random.choice(("int8", "bf16")), round=0, periods=[0])
-        run_state.shares = SimpleNamespace(periods={})
-        wire = find_codec(run_state.wire)
-        assert wire is not None
+        run_state = SharedRunState(1, 100, wire=gpu.random.choice(("int8", "bf16", "sparse")))
         with gpu:
             one = Run(gpu, keeps_mean=True)
-            averager = QuantizedAverager(wire, LoopbackGroup(), one.replica, run_state)
+            averager = CompressingAverager(LoopbackGroup(), one.replica, run_state)
             for _ in range(6):
                 fragment = one.replica.next_fragment(2)
                 sent = one.replica.snapshot(fragment)
                 if gpu.random.random() < 0.2:
-                    run_state.wire = "fp32"
+                    run_state.controller.wire = "fp32"
                 with one.replica.fences.side_stream():
                     mean, _ = averager.wait_mean(AllReduceMean(sent), header, 1.0)
                 one.replica.correct(fragment, sent, mean, momentum=0.0)

@@ -12,12 +12,11 @@ from fake_gpu import FakeGpu
 from lasgd.core import replica as replica_module
 from lasgd.core.algorithm_requests import AllReduceResult
 from lasgd.core.boost_preconditioner import BoostPreconditioner
-from lasgd.core.quantization import find_codec
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import SharedRunState
 from lasgd.core.stream_fences import _CudaFences, _OffloadFences
-from lasgd.runtime.engine.averager import QuantizedAverager
+from lasgd.runtime.engine.averager import CompressingAverager
 
 
 @pytest.fixture
@@ -81,7 +80,7 @@ def test_repartitioning_pins_no_memory_under_the_lock(gpu, monkeypatch, offload)
 def test_outer_momentum_and_quantization_allocate_one_latest_mean(allocations):
     replica = Replica(nn.Linear(10, 10, bias=False), RankCounters(1), fragments=2, keeps_mean=True)
     group = SimpleNamespace(rank=0, members=(0,), links=dict)
-    QuantizedAverager(find_codec("int8"), group, replica, SharedRunState(1, 100))
+    CompressingAverager(group, replica, SharedRunState(1, 100))
     assert allocations.count(100) == 2, "the residual and the latest mean"
 
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lasgd.core.algorithm_requests import AllReduceResult, FailedResponse
-from lasgd.core.communication_tuning import MAX_FRAGMENTS, FragmentCountTuner
+from lasgd.core.communication_controller import MAX_FRAGMENTS, CommunicationController
 from lasgd.core.rank_counters import RankCounters, StalenessStats
 from lasgd.core.run_state import (
     INITIAL_ROUND_INTERVAL_S,
@@ -353,10 +353,10 @@ def test_it_begins_with_the_least_number_and_does_not_go_below(latency, bandwidt
 
 @given(st.lists(st.tuples(st.integers(1, 30), st.floats(1e-6, 1e6)), max_size=60))
 def test_whatever_is_measured_the_number_stays_within_its_bounds(samples):
-    delay, asked = FragmentCountTuner(), 1
+    controller = CommunicationController("fp32", "auto", 1, 10**6, 4)
     for num_fragments, steps in samples:
-        asked = delay.fragments(asked, num_fragments, steps)
-        assert 1 <= asked <= MAX_FRAGMENTS
+        controller.record(1.0, num_fragments, steps)
+        assert 1 <= controller.fragments <= MAX_FRAGMENTS
 
 
 def test_ranks_that_ask_for_no_header_hold_no_table_of_all_ranks():

@@ -10,7 +10,6 @@ import pytest
 import torch
 
 from lasgd.algorithms import registry
-from lasgd.core.quantization import find_codec
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import SharedRunState
@@ -64,7 +63,7 @@ def test_simulated_ranks_reach_the_optimum_of_equally_weighted_shards(wire, oute
         work = Descent(model, torch.full((4,), target), lambda _, rank=rank: 0.02 * (run_state.lr_scale(rank) or 1))
         replica = Replica(model, RankCounters(1, rank), keeps_mean=algorithm.keeps_mean)
         ranks.append(SimulatedRank(replica, repeat(step_s), work))
-    communication = CommunicationModel(lambda *_: 0.1, 16, NetworkModel(2, math.inf), wire=find_codec(wire))
+    communication = CommunicationModel(lambda *_: 0.1, 16, NetworkModel(2, math.inf))
     SimulatedCluster(algorithm, ranks, [run_state], communication).run()
     assert torch.equal(models[0].x, models[1].x)
     assert models[0].x.tolist() == pytest.approx([optimum] * 4, abs=0.3)  # about one step of the slow rank

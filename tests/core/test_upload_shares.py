@@ -8,8 +8,10 @@ import random
 import pytest
 import torch
 
-from lasgd.core.quantization import BLOCK, QuantizedAllReduce, find_codec
+from compressed_rounds import Ranks
 from lasgd.core.upload_shares import HOLD_S, RoundShares, UploadShares
+
+BLOCK = 256
 
 
 def periods_after(shares: UploadShares, *uploads_s: float, now_s: float = 0.0, harmless_s: float = 0.0) -> dict:
@@ -59,53 +61,30 @@ def test_a_joining_rank_takes_the_same_decisions():
         assert periods_after(copy, 1, 1, 1, now_s=now_s) == periods_after(shares, 1, 1, 1, now_s=now_s)
 
 
-def average(ranks: list[QuantizedAllReduce], weights: list[float], models: torch.Tensor, shares: RoundShares) -> None:
-    """Runs a round in which only the announced bytes arrive, and corrects each row of `models`."""
-    size, values = models.shape[1], models * torch.tensor(weights).sign()[:, None]
-    for rank in ranks:
-        rank.shares = shares
-    codes = [rank.encode_chunks(values[j], weights[j], 0)[0].clone() for j, rank in enumerate(ranks)]
-    gathered = torch.full_like(codes[0], 255)
-    for k, rank in enumerate(ranks):
-        received = torch.full_like(gathered, 255)
-        for j, n_bytes in enumerate(rank.row_sizes(size, owner=k)):
-            received[j, :n_bytes] = codes[j][k, : ranks[j].row_sizes(size, source=j)[k]]
-        gathered[k, : rank.row_sizes(size)[k]] = rank.reduce(values[k], received, weights)
-    means = [rank.finish(values[j], weights[j], 0, gathered) for j, rank in enumerate(ranks)]
-    assert all(torch.equal(mean, means[0]) for mean in means)
-    models += means[0] - values
-
-
-def create(name: str, size: int) -> list[QuantizedAllReduce]:
-    codec = find_codec(name)
-    assert codec is not None
-    return [QuantizedAllReduce(codec, position, 4, torch.zeros(size)) for position in range(4)]
-
-
 @pytest.mark.parametrize("name", ["int8", "bf16"])
 @pytest.mark.parametrize("size", [1, 3 * BLOCK + 7, 40 * BLOCK + 1])
 @pytest.mark.parametrize("periods", [(0, 0, 0, 5), (5, 0, 3, 0), (0, 1, 0, 0)])
 def test_the_progress_of_a_thin_rank_reaches_all_ranks_once_with_its_usual_weight(name, size, periods):
-    ranks, models = create(name, size), torch.randn(4, size, generator=torch.Generator().manual_seed(0))
+    ranks, models = Ranks(name, 4, size), torch.randn(4, size, generator=torch.Generator().manual_seed(0))
     is_thin = torch.tensor(periods) > 1
     expected = models[~is_thin].mean(0) + models[is_thin].sum(0) / 4
     for turn in range(15):  # each repetition leaves 1/127 of the quantization error
-        average(ranks, [1.0] * 4, models, RoundShares(periods, turn, size))
+        ranks.average(models, [1.0] * 4, RoundShares(periods, turn, size))
     torch.testing.assert_close(models, expected.expand(4, -1), atol=1e-4, rtol=0)
 
 
 def test_a_thin_rank_sends_a_fraction_of_the_bytes_and_no_buffers():
     size = 30 * BLOCK
-    ranks, models = create("int8", size), torch.zeros(4, size)
+    ranks, models = Ranks("int8", 4, size), torch.zeros(4, size)
     models[3] = 4.0
     for turn in range(10):
-        average(ranks, [1.0] * 4, models, RoundShares((0, 0, 0, 10), turn, size - 5))
-        assert ranks[3].row_sizes(size, source=3) == [BLOCK + 4] * 3 + [0]
+        ranks.average(models, [1.0] * 4, RoundShares((0, 0, 0, 10), turn, size - 5))
+        assert [len(row) for row in ranks.segments[3][0].outgoing] == [BLOCK + 4] * 3 + [0]
     assert models[0].tolist() == pytest.approx([1.0] * (size - 5) + [0.0] * 5)
 
 
 def test_the_mean_stays_finite_if_only_a_thin_rank_is_healthy():
-    ranks, models = create("int8", 6 * BLOCK), torch.ones(4, 6 * BLOCK)
+    ranks, models = Ranks("int8", 4, 6 * BLOCK), torch.ones(4, 6 * BLOCK)
     for turn in range(2):
-        average(ranks, [0.0, 0.0, 0.0, 1.0], models, RoundShares((0, 0, 0, 2), turn, 6 * BLOCK))
-    torch.testing.assert_close(ranks[0].latest, torch.ones(6 * BLOCK))
+        ranks.average(models, [0.0, 0.0, 0.0, 1.0], RoundShares((0, 0, 0, 2), turn, 6 * BLOCK))
+    torch.testing.assert_close(ranks.latest, torch.ones(6 * BLOCK))

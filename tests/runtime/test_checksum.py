@@ -90,8 +90,8 @@ def test_a_changed_bit_is_noticed_in_a_run_and_nothing_else_is(wire, faulty):
 def test_rounds_that_are_over_sooner_than_a_checksum_is_worth_have_none():
     header = torch.zeros(2, HEADER_COLUMNS, dtype=torch.float64)
     received = torch.ones(150_000, dtype=torch.uint8)
-    assert checksum_if_cheap(received, header) == 0, "nothing is known of the first round"
+    assert checksum_if_cheap([received], header) == 0, "nothing is known of the first round"
     header[:, RankStatusField.ROUND_S] = torch.tensor([5.0, 0.0009])
-    assert checksum_if_cheap(received, header) == 0
+    assert checksum_if_cheap([received], header) == 0
     header[1, RankStatusField.ROUND_S] = 0.0011
-    assert checksum_if_cheap(received, header) == checksum(received)
+    assert checksum_if_cheap([received], header) == checksum(received)

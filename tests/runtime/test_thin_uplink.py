@@ -11,16 +11,16 @@ from torch import nn
 from helpers import LIMIT_S, raise_any, run_attached, train_step, values, wait_all
 from lasgd.core import upload_shares
 from lasgd.core.algorithm_requests import AllReduceMean
-from lasgd.core.quantization import BLOCK, find_codec
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.replica_health import Health
 from lasgd.core.run_state import SharedRunState
 from lasgd.network.messenger import LinkStatus
 from lasgd.rendezvous.group import RankGroup
-from lasgd.runtime.engine.averager import QuantizedAverager
+from lasgd.runtime.engine.averager import CompressingAverager
 from lasgd.transport.scripted import ScriptedNetwork, ScriptedTransport
 
+BLOCK = 256
 SIZE = 8 * BLOCK
 
 
@@ -69,7 +69,7 @@ def run_rounds(starts: list[float], rounds: int, exact: bool, allows_parts: bool
         model, state = nn.ParameterList([torch.zeros(SIZE)]), SharedRunState(3, 10**9, wire="int8")
         state.shares.periods, state.allows_parts = {2: 4}, allows_parts
         replica, group = Replica(model, RankCounters(1, rank), keeps_mean=True), network.group(rank)
-        averager = QuantizedAverager(find_codec("int8"), RankGroup.from_transport(group), replica, state)
+        averager = CompressingAverager(RankGroup.from_transport(group), replica, state)
         replica.latest_mean.load(torch.zeros(SIZE))
         model[0].data.fill_(starts[rank])
         for state.round in range(rounds):

@@ -32,15 +32,15 @@ FROZEN = 10 * broadcast.PIECE_BYTES // 4
 
 
 class Rank(threading.Thread):
-    """Trains 140 kB of parameters in int8 rounds. Its other ten pieces are frozen."""
+    """Trains 140 kB of parameters in int8 rounds by default. Its other ten pieces are frozen."""
 
-    def __init__(self, address: str, number: int, seed: int, **options: Any):
+    def __init__(self, address: str, number: int, seed: int, wire: str = "int8", **options: Any):
         super().__init__(daemon=True)
         torch.manual_seed(seed)
         self.model = nn.Sequential(nn.Linear(4, 5000), nn.Tanh(), nn.Linear(5000, 2))
         self.model.base = nn.Parameter(torch.randn(FROZEN), requires_grad=False)
         self.initial, self.options = values(self.model), {"samples": 10**9, "batch_size": 1} | options
-        self.config = lasgd.AveragingConfig(lighthouse=address, wire="int8", fragments=3, transport="zeromq")
+        self.config = lasgd.AveragingConfig(lighthouse=address, wire=wire, fragments=3, transport="zeromq")
         self.number, self.group = number, None
         self.averaging: Any = None
         self.at_start = self.error = None
@@ -199,6 +199,39 @@ def test_a_rank_that_has_missed_a_round_receives_only_that_fragment_and_keeps_it
     }
     assert 3 <= max(counts) <= 4, "a third of nine pieces"
     assert fp32_rounds == []
+
+
+@pytest.mark.parametrize("behind", [{2}, {0, 1}])
+def test_a_missed_sparse_round_is_replayed_without_sending_any_weights(monkeypatch, behind):
+    failed, pieces, wait_updated = set(), [], MeanTransfer.wait_updated
+
+    def failing(self, *arguments):
+        if self._group.rank in behind - failed and self._run_state.round == 10:
+            failed.add(self._group.rank)
+            self._fail("the round has failed on this rank only")
+        return wait_updated(self, *arguments)
+
+    monkeypatch.setattr(MeanTransfer, "wait_updated", failing)
+    monkeypatch.setattr(MeanTransfer, "_send_pieces", lambda *each: pieces.append(each))
+    monkeypatch.setattr("lasgd.core.membership_transition.MAX_STEPS_ALONE", 10**9)
+    with elastic_run(monkeypatch, 3) as run:
+        for rank in run.start(0, 0, 0, wire="sparse"):
+            rank.wait_training(20)
+        ranks = run.finish()
+    assert {each.rank for each in ranks[0].averaging.run_state.health_incidents} <= behind == failed
+    assert pieces == []
+
+
+def test_a_rank_joins_sparse_rounds_and_all_end_with_the_latest_mean(monkeypatch, fp32_rounds):
+    monkeypatch.setattr("lasgd.core.run_state.MIN_END_S", 0.0)
+    monkeypatch.setattr("lasgd.core.run_state.END_SHARE", 0.0)
+    with elastic_run(monkeypatch, 2) as run:
+        for rank in run.start(0, 0, wire="sparse"):
+            rank.wait_training()
+        run.start(1, wire="sparse")[0].wait_training(10)
+        ranks = run.finish()
+    assert fp32_rounds == []
+    assert torch.equal(ranks[2].averaging.replica.parameters(), ranks[2].averaging.replica.latest_mean.view())
 
 
 def test_the_initial_weights_come_from_a_rank_that_has_them_if_the_first_one_is_lost(monkeypatch):

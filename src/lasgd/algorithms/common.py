@@ -33,10 +33,18 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
     All ranks start it after the same round, and local steps that finish meanwhile are discarded. It is skipped after an
     early stop or divergence, and a failure leaves the model as it is. A rank that holds NaN or Inf receives the other
     ranks' mean; if all do, the run ends as diverged. The driver omits ranks that have a thin uplink.
+
+    If the link is too slow for that, ranks instead send the largest part of their remaining progress in a few more
+    sparse rounds. The driver then answers with the latest mean, once it has verified that all ranks have the same.
     """
     if not run_state.has_final_average:
         return
     replica.freeze()
+    for fragment in replica.fragments * run_state.flush_cycles:
+        sent = replica.snapshot(fragment)
+        if isinstance(outcome := (yield AllReduceMean(sent)), FailedResponse):
+            break
+        replica.correct(fragment, sent, outcome)
     for fragment in replica.fragments:
         sent = replica.snapshot(fragment)
         outcome = yield AllReduceMean(sent, exact=True)
@@ -49,8 +57,7 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
 
 
 def header_rounds(replica: Replica, run_state: SharedRunState) -> Requests:
-    """All-reduces only per-rank status in the background, so point-to-point algorithms share progress and end together.
-    together."""
+    """All-reduces only per-rank status in the background, so point-to-point algorithms share progress and the end."""
     while run_state.end is None:
         if isinstance((yield WaitNextRound(run_state.due_s)), StopResponse):
             return

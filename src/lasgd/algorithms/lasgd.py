@@ -85,7 +85,7 @@ def communicate(replica: Replica, run_state: SharedRunState, settings: Algorithm
         if isinstance((yield WaitNextRound(run_state.due_s)), StopResponse):
             return
         fragment = replica.next_fragment(run_state.fragments)
-        sent = replica.snapshot(fragment)
+        sent = replica.snapshot(fragment, settings.outer_momentum)
         outcome = yield AllReduceMean(sent)
         run_state.agree(outcome)
         replica.correct(fragment, sent, outcome, momentum=settings.outer_momentum, boost=settings.strength(run_state))

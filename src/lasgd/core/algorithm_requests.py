@@ -9,7 +9,7 @@ Training blocks if `compute` yields anything but ComputeGradient, StepOptimizer,
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any
@@ -41,11 +41,13 @@ class AllReduceInput:
 
     values: Tensor
     """A flat tensor that is valid until the replica's next snapshot; on the CPU unless `Replica.sends_from_device`. A
-    quantized all-reduce overwrites it with the values that were effectively sent."""
+    compressed all-reduce overwrites it with the values that were effectively sent."""
     weight: float
     begin: int = 0  # the offset of the values in the flattened model
     is_gradient: bool = False  # otherwise the values are model weights
     buffers: int = 0  # how many of the last values belong to the model's buffers
+    momenta: Sequence[tuple[int, float]] = ()
+    """The end offset and the outer momentum of each run of parameters, which a sparse round applies as a gain."""
 
 
 @dataclass(slots=True)
@@ -54,7 +56,7 @@ class AllReduceMean:
 
     sent: AllReduceInput
     exact: bool = False
-    """If True, the round uses full precision regardless of the wire format, as the final average does."""
+    """If True, the round belongs to the final average, whose result is not compressed in any wire format."""
 
 
 @dataclass(slots=True)
@@ -83,6 +85,10 @@ class AllReduceResult:
     is then read-only; otherwise the rank may modify it."""
     is_partial: bool = False
     """True if this rank has sent only a part of its values, because its uplink is thin."""
+    is_sparse: bool = False
+    """True if the round was sparse. Its update of the mean then includes the effect of outer momentum already."""
+    has_buffers: bool = True
+    """False if the model's buffers were not averaged in this round, so that `values` has outdated ones."""
 
 
 class MessageChannel(IntEnum):

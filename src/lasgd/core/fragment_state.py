@@ -92,8 +92,11 @@ class FragmentState:
         else:
             views.read_model(views.buffer_groups, saved)
 
-    def add_correction(self, mean: Tensor) -> None:
-        """Adds `mean` minus the sent parameters to the pending corrections. Model buffers will be set to `mean`."""
+    def add_correction(self, mean: Tensor, has_buffers: bool = True) -> None:
+        """Adds `mean` minus the sent parameters to the pending corrections.
+
+        Model buffers will be set to `mean` if it `has_buffers`, and otherwise to their values in the snapshot.
+        """
         views = self.views
         parameter_mean = mean[: views.parameter_end] if views.buffer_groups else mean
         if self.state is WeightMergeMode.EMPTY:
@@ -101,7 +104,7 @@ class FragmentState:
         else:
             views.residual_parameters.add_(parameter_mean).sub_(views.sent_parameters)
         if views.buffer_groups:
-            views.residual_buffers.copy_(mean[views.parameter_end :])
+            views.residual_buffers.copy_(mean[views.parameter_end :] if has_buffers else views.sent_buffers)
         self.move("correct")
 
     def replace(self, mean: Tensor) -> None:

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from itertools import groupby
+from itertools import pairwise
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from lasgd.core.boost_preconditioner import BoostPreconditioner
-from lasgd.core.flat_layout import ModelFragment, TensorCategory
+from lasgd.core.flat_layout import ModelFragment
 from lasgd.core.fragment_views import FragmentViews
 
 CPU_CHUNK_SIZE, GPU_CHUNK_SIZE = 1 << 16, 1 << 22
@@ -85,25 +85,21 @@ class LatestMean:
             shared["boost"] = self._boost, mean, previous.clone()
         return mean
 
-    def add_momentum(
-        self, views: FragmentViews, mean: Tensor, momentum: float, limit: Callable[[Tensor], float] | None = None
-    ) -> None:
-        """Adds `momentum * (mean - previous mean)` to a model slice's pending corrections and stores `mean`.
-
-        `limit` returns the largest momentum for a parameter.
-        """
-        if momentum and self.is_known(views):
-            parameters = (rows for rows in views.fragment.rows if rows.slot.section is not TensorCategory.BUFFER)
-            previous, end = self.previous(views), 0
-            for beta, run in groupby(
-                parameters, lambda r: min(momentum, limit(r.slot.tensor())) if limit else momentum
-            ):
-                begin, end = end, end + sum(rows.end - rows.begin for rows in run)
-                residual = views.residual_parameters[begin:end]
-                residual.add_(mean[begin:end], alpha=beta).sub_(previous[begin:end], alpha=beta)
+    def add_momentum(self, views: FragmentViews, mean: Tensor, momenta: Sequence[tuple[int, float]]) -> None:
+        """Adds `momentum * (mean - previous mean)` to a model slice's pending corrections and stores `mean`."""
+        for (begin, _), (end, beta) in pairwise([(0, 0.0), *momenta]) if self.is_known(views) else ():
+            residual, previous = views.residual_parameters[begin:end], self.previous(views)[begin:end]
+            residual.add_(mean[begin:end], alpha=beta).sub_(previous, alpha=beta)
         if self._previous is None:
             self._values[views.fragment.begin : views.fragment.end].copy_(mean)
         self._known.add(views.fragment.index)
+
+    def without_gain(self, views: FragmentViews, mean: Tensor, momenta: Sequence[tuple[int, float]]) -> Tensor:
+        """Returns a copy of `mean` as it would be if a sparse round had not amplified its update."""
+        mean = mean.clone()
+        for (begin, _), (end, beta) in pairwise([(0, 0.0), *momenta]) if self.is_known(views) else ():
+            mean[begin:end].lerp_(self.previous(views)[begin:end], beta)
+        return mean
 
     def is_known(self, views: FragmentViews) -> bool:
         """Returns whether this fragment has been averaged before, so that its previous mean is available."""

@@ -56,20 +56,27 @@ class MembershipTransition:
         return bool(self.health)
 
 
-def plan_transition(members: Sequence[MemberSyncState]) -> MembershipTransition | None:
+def plan_transition(members: Sequence[MemberSyncState], replays: bool = False) -> MembershipTransition | None:
     """Decides which rank the members synchronize with, and how. Returns None if no member has the model.
 
     The source is a rank that knows that training has finished, if there is one. Otherwise it belongs to the largest
     set of ranks with equal state, and is not catching up if that can be avoided. Ties go to the latest round, then to a
-    healthy rank, then to the first one listed.
+    healthy rank, then to the first one listed. If the run `replays` missed rounds, which is cheap, the ranks of a
+    generation count as one set.
     """
     candidates = [member for member in members if member.has_model]
     if not candidates:
         return None
-    votes = Counter((member.generation, member.round) for member in candidates)
+    votes = Counter((member.generation, replays or member.round) for member in candidates)
     source = min(
         candidates,
-        key=lambda m: (not m.has_ended, m.health >= Health.JOINING, -votes[m.generation, m.round], -m.round, m.health),
+        key=lambda m: (
+            not m.has_ended,
+            m.health >= Health.JOINING,
+            -votes[m.generation, replays or m.round],
+            -m.round,
+            m.health,
+        ),
     )
     rejoining = {
         member.rank: Health.RETURNING if member.has_model and member.steps_alone <= MAX_STEPS_ALONE else Health.JOINING

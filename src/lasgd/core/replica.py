@@ -31,13 +31,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from itertools import groupby
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from lasgd.core.algorithm_requests import AllReduceInput, AllReduceResult, FailedResponse
-from lasgd.core.flat_layout import FlatLayout, ModelFragment
+from lasgd.core.flat_layout import FlatLayout, ModelFragment, TensorCategory
 from lasgd.core.fragment_state import FragmentState, WeightMergeMode
 from lasgd.core.fragment_views import FragmentViews, SavedWeights
 from lasgd.core.latest_mean import LatestMean
@@ -81,8 +82,8 @@ class Replica:
         """Called on the training thread for each fragment whose correction a merge applies to the model."""
         self.lr_scale: Callable[[], float | None] = lambda: None
         """Returns the factor by which weighting by shard lengthens local steps, which is no sign of divergence."""
-        self.on_mean: Callable[[FragmentViews, Tensor], None] = lambda views, mean: None
-        """Called on the communicator thread with each mean to which this rank has contributed."""
+        self.on_mean: Callable[[FragmentViews, Callable[[], Tensor]], None] = lambda views, get_mean: None
+        """Called on the communicator thread with a getter of each mean to which this rank has contributed."""
         self.node_health = NodeHealth.NONE
         """The combined health of the ranks that train this model synchronously within a node."""
         self.may_merge: Callable[[ModelFragment], bool] | None = None
@@ -94,7 +95,7 @@ class Replica:
         self.training_stage: Callable[[], object] = int
         """Returns a value that changes when earlier drift is no longer comparable, as when more layers are trained."""
         self.sends_from_device = False
-        """If True, snapshots and means stay on the residual's device, because the averager quantizes them there."""
+        """If True, snapshots and means stay on the residual's device, because the averager compresses them there."""
         self.deferred_merges = 0
         """The number of merges that were postponed because the communicator held the lock."""
         self.is_frozen = False
@@ -170,10 +171,11 @@ class Replica:
         return self.fragments[self._index]
 
     @torch.no_grad()
-    def snapshot(self, fragment: ModelFragment) -> AllReduceInput:
+    def snapshot(self, fragment: ModelFragment, momentum: float = 0.0) -> AllReduceInput:
         """Returns a copy of a model slice plus its unapplied corrections, or zeros of weight 0 while recovering.
 
         It does not wait for the optimizer step in progress. The module docstring proves that this is safe.
+        `momentum` is the outer momentum of the round.
         """
         entry = self._states[fragment.index]
         views = entry.views
@@ -195,7 +197,15 @@ class Replica:
             if self._latest is not None:
                 self._latest.save_previous(views)
             values = views.sent if self.sends_from_device else self._to_host(views.sent)
-        return AllReduceInput(values, float(not is_recovering), fragment.begin, buffers=views.sent_buffers.numel())
+        buffers, momenta = views.sent_buffers.numel(), self._momenta(fragment, momentum)
+        return AllReduceInput(values, float(not is_recovering), fragment.begin, buffers=buffers, momenta=momenta)
+
+    def _momenta(self, fragment: ModelFragment, momentum: float) -> list[tuple[int, float]]:
+        """Returns the end offset and the outer momentum of each run of parameters in the fragment."""
+        limit = self.momentum_limit or (lambda parameter: momentum)
+        parameters = (rows for rows in fragment.rows if momentum and rows.slot.section is not TensorCategory.BUFFER)
+        runs = groupby(parameters, lambda rows: min(momentum, limit(rows.slot.tensor())))
+        return [(list(run)[-1].end - fragment.begin, beta) for beta, run in runs]
 
     @torch.no_grad()
     def correct(
@@ -225,8 +235,11 @@ class Replica:
             mean = outcome.values
             if not (self.sends_from_device or self.fences.is_on_host):
                 mean = self._incoming.view_like(mean, self.max_fragment_size).copy_(mean, non_blocking=True)
-            if sent.weight:
-                self.on_mean(views, mean)
+            momenta, boost = self._momenta(fragment, momentum), 0.0 if outcome.is_sparse else boost
+            if sent.weight and self._latest is not None and outcome.is_sparse:
+                self.on_mean(views, partial(self._latest.without_gain, views, mean, momenta))
+            elif sent.weight:
+                self.on_mean(views, mean.detach)
             if self._latest is not None:
                 mean = self._latest.apply_boost(views, mean, outcome.shared, strength=boost, momentum=momentum)
             if boost:  # otherwise the next merge would make the training stream wait for the float64 boost kernels
@@ -234,18 +247,18 @@ class Replica:
             with self._lock:
                 self.fences.before_reading()
                 if sent.weight:
-                    entry.add_correction(mean)
+                    entry.add_correction(mean, outcome.has_buffers)
                 elif self._health is Health.RETURNING and self._latest and self._latest.is_known(views):
                     entry.catch_up(mean, self._latest.previous(views), 1.0 - momentum, self._saved_weights)
                 else:
                     entry.replace(mean)
                 if sent.weight == 0 and self._health.is_joining:
-                    momentum = 0.0  # this rank's previous mean is outdated
-                if outcome.is_partial:
-                    momentum = 0.0  # the other ranks add all of it to the mean
+                    momenta = []  # this rank's previous mean is outdated
+                if outcome.is_partial or outcome.is_sparse:
+                    momenta = []  # the other ranks, or the gain, add all of the momentum to the mean
                 assert not momentum or self._latest is not None, "created without keeps_mean"
                 if self._latest is not None:
-                    self._latest.add_momentum(views, mean, momentum, self.momentum_limit)
+                    self._latest.add_momentum(views, mean, momenta)
                 self.fences.after_residual_access()
             self.fences.wait_side_stream()
 
@@ -486,7 +499,7 @@ class Replica:
             self._set_health(Health.DIVERGED)
 
     def share_mean(self) -> Tensor:
-        """Returns the flat tensor in which a quantizing averager must keep the latest mean, so it is stored only once.
+        """Returns the flat tensor in which a compressing averager must keep the latest mean, so it is stored only once.
 
         Call it before the first round. The averager may write to a fragment only between its `snapshot` and `correct`.
         """

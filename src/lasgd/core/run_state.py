@@ -23,7 +23,8 @@ import torch
 from torch import Tensor
 
 from lasgd.core.algorithm_requests import AllReduceResult, FailedResponse
-from lasgd.core.communication_tuning import QUANTIZE_DELAY_STEPS, FragmentCountTuner, WireFormatTuner
+from lasgd.core.codecs import Codec
+from lasgd.core.communication_controller import QUANTIZE_STEPS, CommunicationController
 from lasgd.core.ranges import count
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica_health import Health
@@ -83,6 +84,12 @@ run are only detected in rounds."""
 FIRST_CHECKPOINT_S = 15.0
 """The seconds until the first time-based checkpoint. The interval then doubles up to `checkpoint_every_s`."""
 
+END_SHARE, MIN_END_S, MAX_FLUSH_CYCLES = 0.04, 2.0, 16
+"""The end of a run with sparse rounds may take this share of its duration, or at least this many seconds. If an exact
+final average does not fit, the time is spent on up to that many more sparse cycles."""
+
+BUFFER_SHARE = 0.2
+"""Sparse rounds spend this share of their payload on the model's buffers, which are not compressed."""
 
 _SHARED_ATTRIBUTES = (
     "round",
@@ -92,13 +99,13 @@ _SHARED_ATTRIBUTES = (
     "checkpoint",
     "durable_checkpoint",
     "evaluation",
-    "fragments",
     "samples",
     "is_aborted",
     "allows_parts",
     "_passed_checkpoints",
     "_checkpoint_due_s",
-    "_wire",
+    "buffer_debt_bytes",
+    "sends_buffers",
 )
 """The attributes of SharedRunState that a joining rank copies unchanged from a member."""
 
@@ -118,13 +125,15 @@ class SharedRunState:
         seconds: float | None = None,
         min_fragments: int = 1,
         wire: str = "fp32",
+        model_size: tuple[int, int] = (0, 4),
     ):
         """Creates the state of a run whose budget is either `samples`, summed over all ranks, or `seconds`.
 
         The budget is divided into `checkpoints` equal intervals, and each but the last ends with a checkpoint. With a
         nonzero `checkpoint_every_s`, one is also due after that long without any, and sooner early in the run.
 
-        `fragments="auto"` starts at `min_fragments` and never goes below it. `wire="auto"` starts in fp32.
+        Dense rounds with `fragments="auto"` have at least `min_fragments`. `model_size` is the number of averaged
+        elements and the bytes of one.
         """
         if (samples is None) == (seconds is None):
             raise ConfigurationError("the budget is either a number of samples or one of seconds; give one of the two")
@@ -136,7 +145,12 @@ class SharedRunState:
         """True if the ranks must add unfrozen parameters to the flat vector before the next round."""
         self.budget, self.budget_s = samples, seconds
         self.steps_per_round = steps_per_round
-        self.fragments = min_fragments if fragments == "auto" else fragments
+        self.controller = CommunicationController(wire, fragments, min_fragments, *model_size)
+        self.may_compress = wire != "fp32"
+        self.flush_cycles = 0
+        """If not 0, the run ends with this many sparse cycles and the latest mean, instead of an exact average."""
+        self.buffer_debt_bytes, self.sends_buffers = 0.0, True
+        """By how much buffers have exceeded their share of sparse rounds, and whether this cycle includes them."""
         self.round = 0
         """The number of completed averaging rounds."""
         self.samples = 0
@@ -170,10 +184,8 @@ class SharedRunState:
         self._passed_checkpoints = 0
         self._checkpoint_every_s = checkpoint_every_s or math.inf
         self._checkpoint_due_s = self._next_checkpoint_s()
-        self._wire = "fp32" if wire == "auto" else wire
-        self._tunes_fragments = fragments == "auto"
-        self._wire_tuner = WireFormatTuner() if wire == "auto" else None
-        self._fragment_tuner = FragmentCountTuner(min_fragments) if self._tunes_fragments or self._wire_tuner else None
+        self._size_ratio = 0.0  # of the codec of the previous round; 0 if its duration says nothing about this group
+        self._step_s = 0.0
         self._header: Tensor | None = None  # allocated lazily: algorithms that never communicate do not need it
         self._unhealthy: frozenset[int] = frozenset()
         self._last_outcome: AllReduceResult | None = None
@@ -184,7 +196,9 @@ class SharedRunState:
         self.has_joining_ranks = False
         """True while some members are catching up on missed rounds or new parameters, and lack the latest mean."""
         self.transfers_mean = False
-        """True if those members receive the latest mean beside the rounds, which can therefore stay quantized."""
+        """True if those members receive the latest mean beside the rounds, which can therefore stay compressed."""
+        if world_size > 1:
+            self.controller.probe()
 
     @property
     def world_size(self) -> int:
@@ -197,14 +211,29 @@ class SharedRunState:
         return self._departed | dict(zip(self.members, map(int, self._member_samples), strict=False))
 
     @property
+    def fragments(self) -> int:
+        """The number of fragments from the next cycle on."""
+        return self.controller.fragments
+
+    @property
+    def codec(self) -> Codec | None:
+        """The codec of the next round. It is None, for fp32, while that is the only way for a rank to get the mean."""
+        return None if self.has_joining_ranks and not self.transfers_mean else self.controller.codec
+
+    @property
     def wire(self) -> str:
-        """The wire format of the next round. It is fp32 while that is the only way for a rank to get the mean."""
-        return "fp32" if self.has_joining_ranks and not self.transfers_mean else self._wire
+        """The name of the next round's wire format."""
+        return "fp32" if (codec := self.codec) is None else codec.name
 
     @property
     def periods(self) -> list[int]:
         """The `RoundShares.periods` of the next round."""
         periods = [self.shares.periods.get(rank, 0) for rank in self.members]
+        if self._unhealthy and self.wire == "sparse":  # most of a chunk stays with its owner, who would discard it
+            spared = [
+                period or int(rank in self._unhealthy) for rank, period in zip(self.members, periods, strict=True)
+            ]
+            periods = spared if 0 in spared else periods
         return periods if self.allows_parts else [min(1, period) for period in periods]
 
     @property
@@ -228,6 +257,13 @@ class SharedRunState:
         if self.budget is not None:
             return self.budget
         return round(self.samples / self.progress) if self.progress else 0
+
+    @property
+    def expected_transfers(self) -> float:
+        """How often the link could carry the uncompressed model in the whole run; infinite while that is unknown."""
+        transfer_s = self.controller.times.transfer * self._step_s
+        is_known = self.wire == "sparse" and not self.controller.is_probing and self.progress and transfer_s
+        return self.elapsed_s / self.progress / transfer_s if is_known else math.inf
 
     def lr_scale(self, rank: int) -> float | None:
         """Returns the factor of a rank's learning rate if ranks are weighted by shard, and otherwise None."""
@@ -287,6 +323,7 @@ class SharedRunState:
         self.extension_due = self.end is None and _is_requested(table, RankRequestFlags.EXTEND)
         if self.end is None and not self.extension_due:  # the final average must include the new parameters
             self.end = self._reason_to_end(table)
+            self.flush_cycles = self._plan_flush() if self.has_final_average else 0
         self.change_due = self.end is None and _is_requested(table, RankRequestFlags.CHANGE)
 
     def state_dict(self) -> dict[str, Any]:
@@ -295,7 +332,7 @@ class SharedRunState:
             "members": list(self.members),
             "counted": list(self.samples_by_rank.items()),
             "changes": [astuple(change) for change in self.changes],
-            "wire_choice": None if self._wire_tuner is None else vars(self._wire_tuner),
+            "controller": self.controller.state_dict(),
             "shares": self.shares.state_dict(),
             "unhealthy": sorted(self._unhealthy),
             "sample_schedule": self.sample_schedule and self.sample_schedule.state_dict(),
@@ -315,8 +352,7 @@ class SharedRunState:
         self._unhealthy, self.shares = frozenset(state["unhealthy"]), UploadShares(state["shares"])
         self.sample_schedule = state["sample_schedule"] and SampleSchedule.from_state_dict(state["sample_schedule"])
         self.end = EndReason[state["end"]] if state["end"] else None
-        if self._wire_tuner is not None:
-            vars(self._wire_tuner).update(state["wire_choice"])
+        self.controller.load_state_dict(state["controller"])
 
     def set_members(self, members: Sequence[int], has_joining_ranks: bool) -> None:
         """Sets the ranks that participate from the next round on. All of them must call it after the same round.
@@ -329,6 +365,8 @@ class SharedRunState:
         joined, lost = (tuple(sorted(set(a) - set(b))) for a, b in ((members, self.members), (self.members, members)))
         if joined or lost:
             self.changes.append(MembershipChange(self.round, joined, lost))
+        if joined and len(self.members) == 1:  # a rank that is alone has measured no link
+            self.controller.probe()
         self.members, self._member_samples, self._header = (
             tuple(members),
             [counts.get(rank, 0) for rank in members],
@@ -336,15 +374,15 @@ class SharedRunState:
         )
         self.has_joining_ranks, self.change_due, self.extension_due = has_joining_ranks, False, False
         self.shares.set_members(members)
-        self._forget_round_times()
+        self._size_ratio, self.flush_cycles = 0.0, 0  # after a loss, ranks may have different parts of the final model
 
-    def quantize(self) -> None:
-        """Makes `wire="auto"` quantize from the next round on. All ranks must call it after the same round."""
-        self._wire = self._wire_tuner.quantize() if self._wire_tuner else self._wire
-
-    def _forget_round_times(self) -> None:
-        if self._fragment_tuner is not None:
-            self._fragment_tuner = FragmentCountTuner(self._fragment_tuner.min_fragments)
+    def count_sparse_round(self, payload_bytes: int, buffer_bytes: int, ends_cycle: bool) -> None:
+        """Counts a completed sparse round, and decides whether the next cycle includes the model's buffers."""
+        # Buffers take two more collectives, which count as three rounds if the buffers are small.
+        cost_bytes = buffer_bytes and max(buffer_bytes, 3 * payload_bytes)
+        self.buffer_debt_bytes = max(0.0, self.buffer_debt_bytes + cost_bytes - BUFFER_SHARE * payload_bytes)
+        if ends_cycle:
+            self.sends_buffers = not self.buffer_debt_bytes
 
     def diverge(self) -> None:
         """Ends the run as diverged, because no rank had finite values to contribute to the final average."""
@@ -385,6 +423,8 @@ class SharedRunState:
         self.sample_schedule = self.sample_schedule.updated(reports)
 
     def _update_schedule(self, table: np.ndarray) -> None:
+        # The header has the duration of the round before this one.
+        size_ratio, self._size_ratio = self._size_ratio, self.controller.size_ratio(self.codec)
         durations_s, rounds_s = table[:, RankStatusField.STEP_S], _measured_values(table[:, RankStatusField.ROUND_S])
         is_first_step = table[:, RankStatusField.LOCAL_STEPS] == 1
         steps_s = _measured_values(np.where(is_first_step, np.minimum(durations_s, MAX_FIRST_STEP_S), durations_s))
@@ -392,31 +432,37 @@ class SharedRunState:
             self.round_interval_s = self.due_s = INITIAL_ROUND_INTERVAL_S
             return
         # The median, because a straggler would raise the mean; the lower one, because one of two may be a straggler.
-        step_s = statistics.median_low(steps_s)
+        step_s = self._step_s = statistics.median_low(steps_s)
         # The minimum, because the rank that entered the round last did not wait for any other.
         round_s = min(rounds_s, default=0.0)
         longest_s = max(step_s, min(MAX_ROUND_INTERVAL_S, self._next_milestone_s(table)))
         self.round_interval_s = min(self.steps_per_round * step_s, longest_s)
         self.due_s = max(0.0, self.round_interval_s - round_s)
-        if self._fragment_tuner and round_s and not (self.has_joining_ranks and self.transfers_mean):
-            actual = int(table[:, RankStatusField.FRAGMENTS].max())  # equal on all ranks that know it
-            tuned = self._fragment_tuner.fragments(self.fragments, actual, round_s / step_s)
-            self.fragments = tuned if self._tunes_fragments else self.fragments
-            if self._wire_tuner and self._fragment_tuner.steps and self._wire_tuner.update(self._fragment_tuner.steps):
-                self._wire = self._wire_tuner.wire
-                self._forget_round_times()
+        fragments = int(table[:, RankStatusField.FRAGMENTS].max())  # equal on all ranks that know it
+        shares_link = self.has_joining_ranks and self.transfers_mean and self.wire != "sparse"
+        if round_s and size_ratio and fragments and not shares_link:
+            self.controller.record(size_ratio, fragments, round_s / step_s, max(1.0, self.steps_per_round))
+        if self.controller.is_probing or self.controller.burst_bytes:
+            self.due_s = 0.0
+
+    def _plan_flush(self) -> int:
+        """Returns the number of sparse cycles that replace the exact final average, or 0 if there is time for that."""
+        controller, budget_s = self.controller, max(MIN_END_S, END_SHARE * self.elapsed_s)
+        if self.wire != "sparse" or self.has_joining_ranks or controller.is_probing:
+            return 0
+        exact_s, cycle_s = (
+            self.fragments * controller.times.duration(ratio / self.fragments) * self._step_s
+            for ratio in (1.0, controller.size_ratio(self.codec))
+        )
+        return 0 if exact_s <= budget_s else min(MAX_FLUSH_CYCLES, max(1, int(budget_s / cycle_s)))
 
     def _update_shares(self, table: np.ndarray) -> None:
         if table.shape[1] <= UPLOAD_COLUMN or not table[:, UPLOAD_COLUMN].all():
             return
         self.allows_parts = not _is_requested(table, RankRequestFlags.WEIGHT_BY_SHARD)
-        uploads_s, thin = table[:, UPLOAD_COLUMN].tolist(), set(self.shares.periods)
-        harmless_s = QUANTIZE_DELAY_STEPS * self.round_interval_s
+        uploads_s, harmless_s = table[:, UPLOAD_COLUMN].tolist(), QUANTIZE_STEPS * self.round_interval_s
         self.shares.update(dict(zip(self.members, uploads_s, strict=True)), harmless_s, self.elapsed_s)
-        if self.shares.periods:
-            self.quantize()
-        if self.shares.periods.keys() != thin:
-            self._forget_round_times()
+        self.controller.needs_codec = bool(self.shares.periods)
 
     def _next_milestone_s(self, table: np.ndarray) -> float:
         """Returns the seconds until the next checkpoint, evaluation or the end of the run, at current throughput."""

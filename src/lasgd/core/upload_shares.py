@@ -1,7 +1,8 @@
-"""Decides which ranks have a thin uplink, and how much of each quantized round they send.
+"""Decides which ranks have a thin uplink, and how much of each compressed round they send.
 
 A thin rank reduces no chunk. Of every chunk it sends one of P parts, in rotation, where the period P is the factor by
-which its uplink is too slow. core/quantization.py has the arithmetic, and design note 0031 the reasons.
+which its uplink is too slow. core/compressed_all_reduce.py has the arithmetic, and design note 0031 the
+reasons.
 """
 
 from __future__ import annotations

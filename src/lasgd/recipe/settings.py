@@ -68,8 +68,8 @@ class TrainSettings(BaseModel):
     """Normalization layer of the built-in models: GroupNorm or BatchNorm."""
 
     algorithm: Annotated[str, Field(description=_ALGORITHM)] = "lasgd"
-    wire: Literal["auto", "fp32", "bf16", "int8"] = "auto"
-    """Wire format (quantization) for lasgd's averaging. Error feedback carries rounding errors to the next round."""
+    wire: Literal["auto", "fp32", "bf16", "int8", "sparse"] = "auto"
+    """Wire format (compression) for lasgd's averaging. Error feedback carries what is not sent to later rounds."""
     fragments: Literal["auto"] | Annotated[int, Field(ge=1, le=1000)] = "auto"
     """Number of fragments to split the model into; lasgd averages one per round. `auto` picks 1 to 20 by timing."""
     steps_per_round: Annotated[float, Field(gt=0, le=1e6)] = 1.0

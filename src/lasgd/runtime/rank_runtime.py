@@ -10,12 +10,11 @@ from collections.abc import Sequence
 from torch import nn
 from torch.optim import Optimizer
 
-from lasgd.core.quantization import find_codec
 from lasgd.core.run_state import EndReason
 from lasgd.core.shard_weighting import ShardWeighting
 from lasgd.errors import ConfigurationError, InternalError, format_count
 from lasgd.rendezvous.membership_policy import MembershipPolicy
-from lasgd.runtime.engine.averager import Averager, QuantizedAverager
+from lasgd.runtime.engine.averager import Averager, CompressingAverager
 from lasgd.runtime.engine.communicator import Communicator
 from lasgd.runtime.engine.ddp import DDPGradientSync
 from lasgd.runtime.engine.p2p_worker import P2PWorker
@@ -73,9 +72,8 @@ class RankRuntime:
         """The run's progress as the training loop sees it, which is equal on all ranks of a node."""
         self.has_finished = self.has_warned_of_idling = False
 
-        codec = find_codec(config.wire)
         self.averager = (
-            Averager(group, replica) if codec is None else QuantizedAverager(codec, group, replica, run_state)
+            CompressingAverager(group, replica, run_state) if run_state.may_compress else Averager(group, replica)
         )
         frozen = not_averaged(model if node_sync is None else node_sync.node.averaged, replica.layout)
         membership = MembershipManager(group, replica, run_state, config.start_timeout_s, self.averager.mean_transfer)

@@ -34,6 +34,7 @@ class AveragingStateSaver:
         # Ranks have gaps after membership changes, so save the index. The leader adds the samples of departed ranks.
         members = run_state.members
         index = members.index(rank) if rank in members else rank
+        tensors = self._tensor_state() if buffers else self._averager.state(copies=False)
         return {
             "version": VERSION,
             "rank": index,
@@ -49,7 +50,8 @@ class AveragingStateSaver:
             "layout": self._replica.initial_layout.digest(),
             "added": self._replica.layout.added,
             "loader_ranks": len(members),
-            **(self._tensor_state() if buffers else {"is_recovering": not self._replica.is_healthy}),
+            "is_recovering": not self._replica.is_healthy,
+            **tensors,
         }
 
     def _tensor_state(self) -> dict[str, Any]:
@@ -67,8 +69,9 @@ class AveragingStateSaver:
         # Shards differ because a slow rank saves a few rounds later, so all ranks take the maximum.
         agreed = {key: max(scalars[key] for scalars in all_scalars) for key in all_scalars[0]}
         timeout_s = self._context.config.start_timeout_s
-        if "residual" not in state:  # saved without buffers: the first rank's weights stand in for the latest mean
-            initial, latest = self._replica.initial_layout, self._replica.parameters()
+        if "residual" not in state:  # saved without buffers: the first rank's weights may stand in for the latest mean
+            initial = self._replica.initial_layout
+            latest = state["latest_mean"].to("cpu", copy=True) if "latest_mean" in state else self._replica.parameters()
             wait_broadcast(self._context.group, [latest], timeout_s)
             state = state | {"residual": latest.new_zeros(()).expand(initial.size), "latest_mean": latest}
         elif "latest_mean" in state:
@@ -76,7 +79,7 @@ class AveragingStateSaver:
             wait_broadcast(self._context.group, [state["latest_mean"]], timeout_s)
             if is_outlier(self._replica.parameters(), state["latest_mean"], self._replica.layout):
                 state = state | {"is_recovering": True}  # the rank adopts the mean of the others
-        elif stand_in := self._averager.state():  # saved in fp32, and resumed with quantization
+        elif stand_in := self._averager.state():  # saved in fp32, and resumed with compression
             wait_broadcast(self._context.group, [self._replica.parameters(stand_in["latest_mean"])], timeout_s)
             self._averager.load_state(stand_in)
         self._averager.load_state(state)

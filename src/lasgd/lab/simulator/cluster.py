@@ -39,7 +39,6 @@ from lasgd.core.algorithm_requests import (
     WaitNextRound,
 )
 from lasgd.core.mean_collector import MeanCollector
-from lasgd.core.quantization import Codec
 from lasgd.core.rank_counters import StepTimer
 from lasgd.core.replica_distance import mean_replica
 from lasgd.core.run_state import SharedRunState
@@ -70,8 +69,6 @@ class CommunicationModel:
     """The network for point-to-point messages. Required if the algorithm sends any."""
     buckets: DDPOverlapModel = NO_OVERLAP
     """The DDP buckets in which gradients are all-reduced during the backward pass."""
-    wire: Codec | None = None
-    """The codec that is used while the run state selects a quantized wire format."""
 
 
 class SimulatedCluster:
@@ -109,7 +106,7 @@ class SimulatedCluster:
         self._communicate: list[RankCoroutine] = []
         self._exchange: list[RankCoroutine] = []
         self._p2p: P2PRequestHandler | None = None
-        self._all_reduce = InMemoryAllReduce(communication.wire, ranks, run_states[0])
+        self._all_reduce = InMemoryAllReduce(ranks, run_states[0])
         self._joined: dict[int, RankCoroutine] = {}  # by rank: the coroutines that have joined the next all-reduce
         self._in_flight: ScheduledCall | None = None  # the completion of the running all-reduce
         self._all_reduce_bytes_sent = 0  # per rank

@@ -16,7 +16,6 @@ from typing import Any, Literal
 
 from lasgd.algorithms.registry import Algorithm
 from lasgd.core.mean_collector import MeanCollector
-from lasgd.core.quantization import find_codec
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.run_state import SharedRunState
 from lasgd.lab.cluster.compute_models import ComputeModel, stall_s
@@ -127,7 +126,6 @@ def build_cluster(
 ) -> tuple[SimulatedCluster, list[SharedRunState]]:
     """Returns a simulated cluster ready to run on `replicas`, and its progress records (shared, or one per rank)."""
     algorithm, network = simulation.algorithm, simulation.network
-    wire = algorithm.wire(simulation.wire)
     run_states = [
         SharedRunState(
             simulation.ranks,
@@ -137,7 +135,8 @@ def build_cluster(
             fragments=algorithm.fragments(simulation.fragments),
             evaluations=simulation.evaluations,
             min_fragments=algorithm.min_fragments,
-            wire=wire,
+            wire=algorithm.wire(simulation.wire),
+            model_size=(simulation.vector.elements, simulation.vector.element_bytes),
         )
         for _ in range(1 if algorithm.shares_run_state else simulation.ranks)
     ]
@@ -155,7 +154,7 @@ def build_cluster(
         return network.all_reduce_s(n_bytes, run_states[0].members, simulation.all_reduce, fraction=fraction)
 
     buckets = DDPOverlapModel() if algorithm.averages_gradients else NO_OVERLAP
-    communication = CommunicationModel(all_reduce_s, simulation.vector.nbytes, network, buckets, find_codec(wire))
+    communication = CommunicationModel(all_reduce_s, simulation.vector.nbytes, network, buckets)
     # Fault injection adds membership checks to every rank's every round, which large simulations should not pay for.
     cluster_class = partial(ElasticCluster, faults=simulation.faults) if simulation.faults else SimulatedCluster
     return cluster_class(algorithm, ranks, run_states, communication, record, recorded_ranks, means), run_states

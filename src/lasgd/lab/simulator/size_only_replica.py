@@ -98,7 +98,7 @@ class SizeOnlyReplica:
             self._recut(fragments)
         return self.fragments[self._fragment_index]
 
-    def snapshot(self, fragment: SizeOnlyModelFragment) -> AllReduceInput:
+    def snapshot(self, fragment: SizeOnlyModelFragment, momentum: float = 0.0) -> AllReduceInput:
         """Returns the fragment's placeholder for the all-reduce, and records the local step to measure staleness."""
         self._sent_step = self.counters.local_steps
         return fragment.sent

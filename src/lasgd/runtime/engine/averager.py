@@ -1,28 +1,39 @@
-"""Computes the mean of one round over the transport, in full precision or quantized."""
+"""Computes the mean of one round over the transport, in full precision or compressed."""
 
 from __future__ import annotations
 
+import logging
 import statistics
-import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from lasgd.core.algorithm_requests import AllReduceMean, AllReduceResult
+from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult
+from lasgd.core.codecs import Codec
+from lasgd.core.compressed_all_reduce import CompressedAllReduce, CompressedSegment
 from lasgd.core.flat_layout import FlatLayout
-from lasgd.core.quantization import Codec, QuantizedAllReduce
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import SharedRunState
 from lasgd.core.status_header import RankStatusField
 from lasgd.core.stream_fences import StagingBuffer
 from lasgd.core.upload_shares import RoundShares
+from lasgd.errors import PeerError
 from lasgd.rendezvous.group import RankGroup
+from lasgd.runtime.membership.broadcast import Pieces
 from lasgd.runtime.membership.mean_transfer import MeanTransfer
 from lasgd.runtime.monitoring.checksum import checksum_if_cheap
-from lasgd.transport.base import Rows
+from lasgd.transport.base import Segment
+
+SEGMENTS, MIN_SEGMENT_BYTES = 3, 2**14
+"""A compressed round between sites is pipelined in this many segments if each has this many bytes per peer."""
+MIN_MEASURED_BYTES = 2**12
+"""Smaller sparse messages say too little about the rate of an uplink."""
+MIN_BUFFER_BLOCK, MAX_BUFFER_BLOCKS = 1024, 64
+"""Sparse rounds compare a fragment's buffers with their latest mean in blocks of at least this many elements."""
 
 
 class Averager:
@@ -43,7 +54,7 @@ class Averager:
         if sent.weight != 1.0:
             vector.mul_(sent.weight)
         weight, arrived_s = self._wait_sum(header, vector, request.exact, timeout_s)
-        self._replica.counters.checksum = checksum_if_cheap(vector, header)
+        self._replica.counters.checksum = checksum_if_cheap([vector], header)
         return AllReduceResult(vector.div_(weight) if weight else None, header), arrived_s
 
     def _wait_sum(self, header: Tensor, vector: Tensor, is_final: bool, timeout_s: float) -> tuple[float, float]:
@@ -51,8 +62,8 @@ class Averager:
         _, arrived_s = self._group.wait_all_reduce(header, vector, timeout_s)
         return sum(_weights(header)), arrived_s
 
-    def state(self) -> dict[str, Any]:
-        """Returns the averager's checkpoint state, which is empty without quantization."""
+    def state(self, copies: bool = True) -> dict[str, Any]:
+        """Returns the averager's checkpoint state, which is empty without compression."""
         return {}
 
     def load_state(self, state: dict[str, Any]) -> None:
@@ -67,38 +78,52 @@ class Averager:
         self._buffer.release()  # Gloo may still write into the buffer of a failed round
 
 
-class QuantizedAverager(Averager):
-    """Computes means with a quantized all-reduce, or in full precision if the run or the request calls for fp32."""
+class CompressingAverager(Averager):
+    """Computes means with the codec that the run has chosen, or in full precision if it has chosen fp32."""
 
-    def __init__(self, wire: Codec, group: RankGroup, replica: Replica, run_state: SharedRunState):
+    def __init__(self, group: RankGroup, replica: Replica, run_state: SharedRunState):
         super().__init__(group, replica)
         self._run_state = run_state
-        self._outgoing, self._incoming = (StagingBuffer(replica.fences.host_buffer) for _ in range(2))
+        self._host_codes = StagingBuffer(replica.fences.host_buffer)
         replica.fences.after_training()  # the initial broadcast may still be writing to the model
         with replica.fences.side_stream():
             replica.fences.before_reading()
             latest = replica.parameters(replica.share_mean())
-        self._all_reduce = QuantizedAllReduce(wire, group.members.index(group.rank), len(group.members), latest)
+        self._all_reduce = CompressedAllReduce(group.rank, group.members, latest)
         self._transfer = self.mean_transfer = MeanTransfer(self._all_reduce, group, replica, run_state)
         replica.sends_from_device = True
-        if group.links():  # between sites, the rounds in fp32 that reveal a thin uplink could take minutes
-            run_state.quantize()
 
     def wait_mean(self, request: AllReduceMean, header: Tensor, timeout_s: float) -> tuple[AllReduceResult, float]:
-        """Runs one round, quantized as an all-to-all plus an all-gather, and returns the mean and its arrival time."""
-        result = self._wait_round(request, header, timeout_s)
+        """Runs one round and returns the mean and its arrival time. Raises PeerError."""
+        sent, codec = request.sent, self._run_state.codec
+        if request.exact and self._run_state.flush_cycles and (result := self._wait_verified(sent, header, timeout_s)):
+            return result
+        if codec is not None and sent.values.numel() and not request.exact:
+            mean, arrived_s = self._wait_compressed(codec, sent, header, timeout_s)
+        else:
+            mean, arrived_s = super().wait_mean(request, header, timeout_s)
+            if mean.values is not None and not request.exact:
+                store = partial(self._all_reduce.store_mean, mean.values, sent.begin)
+                values = self._transfer.wait_updated(store, sent.begin, sent.values.nbytes, timeout_s)
+                mean = AllReduceResult(values, header)
         self._measure_upload()
-        return result
+        return mean, arrived_s
 
     def _measure_upload(self) -> None:
-        links, thin = self._group.links(), self._run_state.shares.periods
+        codec, links, thin = self._run_state.codec, self._group.links(), self._run_state.shares.periods
+        if codec is not None and codec.name == "sparse" and self._row_bytes(codec) < MIN_MEASURED_BYTES:
+            links = {}
         peers = [rank for rank in links if rank not in thin] or links  # nothing is reduced by thin ranks
         rate = statistics.median([links[rank].bytes_per_s for rank in peers] or [0.0])
         self._replica.counters.upload_s = rate and 2 * self._replica.layout.size / (self._group.world_size * rate)
 
+    def _row_bytes(self, codec: Codec) -> int:
+        return self._replica.max_fragment_size * codec.block_bytes // (codec.block * self._group.world_size)
+
     def _wait_sum(self, header: Tensor, vector: Tensor, is_final: bool, timeout_s: float) -> tuple[float, float]:
         """Leaves the ranks that send only parts out of the final average, unless no other rank contributes."""
-        group, position, periods, empty = self._group, self._all_reduce.position, self._run_state.periods, vector[:0]
+        group, periods, empty = self._group, self._run_state.periods, vector[:0]
+        position = group.members.index(group.rank)
         if not (is_final and any(periods)):
             return super()._wait_sum(header, vector, is_final, timeout_s)
         group.wait_all_reduce(header, empty, timeout_s)
@@ -112,47 +137,129 @@ class QuantizedAverager(Averager):
         total = sum((row for row in received if len(row)), torch.zeros_like(chunks[position]))
         return sum(weights), group.wait_all_gather(total, chunks, timeout_s)
 
-    def _wait_round(self, request: AllReduceMean, header: Tensor, timeout_s: float) -> tuple[AllReduceResult, float]:
-        sent, values = request.sent, request.sent.values
-        if request.exact or not values.numel() or self._run_state.wire == "fp32":
-            mean, arrived_s = super().wait_mean(request, header, timeout_s)
-            if mean.values is not None and not request.exact:
-                store = partial(self._all_reduce.store_mean, mean.values, sent.begin)
-                mean = AllReduceResult(self._transfer.wait_updated(store, sent.begin, values.nbytes, timeout_s), header)
-            return mean, arrived_s
+    def _wait_compressed(
+        self, codec: Codec, sent: AllReduceInput, header: Tensor, timeout_s: float
+    ) -> tuple[AllReduceResult, float]:
+        """Runs a compressed round. The sparse codec leaves out buffers, because it could make a variance negative."""
+        group, replica, run_state, all_reduce = self._group, self._replica, self._run_state, self._all_reduce
         self._buffer.release()  # only fp32 rounds use it
-        deadline_s = time.monotonic() + timeout_s
-        position, turn = self._all_reduce.position, self._run_state.round // len(self._replica.fragments)
-        shares = self._all_reduce.shares = RoundShares(self._run_state.periods, turn, values.numel() - sent.buffers)
-        # Reserve for the largest fragment, because buffers that grow step by step fragment the heap.
-        capacity = self._all_reduce.reserve_buffers(self._replica.max_fragment_size)[1].numel()
-        is_on_host = self._replica.fences.is_on_host
-
-        def to_host(codes: Tensor) -> Tensor:
-            return codes if is_on_host else self._outgoing.view_like(codes, capacity).copy_(codes)
-
-        def rows(codes: Tensor, **pair: int) -> Rows:
-            if not any(shares.periods):
-                return codes
-            sizes = self._all_reduce.row_sizes(values.numel(), **pair)
-            return [row[:size] for row, size in zip(codes, sizes, strict=True)]
-
-        codes, received = self._all_reduce.encode_chunks(values, sent.weight, sent.begin)
-        host_received = received if is_on_host else self._incoming.view_like(received, capacity)
-        outgoing, incoming = rows(to_host(codes), source=position), rows(host_received, owner=position)
-        _, arrived_s = self._group.wait_all_to_all(header, outgoing, incoming, timeout_s)
-        if not any(weights := _weights(header)):
+        end, parameters = sent.begin + sent.values.numel(), sent.values.numel() - sent.buffers
+        encoded = replace(sent, values=sent.values[:parameters]) if codec.name == "sparse" else sent
+        shares = RoundShares(run_state.periods, run_state.round // len(replica.fragments), parameters)
+        row_bytes = self._row_bytes(codec)
+        count = SEGMENTS if group.links() and row_bytes >= SEGMENTS * MIN_SEGMENT_BYTES else 1
+        segments = all_reduce.encode(codec, encoded, shares, count, replica.max_fragment_size)
+        arrived_s = self._wait_segments(segments, header, timeout_s)
+        if not any(_weights(header)):
             return AllReduceResult(None, header), arrived_s
-        received.copy_(host_received)  # a no-op if both are the same tensor
-        chunk = to_host(self._all_reduce.reduce(values, received, weights))
-        if any(shares.periods):
-            host_received.zero_()  # the checksum includes the rows that stay empty
-        arrived_s = self._group.wait_all_gather(chunk, rows(host_received), max(0.001, deadline_s - time.monotonic()))
-        self._replica.counters.checksum = checksum_if_cheap(host_received, header)
-        received.copy_(host_received)
-        finish = partial(self._all_reduce.finish, values, sent.weight, sent.begin, received)
-        mean = self._transfer.wait_updated(finish, sent.begin, received.nbytes, timeout_s)
-        return AllReduceResult(mean, header, is_partial=shares.periods[position] > 1), arrived_s
+        payload_bytes, buffers = sum(row.nbytes for each in segments for row in each.gathered), None
+        if encoded is not sent:
+            buffer_bytes = 0
+            if sent.buffers and run_state.sends_buffers:
+                buffers, buffer_bytes, arrived_s = self._wait_buffers(sent, header, timeout_s)
+            run_state.count_sparse_round(group.world_size * row_bytes, buffer_bytes, end == replica.layout.size)
+
+        def update() -> Tensor:
+            for segment in segments:
+                segment.finish()
+            mean = all_reduce.latest[sent.begin : end]
+            if buffers is not None:
+                buffers(mean[parameters:])
+            if encoded is not sent:
+                self._transfer.remember(sent.begin, parameters, [row for each in segments for row in each.gathered])
+            return mean
+
+        mean = self._transfer.wait_updated(update, sent.begin, payload_bytes, timeout_s)
+        is_partial, has_buffers = shares.periods[group.members.index(group.rank)] > 1, encoded is sent or bool(buffers)
+        return AllReduceResult(mean, header, None, is_partial, encoded is not sent, has_buffers), arrived_s
+
+    def _wait_segments(self, segments: Sequence[CompressedSegment], header: Tensor, timeout_s: float) -> float:
+        """Exchanges and checks the rows of all segments, through host memory if they are on a GPU."""
+        if not segments:
+            return self._group.wait_all_reduce(header, torch.empty(0), timeout_s)[1]
+        codes, is_on_host = self._all_reduce.codes, self._replica.fences.is_on_host
+        mirror = codes if is_on_host else self._host_codes.view_like(codes, codes.numel())
+
+        def on_host(rows: Sequence[Tensor], copies: bool = False) -> list[Tensor]:
+            views = [mirror[row.storage_offset() : row.storage_offset() + len(row)] for row in rows]
+            return (
+                [view.copy_(row) for view, row in zip(views, rows, strict=True)] if copies and not is_on_host else views
+            )
+
+        def to_device(rows: Sequence[Tensor]) -> None:
+            for row, view in zip(rows, on_host(rows), strict=True) if not is_on_host else ():
+                row.copy_(view)
+
+        def reduce(segment: CompressedSegment) -> Tensor:
+            to_device(segment.incoming)
+            return on_host([checked(partial(segment.reduce, _weights(header)))], copies=True)[0]
+
+        def checked(step: Callable[[], Any]) -> Any:
+            try:
+                return step()
+            except PeerError as error:  # an elastic run continues, and would not report it otherwise
+                logging.getLogger("lasgd").warning(
+                    f"rank {self._group.rank}: round {self._run_state.round + 1}: {error}"
+                )
+                self._group.abort()
+                raise
+
+        rows = [
+            Segment(
+                on_host(each.outgoing, copies=True),
+                on_host(each.incoming),
+                partial(reduce, each),
+                on_host(each.gathered),
+            )
+            for each in segments
+        ]
+        arrived_s = self._group.wait_scatter_gather(header, rows, timeout_s)
+        self._replica.counters.checksum = checksum_if_cheap([row for each in rows for row in each.gathered], header)
+        for segment in segments:
+            to_device(segment.gathered)
+            checked(segment.check_gathered)
+        return arrived_s
+
+    def _wait_buffers(
+        self, sent: AllReduceInput, header: Tensor, timeout_s: float
+    ) -> tuple[Callable[[Tensor], None], int, float]:
+        """Averages the blocks of the model's buffers that have changed on any rank, so constant masks cost nothing.
+
+        Returns a function that writes them into the buffers' latest mean, the bytes sent, and the arrival time.
+        """
+        end = sent.begin + sent.values.numel()
+        own, latest = sent.values[-sent.buffers :], self._all_reduce.latest[end - sent.buffers : end]
+        size, no_status = max(MIN_BUFFER_BLOCK, sent.buffers // MAX_BUFFER_BLOCKS), header.new_zeros(len(header), 1)
+        blocks = list(zip(own.split(size), latest.split(size), strict=True))
+        votes = torch.tensor([float(bool(sent.weight) and not torch.equal(*pair)) for pair in blocks])
+        _, arrived_s = self._group.wait_all_reduce(votes, torch.empty(0), timeout_s)
+        changed = votes.nonzero().view(-1).tolist()
+        total = torch.cat([own[:0], *(blocks[index][0] for index in changed)]).cpu().mul_(sent.weight)
+        if changed:
+            _, arrived_s = self._group.wait_all_reduce(no_status, total, timeout_s)
+
+        def write(target: Tensor) -> None:
+            for index, mean in zip(changed, total.div_(sum(_weights(header))).split(size), strict=False):
+                target[index * size : (index + 1) * size].copy_(mean)
+
+        return write, votes.nbytes + total.nbytes, arrived_s
+
+    def _wait_verified(
+        self, sent: AllReduceInput, header: Tensor, timeout_s: float
+    ) -> tuple[AllReduceResult, float] | None:
+        """Returns the latest mean with freshly averaged buffers, or None unless it is equal on all ranks."""
+        group, own_status = self._group, header.clone()
+        latest = self._all_reduce.latest[sent.begin : sent.begin + sent.values.numel()]
+        digest = torch.frombuffer(bytearray(Pieces([latest]).summary.encode()), dtype=torch.uint8)
+        digests = torch.empty(group.world_size, len(digest), dtype=torch.uint8)
+        _, arrived_s = group.wait_all_to_all(header, digest.expand_as(digests).contiguous(), digests, timeout_s)
+        if not any(_weights(header)) or not bool((digests == digest).all()):
+            header.copy_(own_status)
+            return None
+        if sent.buffers:
+            write, _, arrived_s = self._wait_buffers(sent, header, timeout_s)
+            write(latest[-sent.buffers :])
+        return AllReduceResult(latest, header), arrived_s
 
     def set_layout(self, layout: FlatLayout) -> None:
         """Converts the latest mean to `layout`. Ranks have the same one after a cycle of full-precision rounds."""
@@ -162,19 +269,24 @@ class QuantizedAverager(Averager):
             self._all_reduce.latest = layout.convert(latest, layout.of(latest), self._replica.share_mean())
 
     def set_members(self, members: Sequence[int]) -> None:
-        """Reassigns the chunks of the quantized all-reduce to `members`, and discards the communication buffers."""
+        """Reassigns the chunks of the compressed all-reduce to `members`, and discards the communication buffers."""
         super().set_members(members)
-        self._outgoing.release()
-        self._incoming.release()
-        self._all_reduce.set_members(members.index(self._group.rank), len(members))
+        self._host_codes.release()
+        self._all_reduce.set_members(members)
 
-    def state(self) -> dict[str, Any]:
-        """Returns a flat CPU copy of the latest mean, against which differences are quantized, for a checkpoint."""
+    def state(self, copies: bool = True) -> dict[str, Any]:
+        """Returns a flat CPU copy of the latest mean, against which differences are encoded, for a checkpoint.
+
+        Without `copies`, it returns the mean itself while rounds are sparse, because sending it again would be slow.
+        """
+        if not copies:
+            is_needed = self._run_state.wire == "sparse" and self._replica.layout is self._replica.initial_layout
+            return {"latest_mean": self._all_reduce.latest} if is_needed else {}
         with self._replica.fences.side_stream():
             return {"latest_mean": self._all_reduce.latest.to("cpu", copy=True)}
 
     def load_state(self, state: dict[str, Any]) -> None:
-        """Restores the latest mean, against which differences are quantized, from a checkpoint."""
+        """Restores the latest mean, against which differences are encoded, from a checkpoint."""
         if "latest_mean" in state:
             with self._replica.fences.side_stream():
                 self._all_reduce.latest.copy_(state["latest_mean"])

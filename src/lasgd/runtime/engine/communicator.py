@@ -42,7 +42,7 @@ class Communicator(BackgroundComponent):
         self.check_peers: Callable[[], None] = lambda: None
         """Called periodically while no round is requested. It raises PeerError if another rank has failed."""
         self._context, self._rounds = context, rounds
-        self._is_awake = False
+        self._is_awake, self._checkpoint = False, 0
         self._requests: queue.SimpleQueue[tuple[AllReduceMean, bool] | None] = queue.SimpleQueue()
         self._results: queue.SimpleQueue[AllReduceResult | FailedResponse] = queue.SimpleQueue()
 
@@ -122,13 +122,27 @@ class Communicator(BackgroundComponent):
     def _wait_due(self, delay_s: float) -> StopResponse | None:
         if not self._is_awake:
             self._wait_begun()
-            self._is_awake = True
+            self._is_awake, self._checkpoint = True, self._run_state.checkpoint
         if self._lifecycle.failure is None:
             self._closing.wait(max(0.0, self._rounds.schedule(delay_s) - time.monotonic()))
+            self._wait_saved()
         if self._is_active():
             self._rounds.membership.wait_between_rounds()
             self._check_end()
         return None if self._is_active() else StopResponse()
+
+    def _wait_saved(self) -> None:
+        """Postpones a sparse round for two local steps after a checkpoint has become due, in which it is saved.
+
+        All shards then hold the same latest mean, so that resuming need not send it.
+        """
+        context, counters = self._context, self._context.replica.counters
+        has_changed, self._checkpoint = self._run_state.checkpoint > self._checkpoint, self._run_state.checkpoint
+        if has_changed and self._run_state.wire == "sparse" and context.group.policy.shards_checkpoints:
+            last_step, deadline_s = counters.local_steps + 2, time.monotonic() + context.timeout_s / 3
+            while counters.local_steps < last_step and not counters.has_left and time.monotonic() < deadline_s:
+                if self._closing.wait(min(POLL_INTERVAL_S, max(0.001, counters.step_s / 4))):
+                    return
 
     def _wait_request(self) -> tuple[AllReduceMean, bool] | None:
         while True:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from functools import partial
 
@@ -12,6 +13,10 @@ from lasgd.errors import PeerError
 from lasgd.runtime.engine.averager import Averager
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.membership.manager import MembershipManager
+
+MIN_TRANSFERS, ROUNDS_BEFORE_WARNING = 0.15, 10
+"""One machine alone tends to learn more if the link carries less than this part of the model during the whole run
+(docs/results/slow_links.md). A warning is logged once that has been the forecast for this many rounds in a row."""
 
 
 class RoundExecutor:
@@ -25,6 +30,7 @@ class RoundExecutor:
         self._timeout = AdaptiveTimeout(context.timeout_s)
         self._due_s: float | None = None
         self._round_s, self._round_fragments = 0.0, 0
+        self._starved_rounds = 0
 
     def schedule(self, delay_s: float) -> float:
         """Schedules the next round `delay_s` after the end of the previous one, and returns that `time.monotonic()`."""
@@ -58,7 +64,7 @@ class RoundExecutor:
         header = run_state.header(
             group.rank, replica.counters, sent.weight, health, self._round_s, self._round_fragments
         )
-        begin_s, kind = time.monotonic(), (replica.layout.size, len(replica.fragments), run_state.wire, request.exact)
+        begin_s, kind = time.monotonic(), (replica.layout.size, len(replica.fragments), run_state.codec, request.exact)
         configured_s = context.config.start_timeout_s if self.arrived_s is None else context.timeout_s
         timeout_s = group.policy.round_timeout_s(configured_s, self._timeout.limit_s(kind))
         context.peer_stats.round_limit_s = timeout_s
@@ -68,6 +74,7 @@ class RoundExecutor:
             self._timeout.reset()
             raise
         self._timeout.record(kind, arrived_s - begin_s)
+        self._warn_if_starved()
         context.peer_stats.update(header)
         context.scalars.update(run_state.members, context.peer_stats.latest)
         if sent.values.numel():  # otherwise only the header was sent
@@ -76,5 +83,22 @@ class RoundExecutor:
                 context.means.take(sent.begin, mean.values, run_state)
         # The duration includes waking up and taking the snapshot. Otherwise every round would start late by that time.
         self.arrived_s, self._round_s = arrived_s, arrived_s - (self._due_s or begin_s)
-        self._due_s, self._round_fragments = None, len(replica.fragments)
+        # Sparse rounds omit buffers, so a fragment that consists mostly of them says little about the link.
+        is_typical = not (mean.is_sparse and sent.begin and 2 * sent.buffers > sent.values.numel())
+        self._due_s, self._round_fragments = None, len(replica.fragments) if is_typical else 0
         return mean
+
+    def _warn_if_starved(self) -> None:
+        run_state = self._context.run_state
+        if (
+            transfers := run_state.expected_transfers
+        ) >= MIN_TRANSFERS and self._starved_rounds < ROUNDS_BEFORE_WARNING:
+            self._starved_rounds = 0
+            return
+        self._starved_rounds += 1
+        if self._starved_rounds == ROUNDS_BEFORE_WARNING and self._context.group.rank == run_state.members[0]:
+            logging.getLogger("lasgd").warning(
+                f"the links can carry only {transfers:.0%} of the model's bytes during this run, so the final model "
+                "may be worse than that of one machine alone. Train for longer, train fewer parameters (as with "
+                "LoRA), or use one machine"
+            )

@@ -62,9 +62,12 @@ class DriftCorrection(RuntimeComponent):
             for history, _ in list(self._states.values()):
                 history.zero_()
 
-    def _add_drift(self, views: FragmentViews, mean: Tensor) -> None:
+    def _add_drift(self, views: FragmentViews, get_mean: Callable[[], Tensor]) -> None:
+        if not self._weighting.corrects_drift:
+            return
+        mean = get_mean()
         steps = max(MIN_CYCLE_STEPS, self._weighting.steps_per_round * len(self._replica.fragments))
-        for group in views.parameter_groups if self._weighting.corrects_drift else ():
+        for group in views.parameter_groups:
             for rows, sent in zip(group.rows, group.sent, strict=True):
                 history, lr = self._states.get(rows.slot.tensor(), (None, 0.0))
                 if history is not None and lr:

@@ -86,7 +86,7 @@ class MembershipManager:
         except PeerError as error:
             return policy.on_lost_rank(error)  # the reconfiguration gives all members the same layout
         if self._mean_transfer is not None:
-            self._mean_transfer.begin([], [])
+            self._mean_transfer.begin([], {})
         rows = zip(layout.frozen, table.tolist(), strict=True)
         self._extend(layout.added | {name: optimized > 0 for name, (changed, optimized) in rows if changed})
         self._run_state.extension_due, self._run_state.has_joining_ranks = False, True
@@ -204,7 +204,8 @@ class MembershipManager:
         reports = map(json.loads, group.wait_exchange("member status", payload.encode(), EXCHANGE_TIMEOUT_S))
         rows, positions, states, final_offsets, rates, additions, lack_mean = zip(*reports, strict=True)
         statuses = [MemberSyncState(*row) for row in rows]
-        if (transition := plan_transition(statuses)) is None:
+        replays = all(state["controller"]["wire"] == "sparse" for state in states)
+        if (transition := plan_transition(statuses, replays)) is None:
             raise PeerError(MODEL_LOST_MESSAGE)
         source = group.members.index(transition.source)
         self._extend(additions[source])
@@ -221,7 +222,11 @@ class MembershipManager:
         self._final_offsets = list(final_offsets) if run_state.end is not None else []
         run_state.set_members(group.members, transition.has_joining_ranks or any(additions))
         if self._mean_transfer is not None:
-            receivers = [rank for rank, health in transition.health.items() if health.is_joining]
+            receivers = {
+                each.rank: each.round
+                for each in statuses
+                if transition.health.get(each.rank, Health.HEALTHY).is_joining
+            }
             others = [index for index, rank in enumerate(group.members) if rank not in receivers]
             have_mean = all(additions[index] == additions[source] and not lack_mean[index] for index in others)
             senders = [group.members[index] for index in sorted(others, key=lambda index: -rates[index])]

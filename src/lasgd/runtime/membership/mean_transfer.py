@@ -1,6 +1,6 @@
-"""Sends the latest mean to ranks that have missed rounds, while the rounds of all ranks stay quantized.
+"""Sends the latest mean to ranks that have missed rounds, while the rounds of all ranks stay compressed.
 
-A quantized round transmits an update of the latest mean, the reference, so a rank without the reference learns nothing
+A compressed round transmits an update of the latest mean, the reference, so a rank without the reference learns nothing
 from it. Such a rank takes part with weight 0, and applies every update to a copy of its outdated reference:
 
  1. At the membership change, it and one other member compare the digests of their references, piece by piece.
@@ -8,20 +8,26 @@ from it. Such a rank takes part with weight 0, and applies every update to a cop
  3. The rank writes them into its copy just before its next update, so from then on they equal the member's.
  4. The last pieces come with the digest of the whole reference. Only if it matches does the rank use the means.
 
-The copy outlives a membership change, so step 1 lets another member continue. Nothing here depends on the codec.
+The copy outlives a membership change, so step 1 lets another member continue.
+
+On a link that needs sparse rounds, those pieces would take hundreds of steps. So every member keeps the latest few
+sparse updates, and sends a rank those that it has missed before step 1. Usually no piece differs afterwards.
 """
 
 from __future__ import annotations
 
 import logging
+import struct
 import time
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from typing import NoReturn
 
 import torch
 from torch import Tensor
 
-from lasgd.core.quantization import QuantizedAllReduce
+from lasgd.core.codecs import find_codec
+from lasgd.core.compressed_all_reduce import CompressedAllReduce
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import SharedRunState
 from lasgd.errors import PeerError
@@ -33,20 +39,26 @@ MIN_PIECE_BYTES, MAX_PIECES = 2**14, 1024
 SHARE_OF_ROUND, SHARE_OF_LINK = 0.5, 0.3
 """The bytes sent beside a round: this part of its encoded fragment, or of the link's capacity if that is more."""
 POLL_INTERVAL_S = 0.1
+MAX_REPLAYED_ROUNDS = 8
+_UPDATE = struct.Struct("<3q")  # precedes the codes of a sparse update: its offset, its elements and its index bits
 
 
 class MeanTransfer:
     """One rank's part in sending or receiving the reference of `all_reduce`. Used by the communicator thread."""
 
-    def __init__(self, all_reduce: QuantizedAllReduce, group: RankGroup, replica: Replica, run_state: SharedRunState):
+    def __init__(self, all_reduce: CompressedAllReduce, group: RankGroup, replica: Replica, run_state: SharedRunState):
         self._all_reduce, self._group, self._replica, self._run_state = all_reduce, group, replica, run_state
         self._own: Tensor | None = None  # the replica's latest mean, while `all_reduce` updates the copy
         self._missing: dict[int, list[int] | None] = {}  # the pieces left to transfer, by peer; None before step 1
         self._sent_s: dict[int, float] = {}
+        self._updates: deque[tuple[int, bytes]] = deque(maxlen=MAX_REPLAYED_ROUNDS)  # with the number of their round
         self._pieces, self._channel, self._progress = Pieces([]), "", TransferProgress("", 0)
 
-    def begin(self, senders: Sequence[int], receivers: Sequence[int]) -> None:
-        """Starts the transfers of a new generation. Without `senders`, joining ranks get the mean from fp32 rounds."""
+    def begin(self, senders: Sequence[int], receivers: Mapping[int, int]) -> None:
+        """Starts the transfers of a new generation. Without `senders`, joining ranks get the mean from fp32 rounds.
+
+        `receivers` has the number of rounds that each of them has completed.
+        """
         group, run_state, messenger = self._group, self._run_state, self._group.rendezvous.messenger
         run_state.transfers_mean = bool(senders) and messenger is not None and run_state.end is None
         run_state.transfers_mean &= run_state.wire != "fp32"
@@ -61,8 +73,18 @@ class MeanTransfer:
                 self._own, self._all_reduce.latest = self._all_reduce.latest, self._all_reduce.latest.clone()
             latest, self._channel = self._all_reduce.latest, f"mean/{group.rendezvous.generation}"
             self._pieces = Pieces([latest], max(MIN_PIECE_BYTES, latest.nbytes // MAX_PIECES))
-            for peer in self._missing:
+            for peer in self._missing if not receives else ():
+                missed = [update for number, update in self._updates if number > receivers[peer]]
+                for update in missed if len(missed) == run_state.round - receivers[peer] else ():
+                    self._send(peer, update)
+                self._send(peer, b"")
                 self._send(peer, b"".join(self._pieces.digests))
+
+    def remember(self, begin: int, elements: int, rows: Sequence[Tensor]) -> None:
+        """Keeps the gathered `rows` of the sparse round that is being completed, if a rank could ever ask for them."""
+        if self._group.policy.survives_lost_rank:
+            prefix = _UPDATE.pack(begin, elements, self._run_state.controller.index_bits)
+            self._updates.append((self._run_state.round + 1, prefix + b"".join(row.cpu().numpy().data for row in rows)))
 
     def end(self, keeps_copy: bool = False) -> None:
         """Abandons the transfers, and lets `all_reduce` update the replica's latest mean again."""
@@ -96,7 +118,21 @@ class MeanTransfer:
                 self._send_pieces(peer, missing, round_bytes // len(self._missing))
         return mean
 
+    def _wait_replayed(self, peer: int, timeout_s: float) -> None:
+        """Applies the sparse updates that this rank has missed to its copy, and answers with the copy's digests."""
+        self._updates.clear()
+        while message := self._wait_message(peer, timeout_s):
+            begin, elements, index_bits = _UPDATE.unpack_from(message)
+            codec, latest = find_codec("sparse", index_bits), self._all_reduce.latest[begin : begin + elements]
+            assert codec is not None
+            codes = torch.frombuffer(bytearray(message), dtype=torch.uint8)[_UPDATE.size :].to(latest.device)
+            codec.decode(codes.view(-1, codec.block_bytes), update := torch.empty_like(latest))
+            latest.add_(update)
+        self._send(peer, b"".join(self._pieces.digests))
+
     def _wait_compared(self, peer: int, timeout_s: float) -> None:
+        if self._own is not None:
+            self._wait_replayed(peer, timeout_s)
         pairs = zip(self._pieces.digests, split_digests(self._wait_message(peer, timeout_s)), strict=True)
         missing = self._missing[peer] = [index for index, (own, other) in enumerate(pairs) if own != other]
         if self._own is not None:

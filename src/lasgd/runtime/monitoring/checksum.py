@@ -23,10 +23,11 @@ PRIME = 9_007_199_254_740_881
 """The checksum modulus: the largest prime below 2^53, so that checksums are exact in the float64 header."""
 
 
-def checksum_if_cheap(received: Tensor, header: Tensor) -> int:
+def checksum_if_cheap(received: Sequence[Tensor], header: Tensor) -> int:
     """Returns the checksum of a received average, or 0 if that is too slow for the round times that ranks report."""
     rounds_s = [seconds for seconds in header.numpy()[:, RankStatusField.ROUND_S].tolist() if seconds]
-    return checksum(received) if received.nbytes <= MAX_CHECKSUM_BYTES_PER_S * min(rounds_s, default=0.0) else 0
+    is_cheap = sum(part.nbytes for part in received) <= MAX_CHECKSUM_BYTES_PER_S * min(rounds_s, default=0.0)
+    return sum(map(checksum, received)) % PRIME if is_cheap else 0
 
 
 def checksum(received: Tensor) -> int:

@@ -1,0 +1,95 @@
+"""Compares lasgd with synchronous SGD on CIFAR-10 at equal samples, when the model needs 400 steps to travel.
+
+    python benchmarks/accuracy/slow_links_images.py --data cifar10.tar.xz --jobs 2     12 minutes
+    python benchmarks/accuracy/slow_links_images.py --data cifar10.tar.xz --ranks 4    only four ranks
+
+The network and the recipe are those of many_ranks.py. Runs are in virtual time, with the codec, the controller and the
+end of a real run, and the simulated link also carries the status header. `lasgd` uses the defaults of `lasgd.attach`
+and the learning rate that is best for synchronous SGD, which is computed as one process with all ranks' batches.
+"""
+
+from __future__ import annotations
+
+import copy
+import statistics
+import sys
+import tempfile
+from collections.abc import Sequence
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import replace
+from functools import partial
+from multiprocessing import get_context
+from pathlib import Path
+
+import torch
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from accuracy import many_ranks
+from accuracy.many_ranks import BATCH, LASGD, STEP_S, STEPS, Run
+from lasgd.lab.cluster.network_model import NetworkModel
+from shared.reporting import Bar, Report, make_parser, result_path, run_card
+from shared.virtual_training import TrainingLoop, train_simulated
+
+DELAY, RANKS, SEEDS = 400, (4, 16), (0, 1, 2)
+LEARNING_RATES = (0.0125, 0.025, 0.05, 0.1, 0.2)
+
+
+def top1(folder: Path, steps: int, ranks: int, seed: int, lr: float, is_synchronous: bool) -> float:
+    """Trains once, and returns the accuracy on the validation images in percent."""
+    torch.set_num_threads(1)
+    torch.manual_seed(seed)
+    model, train, loops = many_ranks.small_network(), many_ranks.load_images("train", folder), []
+    for rank in range(1 if is_synchronous else ranks):
+        replica, generator = copy.deepcopy(model), torch.Generator().manual_seed(1000 * seed + rank)
+        optimizer = torch.optim.SGD(replica.parameters(), lr, momentum=0.9, weight_decay=5e-4, fused=True)
+        count = BATCH * ranks if is_synchronous else BATCH
+        loops.append(
+            TrainingLoop(replica, optimizer, partial(many_ranks.next_batch_loss, train, generator, count=count))
+        )
+    if is_synchronous:
+        for step in range(steps):
+            loops[0].gradient()
+            loops[0].update(step / steps)
+        trained = loops[0].model
+    else:
+        simulation = Run(ranks, LASGD, DELAY, steps).simulation(loops[0])
+        network = NetworkModel(ranks, 2 * (ranks - 1) / ranks * simulation.vector.nbytes / (DELAY * STEP_S))
+        trained = train_simulated(replace(simulation, network=network, wire="auto"), loops, adapt_steps=True)
+    pixels, labels = many_ranks.load_images("val", folder)
+    with torch.no_grad():
+        return (
+            0.0
+            if trained is None
+            else 100 * (trained(many_ranks.normalize(pixels)).argmax(1) == labels).float().mean().item()
+        )
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Runs the benchmark and returns the exit code."""
+    parser = make_parser("slow_links_images", __doc__)
+    parser.add_argument("--data", type=Path, required=True, help="CIFAR-10 as a folder or an archive")
+    parser.add_argument("--ranks", type=int, nargs="+", default=RANKS)
+    parser.add_argument("--jobs", type=int, default=1, help="the number of runs at a time")
+    arguments = parser.parse_args(argv)
+    steps, seeds, rates = (10, SEEDS[:1], LEARNING_RATES[:2]) if arguments.quick else (STEPS, SEEDS, LEARNING_RATES)
+    report = Report("slow_links_images", run_card({"quick": arguments.quick, "steps": steps, "delay": DELAY}, seeds))
+    with tempfile.TemporaryDirectory() as folder, ProcessPoolExecutor(arguments.jobs, get_context("spawn")) as pool:
+        many_ranks.cache_images(arguments.data, Path(folder))
+
+        def accuracies(ranks: int, lr: float, is_synchronous: bool) -> list[float]:
+            run = partial(top1, Path(folder), steps, ranks, lr=lr, is_synchronous=is_synchronous)
+            return list(pool.map(run, seeds))
+
+        for ranks in arguments.ranks:
+            grid = {lr: accuracies(ranks, lr, True) for lr in rates}
+            lr = max(grid, key=lambda each: statistics.fmean(grid[each]))
+            own = accuracies(ranks, lr, False)
+            report.figures[str(ranks)] = {"lr": lr, "sync_sgd": grid[lr], "lasgd": own, "grid": list(grid.items())}
+            lost = statistics.fmean(grid[lr]) - statistics.fmean(own)
+            report.add(Bar(f"{ranks} ranks: top-1 below synchronous SGD", lost, at_most=3, unit=" points"))
+    return report.finish(result_path("slow_links_images", arguments))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,252 @@
+"""Chooses the wire format, the sparsity and the fragment count from the measured duration of rounds.
+
+A round's load is its payload as a fraction of the uncompressed model. A round takes
+
+    t = a + b load      local steps
+
+where a is due to latency, headers and encoding, and b is the time in which the link carries the model. Two durations at
+different loads give a, and after that each duration gives b. All ranks feed the controller the same measurements, so
+they all choose the same.
+
+    b below 5 steps, or below 0.67 a F  fp32
+    b up to 32 max(1, a)                int8
+    above                               sparse, with the sparsity at which the payload takes max(0.8, 1.5 a) steps
+
+Dense formats use the fragment count F that minimizes staleness. With a format that needs b' for the model, an element
+is averaged every F t steps and its mean arrives t steps late. Its average age F t / 2 + t is minimal at
+F = sqrt(2 b' / a). More than a + b' fragments gain nothing, because a mean is applied only at a step boundary.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from typing import Any, Literal
+
+from lasgd.core.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, Codec, find_codec
+
+MAX_FRAGMENTS = 20
+"""The largest fragment count that `fragments="auto"` chooses."""
+SPARSE_FRAGMENTS = 4
+"""The fragment count of sparse rounds. Fewer need larger buffers, and spend more bits on each index."""
+
+QUANTIZE_STEPS = 5.0
+"""The time to average the model in fp32 from which int8 is used. Below it, lower staleness has no measurable benefit
+(docs/experiments.md)."""
+_INT8_LIMITS = {"fp32": (QUANTIZE_STEPS, 0.67), "int8": (2.0, 0.4), "trial": (QUANTIZE_STEPS, 2.0)}
+"""By previous decision, the a + b and the b / (a F) from which int8 is used. The second pair is hysteresis. A trial
+uses fp32 if the payload of a round in int8 is too short to be measured beside the latency."""
+SPARSE_STEPS, DENSE_STEPS = 32.0, 20.0
+"""The b / max(1, a) from which the sparse format is used, and below which it is given up."""
+
+SPARSITY_TOLERANCE = 1.8
+"""The sparsity is kept while its load is within this factor of the best one. Neighbors differ by slightly less."""
+MIN_SPARSE_ELEMENTS = 2**15
+"""A smaller model is never sent in the sparse format by choice, because the headers would outweigh its payload."""
+
+FIRST_ROUND_BYTES, BURST_BYTES = 2**10, 2**18
+"""The payload of the first round, and the payload that rounds must carry without a pause before a dense format is
+tried. A rate limiter passes a short burst at full speed."""
+MIN_TRIAL_INTERVAL, MAX_TRIAL_INTERVAL = 64, 4096
+"""The rounds between two trials of a denser format. Between wire formats it doubles with each trial."""
+FAILED_TRIAL_STEPS = 5.0
+"""One round of this many times max(1, a) steps suffices to end a trial."""
+
+MIN_ROUNDS, RECENT_ROUNDS = 3, 9
+MIN_LOAD_RATIO = 1.5
+"""The factor by which the load must change before latency can be distinguished from noise."""
+CHANGED_RATIO = 3.0
+"""If rounds differ from the expected duration by this factor, the link has changed and earlier ones are ignored."""
+
+
+class RoundTimeModel:
+    """Estimates the latency a and the transfer time b from the durations of rounds. It uses medians of recent ones."""
+
+    def __init__(self) -> None:
+        self.latency = self.transfer = 0.0
+        """a and b, in local steps."""
+        self.load, self.rounds = 0.0, 0
+        """The load of the latest round, and the number of rounds in a row that had it."""
+        self.fit: list[float] = []
+        """a and b when they were last measured separately; empty before that."""
+        self._recent: list[float] = []
+        self._earlier: list[float] = []  # the previous load, its duration, and a if it was known
+
+    def record(self, load: float, steps: float, min_rounds: int) -> bool:
+        """Adds a round, and returns whether there are new estimates. They need `min_rounds`, or a changed link."""
+        if load != self.load:
+            if len(self._recent) > 1:
+                self._earlier = [self.load, statistics.median(self._recent), *self.fit[:1]]
+            self.load, self.rounds, self._recent = load, 0, []
+        self.rounds += 1
+        self._recent = [*self._recent, steps][-max(RECENT_ROUNDS, 2 * min_rounds) :]
+        newest = statistics.median(self._recent[-MIN_ROUNDS:])
+        if len(self._recent) >= MIN_ROUNDS and _ratio(newest, self.duration(load) or newest) > CHANGED_RATIO:
+            self._earlier = self._earlier[:2] if self.rounds == MIN_ROUNDS else []
+            self._recent, min_rounds = self._recent[-MIN_ROUNDS:], MIN_ROUNDS
+        if len(self._recent) < min_rounds:
+            return False
+        duration = statistics.median(self._recent)
+        if self._earlier and _ratio(self._earlier[0], load) >= MIN_LOAD_RATIO:
+            earlier_load, earlier_duration, *earlier_latency = self._earlier
+            slope = max(0.0, (duration - earlier_duration) / (load - earlier_load))
+            latency = max(0.0, duration - slope * load)
+            if earlier_latency and _ratio(earlier_load, load) < 2:  # similar loads amplify the noise
+                latency = min(duration, (latency + earlier_latency[0]) / 2)
+            self.fit = [latency, (duration - latency) / load]
+        if self.rounds >= RECENT_ROUNDS:
+            self._earlier = []
+        # Much longer rounds count as less bandwidth. The resulting change of load shows if that is wrong.
+        latency, transfer = self.fit or (0.0, 1.0)
+        growth = duration / (latency + transfer * load)
+        self.latency = latency * (growth if growth < 2 else 1.0)
+        self.transfer = max(0.0, duration - self.latency) / load
+        return True
+
+    @property
+    def min_transfer(self) -> float:
+        """The b of the shortest among the latest rounds. A busy machine only ever makes rounds longer."""
+        return (min(self._recent[-MIN_ROUNDS:]) - self.latency) / self.load
+
+    def duration(self, load: float) -> float:
+        """Returns the expected duration of a round in local steps, or 0 before the first estimate."""
+        return self.latency + self.transfer * load
+
+
+class CommunicationController:
+    """Keeps rounds about one local step long, with the least compression that the link allows."""
+
+    def __init__(self, wire: str, fragments: int | Literal["auto"], min_fragments: int, elements: int, itemsize: int):
+        """Tunes whichever of `wire` and `fragments` is "auto", for a model with `elements` of `itemsize` bytes each."""
+        self._requested_wire, self._tunes_fragments = wire, fragments == "auto"
+        self._min_fragments, self._elements, self._itemsize = min_fragments, elements, itemsize
+        self.wire, self.index_bits = "fp32" if wire == "auto" else wire, MIN_INDEX_BITS
+        self.fragments = min_fragments if fragments == "auto" else fragments
+        self.needs_codec = False
+        """If True, "auto" uses int8 in place of fp32, because only compressed rounds have unequal shares."""
+        self.is_probing = False
+        """True while the load is still growing from that of the first round, so that the link's rate is unknown."""
+        self.burst_bytes = 0.0
+        """The payload since the link has looked fast enough for a dense format. Rounds do not pause meanwhile."""
+        self._trial_interval, self._rounds_to_trial = MIN_TRIAL_INTERVAL, 0
+        self._settled_wire = "fp32"  # what the previous decision between the dense formats has chosen
+        self.times = RoundTimeModel()
+
+    @property
+    def codec(self) -> Codec | None:
+        """The chosen codec, or None for fp32."""
+        is_forced = self.needs_codec and self.wire == "fp32" and self._requested_wire == "auto"
+        return find_codec("int8" if is_forced else self.wire, self.index_bits)
+
+    @property
+    def _may_be_sparse(self) -> bool:
+        return self._requested_wire == "sparse" or (
+            self._requested_wire == "auto" and self._elements >= MIN_SPARSE_ELEMENTS
+        )
+
+    def probe(self) -> None:
+        """Forgets the link, and begins with small rounds if the options and the size of the model allow it."""
+        self.times, self._rounds_to_trial = RoundTimeModel(), 0
+        if self._may_be_sparse:
+            self.wire, self.is_probing = "sparse", True
+            self.index_bits = self._nearest_bits(FIRST_ROUND_BYTES / max(1, self._elements * self._itemsize))
+
+    def size_ratio(self, codec: Codec | None) -> float:
+        """Returns the size of the codec's output relative to its input."""
+        return 1.0 if codec is None else codec.block_bytes / (codec.block * self._itemsize)
+
+    def record(self, size_ratio: float, fragments: int, steps: float, min_steps: float = 1.0) -> None:
+        """Adapts to a round with one of `fragments` that took `steps`. Rounds are at least `min_steps` apart.
+
+        Its format and fragment count may differ from the chosen ones, because its duration is reported one round later,
+        and a new fragment count takes effect only once the whole model has been averaged.
+        """
+        if not self._tunes_fragments and self._requested_wire not in ("auto", "sparse"):
+            return
+        times, load, is_sparse = self.times, size_ratio / fragments, self.wire == "sparse"
+        min_rounds = MIN_ROUNDS if is_sparse else max(MIN_ROUNDS, fragments)
+        is_chosen = size_ratio == self.size_ratio(self.codec)
+        if self._may_be_sparse and load > times.load and steps > FAILED_TRIAL_STEPS * max(min_steps, times.latency):
+            min_rounds = 1
+        self._rounds_to_trial -= 1
+        if self.is_probing and not times.fit:
+            times.fit = [steps, 0.0]  # the first round is so small that its duration is all latency
+        if not times.record(load, steps, 1 if self.is_probing else min_rounds) or not is_chosen:
+            return
+        if self._requested_wire == "auto":
+            self.wire = self._choose_wire(load * self._elements * self._itemsize, min_steps)
+        if self.wire == "sparse":
+            self._choose_sparsity(min_steps, load if is_sparse else math.inf)
+        else:
+            self.is_probing = False
+            self._choose_dense_fragments(fragments, is_trial=is_sparse)
+
+    def _choose_wire(self, payload_bytes: float, min_steps: float) -> str:
+        latency, transfer = self.times.latency, self.times.transfer
+        unit = max(min_steps, latency)
+        if self.wire == "sparse":
+            # A trial is also due if the payload takes less than half the latency, because b is then uncertain.
+            is_fast = self.times.min_transfer < DENSE_STEPS * unit + (
+                100 * latency if self._rounds_to_trial <= 0 else 0
+            )
+            self.burst_bytes = self.burst_bytes + payload_bytes if is_fast else 0.0
+            if self.index_bits > MIN_INDEX_BITS or self.burst_bytes < min(BURST_BYTES, self._elements / 2):
+                return "sparse"
+            self._begin_trial()
+            return "int8"
+        if self._may_be_sparse and transfer > SPARSE_STEPS * unit:
+            self._rounds_to_trial = self._trial_interval
+            return "sparse"
+        if self.wire == "int8" and self._rounds_to_trial <= 0 and self.times.rounds >= MIN_TRIAL_INTERVAL:
+            self._begin_trial()
+        steps, latencies = _INT8_LIMITS[self._settled_wire]
+        latencies *= self.fragments
+        self._settled_wire = "int8" if latency + transfer >= steps and transfer > latencies * latency else "fp32"
+        return self._settled_wire
+
+    def _begin_trial(self) -> None:
+        self._trial_interval = self._rounds_to_trial = min(MAX_TRIAL_INTERVAL, 2 * self._trial_interval)
+        self._settled_wire, self.burst_bytes = "trial", 0.0
+
+    def _choose_sparsity(self, min_steps: float, load: float) -> None:
+        times = self.times
+        self.fragments = SPARSE_FRAGMENTS if self._tunes_fragments else self.fragments
+        affordable = max(0.8 * min_steps, 1.5 * times.latency) / max(times.transfer, 1e-9)
+        target = min(affordable, 4 * load)  # limits the damage of a wrong estimate
+        if _ratio(self._load(self.index_bits), target) > SPARSITY_TOLERANCE:
+            self.index_bits = self._nearest_bits(target)
+        elif times.rounds >= MIN_TRIAL_INTERVAL and load == self._load(self.index_bits):
+            self.index_bits += -1 if self.index_bits > MIN_INDEX_BITS else 2  # to measure the latency again
+        self.is_probing &= times.rounds < MIN_ROUNDS or bool(self.burst_bytes)
+
+    def _load(self, index_bits: int) -> float:
+        return self.size_ratio(find_codec("sparse", index_bits)) / self.fragments
+
+    def _nearest_bits(self, load: float) -> int:
+        return min(range(MIN_INDEX_BITS, MAX_INDEX_BITS + 1), key=lambda bits: _ratio(self._load(bits), load))
+
+    def _choose_dense_fragments(self, actual: int, is_trial: bool) -> None:
+        if not self._tunes_fragments:
+            return
+        latency, transfer = self.times.latency, self.times.transfer * self.size_ratio(self.codec)
+        optimum = min(latency + transfer, math.sqrt(2 * transfer / latency) if latency else math.inf)
+        if not self.times.fit and actual > 1:  # too many fragments take long to undo at high latency
+            optimum = min(optimum, 2.0 * actual)
+        # Hysteresis, so that noise does not cause repeated repartitioning.
+        if not (is_trial or self.fragments * 0.8 - 1 <= optimum <= self.fragments * 1.1 + 0.2):
+            self.fragments = min(MAX_FRAGMENTS, math.ceil(optimum - 1e-9))
+        self.fragments = max(self._min_fragments, self.fragments)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the state in a JSON-serializable form, for a joining rank."""
+        return vars(self) | {"times": vars(self.times)}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restores another rank's `state_dict`."""
+        vars(self.times).update(state["times"])
+        vars(self).update(state | {"times": self.times})
+
+
+def _ratio(a: float, b: float) -> float:
+    """Returns the ratio of the larger to the smaller of two positive numbers."""
+    return max(a / b, b / a)

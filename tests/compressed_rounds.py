@@ -1,0 +1,66 @@
+"""Compressed rounds between ranks in one thread, with the bytes handed over in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import torch
+from torch import Tensor
+
+from lasgd.core.algorithm_requests import AllReduceInput
+from lasgd.core.codecs import Codec, find_codec
+from lasgd.core.compressed_all_reduce import CompressedAllReduce
+from lasgd.core.upload_shares import RoundShares
+
+
+def codec_named(name: str) -> Codec:
+    """Returns the codec "bf16", "int8", or for example "sparse4" with four index bits."""
+    codec = find_codec("sparse", int(name[6:])) if name.startswith("sparse") else find_codec(name)
+    assert codec is not None
+    return codec
+
+
+class Ranks:
+    """Ranks whose latest mean starts at zero. Their numbers are 10, 11, and so on."""
+
+    def __init__(self, name: str, count: int, size: int, dtype: torch.dtype = torch.float32):
+        self.codec, members = codec_named(name), range(10, 10 + count)
+        self.all_reduces = [CompressedAllReduce(rank, members, torch.zeros(size, dtype=dtype)) for rank in members]
+        self.tamper: Callable[[str, int, Tensor], None] = lambda hop, sender, row: None
+
+    @property
+    def latest(self) -> Tensor:
+        """The latest mean, after a check that it has the same bits on all ranks."""
+        assert all(torch.equal(each.latest, self.all_reduces[0].latest) for each in self.all_reduces)
+        return self.all_reduces[0].latest
+
+    def average(
+        self,
+        models: Tensor,
+        weights: Sequence[float] | None = None,
+        shares: RoundShares | None = None,
+        *,
+        begin: int = 0,
+        segments: int = 1,
+        momenta: Sequence[tuple[int, float]] = (),
+    ) -> None:
+        """Runs a round on `models` (ranks, elements), and corrects in place each row that has a weight."""
+        weights, shares = weights or [1.0] * len(models), shares or RoundShares([0] * len(models))
+        has_weight = torch.tensor(weights).sign()[:, None]
+        values = models * has_weight
+        self.segments = [
+            each.encode(self.codec, AllReduceInput(row, weight, begin, momenta=momenta), shares, segments)
+            for each, row, weight in zip(self.all_reduces, values, weights, strict=True)
+        ]
+        for same_range in zip(*self.segments, strict=True):
+            for k, segment in enumerate(same_range):
+                for j, row in enumerate(segment.incoming):
+                    self.tamper("scatter", j, row.copy_(same_range[j].outgoing[k]))
+            reduced = [segment.reduce(weights) for segment in same_range]
+            for segment in same_range:
+                for k, row in enumerate(segment.gathered):
+                    self.tamper("gather", k, row.copy_(reduced[k]))
+                segment.check_gathered()
+            for segment in same_range:
+                segment.finish()
+        models += (self.latest[begin : begin + models.shape[1]] - values) * has_weight
