@@ -9,6 +9,7 @@ from torch.optim import Optimizer
 
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
+from lasgd.core.replica_health import WARM_UP_STEPS
 from lasgd.core.run_state import EndReason
 from lasgd.lab.emulation.fault_injection import match_fault_records, missed_faults_error
 from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster
@@ -73,6 +74,7 @@ def train_simulated(simulation: SimulationConfig, loops: Sequence[TrainingLoop],
     ]
     for replica, loop in zip(replicas, loops, strict=True):
         replica.on_recovery = loop.optimizer.state.clear  # as lasgd.attach does
+        replica.training_stage = lambda counters=replica.counters: min(counters.local_steps, WARM_UP_STEPS)
     cluster, run_states = build_cluster(simulation, replicas, loops)
     cluster.run()
     if run_states[0].end is EndReason.DIVERGED:

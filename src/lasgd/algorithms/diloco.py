@@ -52,13 +52,15 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
     steps = run_state.local_steps_between_rounds - 1
     while run_state.end is None:
         yield from local_steps(steps)
-        outcome = yield AllReduceMean(replica.snapshot(fragment))
+        outcome = yield AllReduceMean(sent := replica.snapshot(fragment))
         run_state.agree(outcome)
         if isinstance(outcome, AllReduceResult) and outcome.values is not None:
             outer_gradient = theta.clone().sub_(outcome.values)
             velocity.mul_(settings.outer_momentum).add_(outer_gradient)
             outer_gradient.add_(velocity, alpha=settings.outer_momentum)
             theta.sub_(outer_gradient, alpha=settings.outer_lr)
+            if sent.buffers:  # they have no gradient, and the first forward pass has made them differ in theta
+                theta[-sent.buffers :] = outcome.values[-sent.buffers :]
             replica.adopt(fragment, AllReduceResult(theta))
             replica.apply_final_average()
         steps = run_state.local_steps_between_rounds

@@ -39,8 +39,8 @@ uses fp32 if the payload of a round in int8 is too short to be measured beside t
 SPARSE_STEPS, DENSE_STEPS = 32.0, 20.0
 """The b / max(1, a) from which the sparse format is used, and below which it is given up."""
 
-SPARSITY_TOLERANCE = 1.8
-"""The sparsity is kept while its load is within this factor of the best one. Neighbors differ by slightly less."""
+MIN_RELATIVE_LOAD, MAX_RELATIVE_LOAD = 0.5, 1.45
+"""The sparsity is kept while its load, relative to the best one, is within these limits."""
 MIN_SPARSE_ELEMENTS = 2**15
 """A smaller model is never sent in the sparse format by choice, because the headers would outweigh its payload."""
 
@@ -213,7 +213,7 @@ class CommunicationController:
         self.fragments = SPARSE_FRAGMENTS if self._tunes_fragments else self.fragments
         affordable = max(0.8 * min_steps, 1.5 * times.latency) / max(times.transfer, 1e-9)
         target = min(affordable, 4 * load)  # limits the damage of a wrong estimate
-        if _ratio(self._load(self.index_bits), target) > SPARSITY_TOLERANCE:
+        if not MIN_RELATIVE_LOAD <= self._load(self.index_bits) / target <= MAX_RELATIVE_LOAD:
             self.index_bits = self._nearest_bits(target)
         elif times.rounds >= MIN_TRIAL_INTERVAL and load == self._load(self.index_bits):
             self.index_bits += -1 if self.index_bits > MIN_INDEX_BITS else 2  # to measure the latency again

@@ -63,6 +63,9 @@ rate or of the network cause smaller increases (docs/experiments.md)."""
 MAX_RELATIVE_DRIFT = 0.5
 """Sudden drift is tolerated up to this fraction of the weights' norm, unless it also far exceeds all earlier drift."""
 
+WARM_UP_STEPS = 20
+"""In its first steps, a rank is reset only for NaN or Inf, because its learning rate may be rising from zero."""
+
 DECAY = 0.9
 """The decay per cycle of a fragment's maximum drift and of the step count by which drift is normalized."""
 
@@ -102,6 +105,8 @@ class DivergenceDetector:
         drift /= divisor
         if drift == math.inf:
             return True
+        if not (steps or largest):  # the first rounds of a resumed run may all precede its first step
+            return False
         typical, root_count = self._typical_drift(), math.sqrt(len(self._history))
         self._peak = max(self._peak, typical * root_count)
         if steps > 0 and largest > 0 and drift > max(MAX_DRIFT_GROWTH * largest, typical):

@@ -440,8 +440,9 @@ class SharedRunState:
         self.due_s = max(0.0, self.round_interval_s - round_s)
         fragments = int(table[:, RankStatusField.FRAGMENTS].max())  # equal on all ranks that know it
         shares_link = self.has_joining_ranks and self.transfers_mean and self.wire != "sparse"
-        if round_s and size_ratio and fragments and not shares_link:
-            self.controller.record(size_ratio, fragments, round_s / step_s, max(1.0, self.steps_per_round))
+        if (round_s or self.wire == "sparse") and size_ratio and fragments and not shares_link:
+            steps = max(round_s / step_s, 1e-9)  # a simulated round may take no time at all
+            self.controller.record(size_ratio, fragments, steps, max(1.0, self.steps_per_round))
         if self.controller.is_probing or self.controller.burst_bytes:
             self.due_s = 0.0
 

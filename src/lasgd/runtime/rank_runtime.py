@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from torch import nn
 from torch.optim import Optimizer
 
+from lasgd.core.replica_health import WARM_UP_STEPS
 from lasgd.core.run_state import EndReason
 from lasgd.core.shard_weighting import ShardWeighting
 from lasgd.errors import ConfigurationError, InternalError, format_count
@@ -41,8 +42,6 @@ from lasgd.runtime.monitoring.usage_checks import WeightLoadingMonitor
 POLL_INTERVAL_S = 0.05
 JOIN_TIMEOUT_S = 2.0
 """The maximum time that `close` waits for each background thread."""
-WARM_UP_STEPS = 20
-"""In its first steps, a rank is reset only for NaN or Inf, because its learning rate may be rising from zero."""
 WARN_AFTER_IDLE_STEPS = 10
 """A rank warns if its loop has ended and it has waited for the other ranks for this many step durations."""
 LOOP_ADVICE = (

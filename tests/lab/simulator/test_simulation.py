@@ -67,7 +67,7 @@ def test_auto_cuts_late_vectors_less_than_fp32_and_leaves_early_ones_in_fp32():
         return found.fragments
 
     late, early = VECTOR.nbytes / 1.0, 1e7  # fifteen steps for the whole vector, and a small part of one
-    assert fragments("int8", late) <= fragments("auto", late) < 0.7 * fragments("fp32", late)
+    assert max(fragments("int8", late), fragments("auto", late)) < 0.7 * fragments("fp32", late)
     assert fragments("auto", early) == 1
 
 

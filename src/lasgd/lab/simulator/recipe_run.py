@@ -17,6 +17,7 @@ from lasgd.core.mean_collector import MeanCollector, MeanSnapshot
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica import Replica
 from lasgd.core.replica_distance import consensus_distance
+from lasgd.core.replica_health import WARM_UP_STEPS
 from lasgd.core.run_state import EndReason
 from lasgd.errors import DivergenceError, LasgdError
 from lasgd.lab.emulation.fault_injection import match_fault_records, missed_faults_error
@@ -169,6 +170,7 @@ class SimulatedRun:
             counters = RankCounters(settings.batch_size, rank)
             replica = Replica(model, counters, self.simulation.initial_fragments, keeps_mean=self.simulation.keeps_mean)
             replica.on_recovery = trainer.optimizer.state.clear
+            replica.training_stage = lambda counters=counters: min(counters.local_steps, WARM_UP_STEPS)
             self._trainers.append(trainer)
             replicas.append(replica)
         return replicas

@@ -52,7 +52,7 @@ class LocalScheduleCheck:
     MAX_DIFFERENCE = 0.05  # from the mean of all ranks, relative to the largest learning rate so far
 
     def __init__(self, optimizer: Optimizer, mean_of_ranks: Callable[[str, float], float]):
-        self.is_enabled = True
+        self.is_enabled, self._is_reported = True, False
         self._optimizer, self._mean_of_ranks = optimizer, mean_of_ranks
         self._lr = self._max_lr = 0.0
         self._changes = self._differences = 0  # in consecutive steps
@@ -64,8 +64,10 @@ class LocalScheduleCheck:
             return
         self._changes = 0 if lr == self._lr else self._changes + 1
         self._lr, self._max_lr = lr, max(lr, self._max_lr)
-        mean = self._mean_of_ranks("lasgd/lr", lr) if self._changes >= self.MIN_STEPS else lr
-        self._differences = self._differences + 1 if abs(lr - mean) > self.MAX_DIFFERENCE * self._max_lr else 0
+        self._is_reported |= self._changes >= self.MIN_STEPS  # from then on always, or the others see an old value
+        mean = self._mean_of_ranks("lasgd/lr", lr) if self._is_reported else lr
+        differs = self._changes >= self.MIN_STEPS and abs(lr - mean) > self.MAX_DIFFERENCE * self._max_lr
+        self._differences = self._differences + 1 if differs else 0
         if self._differences == 2 * self.MIN_STEPS:
             self.is_enabled = False
             warnings.warn(
