@@ -2,7 +2,8 @@
 
 Two real ranks fine-tune the whole model with AdamW. They save checkpoints, are killed, resume on separate disks of
 which one is empty, and finish. The baseline is the same loop without lasgd, which saves nothing. The peak is the
-largest resident set size of a process, so it does not include the page cache.
+largest resident set size of a process, so it does not include the page cache. The defaults use Gloo here, and the
+compressed formats use ZeroMQ, as they would between sites.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ STEPS, BATCH_SIZE, TOKENS = 48, 2, 32
 MAX_COPIES = 3.0
 
 
-def train(folder: Path, name: str, uses_lasgd: bool, wire: str, steps: int) -> None:
+def train(folder: Path, name: str, uses_lasgd: bool, config: dict[str, str], steps: int) -> None:
     """One rank. After every step and at the end, it writes its peak in copies of the parameters into a file."""
     import torch
     import transformers
@@ -41,7 +42,7 @@ def train(folder: Path, name: str, uses_lasgd: bool, wire: str, steps: int) -> N
     batches = torch.utils.data.DataLoader(data, BATCH_SIZE, sampler=lasgd.ElasticSampler(data))
     averaging = None
     if uses_lasgd:
-        options = {"run": folder / name, "config": lasgd.AveragingConfig(wire=wire, checkpoints=4)}
+        options = {"run": folder / name, "config": lasgd.AveragingConfig(checkpoints=4, **config)}
         averaging = lasgd.attach(model, optimizer, samples=len(data), batch_size=BATCH_SIZE, **options)
         batches = averaging.batches(batches)
 
@@ -78,15 +79,16 @@ def main(argv: Sequence[str] | None = None) -> int:
     with tempfile.TemporaryDirectory(prefix="lasgd-memory-") as name:
         folder = Path(name)
         with launch(context, 1, is_elastic=False) as ranks:
-            ranks.start(train, folder, "alone", False, "", steps // 4)
+            ranks.start(train, folder, "alone", False, {}, steps // 4)
             ranks.wait_finished()
         baseline = report.figures["baseline_copies"] = take_peak(folder)[0]
-        for wire in ["auto"] if arguments.quick else ["auto", "int8"]:
+        for wire in ["auto"] if arguments.quick else ["auto", "int8", "sparse"]:
+            config = {"wire": wire, "transport": "auto" if wire == "auto" else "zeromq"}
             for phase in ("until the kill", "resumed to the end"):
                 begin_s = time.monotonic()
                 with launch(context, 2, is_elastic=True) as ranks:
                     for machine in "ab":
-                        ranks.start(train, folder, machine, True, wire, steps)
+                        ranks.start(train, folder, machine, True, config, steps)
                     if phase == "until the kill":
                         ranks.wait_until(lambda: any(folder.glob("b/checkpoints/000002/*.pt")))
                     else:

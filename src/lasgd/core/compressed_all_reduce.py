@@ -61,6 +61,10 @@ class CompressedAllReduce:
     def set_members(self, members: Sequence[int]) -> None:
         """Sets the ranks of the following rounds, and frees the buffers, into which a failed round may still write."""
         self.members = members
+        self.free_buffers()
+
+    def free_buffers(self) -> None:
+        """Frees the buffers until the next compressed round."""
         self.codes = self._scratch = self.latest.new_empty(0)
 
     def encode(
@@ -94,8 +98,6 @@ class CompressedAllReduce:
 
     def store_mean(self, mean: Tensor, begin: int) -> Tensor:
         """Stores the `mean` of an uncompressed round at offset `begin` of the latest mean and returns that view."""
-        if self.codes.numel():
-            self.set_members(self.members)
         return self.latest[begin : begin + mean.numel()].copy_(mean)
 
 

@@ -28,8 +28,9 @@ from lasgd.runtime.membership.mean_transfer import MeanTransfer
 from lasgd.runtime.monitoring.checksum import checksum_if_cheap
 from lasgd.transport.base import Segment
 
-SEGMENTS, MIN_SEGMENT_BYTES = 3, 2**14
-"""A compressed round between sites is pipelined in this many segments if each has this many bytes per peer."""
+MAX_SEGMENTS, PIPELINED_SEGMENT_BYTES, SEQUENTIAL_SEGMENT_BYTES = 8, 2**14, 2**20
+"""A compressed round is split into segments of at least this many bytes per peer. Between sites, that keeps the link
+busy. With Gloo, it limits the temporary memory."""
 MIN_MEASURED_BYTES = 2**12
 """Smaller sparse messages say too little about the rate of an uplink."""
 MIN_BUFFER_BLOCK, MAX_BUFFER_BLOCKS = 1024, 64
@@ -101,6 +102,7 @@ class CompressingAverager(Averager):
         if codec is not None and sent.values.numel() and not request.exact:
             mean, arrived_s = self._wait_compressed(codec, sent, header, timeout_s)
         else:
+            self._all_reduce.free_buffers()
             mean, arrived_s = super().wait_mean(request, header, timeout_s)
             if mean.values is not None and not request.exact:
                 store = partial(self._all_reduce.store_mean, mean.values, sent.begin)
@@ -147,7 +149,8 @@ class CompressingAverager(Averager):
         encoded = replace(sent, values=sent.values[:parameters]) if codec.name == "sparse" else sent
         shares = RoundShares(run_state.periods, run_state.round // len(replica.fragments), parameters)
         row_bytes = self._row_bytes(codec)
-        count = SEGMENTS if group.links() and row_bytes >= SEGMENTS * MIN_SEGMENT_BYTES else 1
+        count = row_bytes // (PIPELINED_SEGMENT_BYTES if group.links() else SEQUENTIAL_SEGMENT_BYTES)
+        count = min(MAX_SEGMENTS, max(1, count))
         segments = all_reduce.encode(codec, encoded, shares, count, replica.max_fragment_size)
         arrived_s = self._wait_segments(segments, header, timeout_s)
         if not any(_weights(header)):
