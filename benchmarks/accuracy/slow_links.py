@@ -3,6 +3,7 @@
     python benchmarks/accuracy/slow_links.py loss --jobs 2                 against DDP and one machine, for every delay
     python benchmarks/accuracy/slow_links.py loss --delays 400 --seeds 0   one of those runs
     python benchmarks/accuracy/slow_links.py link_drop                     the links drop to a tenth and recover
+    python benchmarks/accuracy/slow_links.py codec                         the speed of the sparse codecs on one core
     python benchmarks/accuracy/slow_links.py loss --quick                  smoke test
 
 Four ranks train a character transformer with AdamW, and every step lasts 0.1 s. The delay D is the number of steps that
@@ -26,6 +27,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import torch
 
+from lasgd.core import codecs
 from shared import stored_runs
 from shared.char_lm import CharTask
 from shared.emulated_runs import EmulatedRun
@@ -83,6 +85,23 @@ def measure_link_drop(plan: Plan) -> dict[str, Any]:
     return record | {"phases": phases}
 
 
+def measure_codecs(elements: int) -> dict[str, float]:
+    """Returns the millions of elements per second that each sparse codec encodes and then decodes; median of three."""
+    rates, values = {}, torch.empty(elements)
+    for bits in range(codecs.MIN_INDEX_BITS, codecs.MAX_INDEX_BITS + 1):
+        codec, durations_s = codecs.find_codec("sparse", bits), []
+        assert codec is not None
+        codes = torch.empty(-(-elements // codec.block), codec.block_bytes, dtype=torch.uint8)
+        for _ in range(3):
+            values.normal_()
+            begin_s = time.perf_counter()
+            codec.encode(values, codes)
+            codec.decode(codes, values)
+            durations_s.append(time.perf_counter() - begin_s)
+        rates[f"{bits} index bits"] = elements / statistics.median(durations_s) / 1e6
+    return rates
+
+
 def rounds_to_settle(is_settled: Sequence[bool]) -> float:
     """Returns how many rounds precede the first five in a row that are settled, or all rounds if there are none."""
     starts = (index for index in range(len(is_settled) - 4) if all(is_settled[index : index + 5]))
@@ -119,6 +138,8 @@ def bars(runs: Runs) -> Iterator[Bar]:
         )
     yield Bar("rounds until they are back at their length after the drop", after_drop, at_most=10)
     yield Bar("rounds until they are back at their length and size after the recovery", after_recovery, at_most=10)
+    rates = [rate for name, rate in runs.get("codec", {}).items() if name != "commit"]
+    yield Bar("encoding plus decoding, slowest sparsity", min(rates, default=None), at_least=50, unit=" M/s")
     real = [run for run in runs.values() if "step_ratio" in run]
     yield Bar("all ranks end with the same bits", all(run["is_identical"] for run in real) if real else None)
     slowest = max((run["step_ratio"] for run in real), default=None)
@@ -128,7 +149,7 @@ def bars(runs: Runs) -> Iterator[Bar]:
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the benchmark and returns the exit code."""
     parser = make_parser("slow_links", __doc__)
-    parser.add_argument("part", choices=("loss", "link_drop"))
+    parser.add_argument("part", choices=("loss", "link_drop", "codec"))
     parser.add_argument("--delays", type=int, nargs="+", default=DELAYS, metavar="D")
     parser.add_argument("--seeds", type=int, nargs="+", default=SEEDS)
     parser.add_argument("--static", action="store_true", help="use a fixed set of ranks and Gloo, not a lighthouse")
@@ -146,6 +167,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         plans = [plan(budget, delay, seed) for seed in seeds for delay in delays]
         stored.measure({f"loss D={each.delay} seed={each.seed}": partial(measure_loss, each) for each in plans})
         measure_references(stored, task, steps)
+    elif arguments.part == "codec":
+        stored.measure({"codec": partial(measure_codecs, 10**5 if arguments.quick else 2 * 10**7)})
     else:
         delay = 1 if arguments.quick else DROP_DELAY
         stored.measure({"link_drop": partial(measure_link_drop, plan({"seconds": 3 * phase_s}, delay))})

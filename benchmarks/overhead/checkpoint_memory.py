@@ -99,6 +99,11 @@ def main(argv: Sequence[str] | None = None) -> int:
                 report.add(Bar(f"extra copies with wire={wire}, {phase}", peak - baseline, at_most=MAX_COPIES))
                 shutil.rmtree(folder / "a")
             shutil.rmtree(folder / "b")
+    if not arguments.quick:
+        int8, sparse = (
+            max(v["copies"] for k, v in report.figures.items() if k.startswith(w)) for w in ("int8", "sparse")
+        )
+        report.add(Bar("copies with wire=sparse minus those with int8", sparse - int8, at_most=0))
     return report.finish(result_path("checkpoint_memory", arguments))
 
 

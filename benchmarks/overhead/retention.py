@@ -3,12 +3,13 @@
     a   link=20mbit+step=100ms, 4 ranks, cnn4        a slow link
     b   2 unpadded ranks on two cores, resnet20      CPU overhead that padding would hide
     c   straggler=3:4x+step=100ms, 4 ranks, cnn4     a straggler
+    d   link=500kbit+step=100ms, 4 ranks, cnn4       a link that needs sparse rounds
 
 Retention is the local steps per second of `lasgd` divided by those of `independent`, which never communicates, under
 the same condition. The two runs of a pair are consecutive, in alternating order. Cell c also runs `lasgd` without the
 straggler to compare the round interval. `--elastic` enables elastic membership without injecting faults.
 
-    python benchmarks/overhead/retention.py                     all cells, about 15 minutes
+    python benchmarks/overhead/retention.py                     all cells, about 20 minutes
     python benchmarks/overhead/retention.py --elastic           elastic runs
     python benchmarks/overhead/retention.py --quick --cell b    smoke test
 """
@@ -79,6 +80,7 @@ CELLS = {
             checked_ranks=(0, 1, 2),
             without_straggler="step=100ms",
         ),
+        Cell("d", "cnn4", 4, "link=500kbit+step=100ms", 0.1, retention=0.97, checked_ranks=(0, 1, 2, 3)),
     )
 }
 
