@@ -43,6 +43,7 @@ RUNS = {name: {"algorithm": name} for name in registry.names()} | {
     "lasgd, whole vector": {"fragments": 1},
     "lasgd, five fragments": {"fragments": 5, "outer_momentum": 0.0},
     "lasgd, int8": {"wire": "int8"},
+    "lasgd, sparse": {"wire": "sparse"},
     "lasgd, bf16, own momentum": {"wire": "bf16", "momentum": 0.3, "outer_momentum": 0.5, "fragments": 3},
     "local_sgd, every five steps": {"algorithm": "local_sgd", "steps_per_round": 5.0},
     "lasgd, ranks run away and sit out": {"lr": 0.5, "warmup": 0.0, "batch_size": 2},

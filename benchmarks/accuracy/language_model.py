@@ -36,11 +36,18 @@ MODEL, DELAY, SECONDS, EVALUATIONS = "distilbert/distilgpt2", 400, 240.0, 4
 LR = {"lasgd": 3e-4, "powersgd": 3e-4, "alone": 1.5e-4}
 
 
+def _cached_folder(name: str) -> str:
+    """Returns the model's folder in the cache. Loading by name would ask the hub for an adapter."""
+    from huggingface_hub import hf_hub_download
+
+    return str(Path(hf_hub_download(name, "config.json", local_files_only=True)).parent)
+
+
 @functools.cache
 def _tokenize(name: str) -> Tensor:
     from transformers import AutoTokenizer
 
-    tokenizer: Any = AutoTokenizer.from_pretrained(name, local_files_only=True, model_max_length=sys.maxsize)
+    tokenizer: Any = AutoTokenizer.from_pretrained(_cached_folder(name), model_max_length=sys.maxsize)
     return torch.tensor(tokenizer(help_texts())["input_ids"])
 
 
@@ -65,7 +72,7 @@ class FineTuningTask(CharTask):
         from transformers import AutoModelForCausalLM, GPT2Config
 
         if self.name is not None:
-            return AutoModelForCausalLM.from_pretrained(self.name, local_files_only=True).eval()
+            return AutoModelForCausalLM.from_pretrained(_cached_folder(self.name)).eval()
         torch.manual_seed(seed)
         sizes: Any = {"vocab_size": 256, "n_positions": self.context, "n_embd": 32, "n_layer": 1, "n_head": 2}
         return AutoModelForCausalLM.from_config(GPT2Config(**sizes, bos_token_id=0, eos_token_id=0)).eval()

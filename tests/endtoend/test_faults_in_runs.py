@@ -67,8 +67,8 @@ def test_an_elastic_run_goes_on_without_those_that_are_cut_off_and_merges_them_a
     if (reason := namespaces_unavailable_reason()) is not None:
         pytest.skip(f"links cannot be cut here: {reason}")
     elastic = ("--elastic", "--ranks", "3", "--max-restarts", "0")
-    condition = ("--condition", "link=1gbit+step=50ms", "--faults", "cut=0,1|2@1s:5s")
-    with running(Command(*QUICK[:-2], *elastic, "--seconds", "12", *condition, "--out", "run", cwd=folder)) as command:
+    condition = ("--condition", "link=1gbit+step=50ms", "--faults", "cut=0,1|2@1s:9s")  # eviction takes up to 7 s
+    with running(Command(*QUICK[:-2], *elastic, "--seconds", "18", *condition, "--out", "run", cwd=folder)) as command:
         assert command.wait() == 0, command.err
     record = finished(folder / "run")
     events = [event.what for event in record.members if event.rank == 2]

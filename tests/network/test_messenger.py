@@ -42,7 +42,8 @@ def test_a_name_is_enough_and_a_pair_is_relayed_only_if_neither_can_connect_to_t
 def test_an_address_that_leads_to_another_rank_is_not_taken_for_a_route():
     with messengers(2, is_relayed=True) as (first, second):
         third = Messenger(SECRET, "127.0.0.1")
-        first.add(Contact(second.contact.name, third.contact.address))
+        second.contact = second.contact._replace(address=third.contact.address)
+        first.add(second.contact)
         sent = first._peers[second.contact.name].sent_by_route
         first_s = wait_until(lambda: sent.get(b"outgoing"), "a packet is sent to the wrong rank")
         wait_until(lambda: sent.get(b"outgoing", 0.0) > first_s, "the next one is sent")

@@ -844,9 +844,9 @@ def test_waking_up_and_making_the_snapshot_are_part_of_a_round_so_that_rounds_ke
     averaging, optimizer = attach(model, network.group(0))
     snapshot = averaging.replica.snapshot
 
-    def slow_snapshot(fragment):
+    def slow_snapshot(*arguments):
         time.sleep(0.02)
-        return snapshot(fragment)
+        return snapshot(*arguments)
 
     averaging.replica.snapshot = slow_snapshot
     headers = []

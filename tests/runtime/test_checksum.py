@@ -64,7 +64,7 @@ class Network(ScriptedNetwork):
         def received(collective, *arguments):
             times = collective(*arguments)
             if next(rounds) == 3 and rank == self.faulty:
-                arguments[1].view(-1).view(torch.uint8)[0] ^= 1
+                (arguments[1][0] if isinstance(arguments[1], list) else arguments[1]).view(torch.uint8)[0] ^= 1
             return times
 
         for name in ("wait_all_reduce", "wait_all_gather"):

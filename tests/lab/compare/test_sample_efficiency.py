@@ -36,6 +36,6 @@ def test_faster_links_than_measured_count_as_the_fastest_and_a_single_rank_loses
     assert sample_efficiency(1, 1000) == 1
 
 
-@pytest.mark.parametrize("ranks, delay", [(65, 1), (4, 31)])
-def test_beyond_what_was_measured_nothing_is_reported(ranks, delay):
-    assert sample_efficiency(ranks, delay) is None
+@pytest.mark.parametrize("ranks, delay, latency", [(65, 1, 0), (4, 40, 31)])
+def test_beyond_what_was_measured_nothing_is_reported(ranks, delay, latency):
+    assert sample_efficiency(ranks, delay, latency) is None
