@@ -21,7 +21,7 @@ GUIDE = Path(__file__).parents[2] / "docs" / "how-to" / "multi-host.md"
 LONG = "--seconds 600 --condition step=100ms --checkpoint-every-s 1 --evaluations 0 --timeout-s 5"
 
 
-def start(both: TwoHosts, out: Path, options: str = "", folder: str = "--out") -> list[Python]:
+def start(both: TwoHosts, out: Path, options: str = "", folder: str = "--out", **environment: str) -> list[Python]:
     """Starts the guide's command on both hosts, with one rank on each."""
     extra = [*WIDE, "--workers", "0"] if folder == "--out" else WIDE  # what is resumed keeps its settings
     [line] = [line for line in GUIDE.read_text().splitlines() if line.startswith("torchrun --nnodes 2")]
@@ -32,7 +32,7 @@ def start(both: TwoHosts, out: Path, options: str = "", folder: str = "--out") -
     for number, host in enumerate(both.hosts):
         arguments[index] = str(number)
         command = ("-m", "torch.distributed.run", *arguments, *extra, *options.split())
-        started.append(host.start(*command, LASGD_SECRET="only for these tests"))
+        started.append(host.start(*command, LASGD_SECRET="only for these tests", **environment))
     return started
 
 
@@ -43,7 +43,8 @@ def output(both: TwoHosts) -> str:
 def test_the_guides_command_trains_on_two_hosts_whose_own_names_mean_loopback(tmp_path):
     out = tmp_path / "run"
     with two_hosts(tmp_path) as both:
-        codes = [end.wait(200) for end in start(both, out, "--samples 2000")]
+        # On a busy machine, "auto" may measure a long round trip and choose ZeroMQ.
+        codes = [end.wait(200) for end in start(both, out, "--samples 2000", LASGD_TRANSPORT="gloo")]
         assert codes == [0, 0], output(both)
         assert finished(out).world_size == 2
         for host in both.hosts:
