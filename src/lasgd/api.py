@@ -189,7 +189,7 @@ def attach(
             check_budget(f"samples: {samples:,}", samples, group.world_size, min(batch_sizes.values()))
         fragments = spec.fragments(config.fragments)
         schedule |= {"min_fragments": spec.min_fragments, "model_size": (layout.size, layout.dtype.itemsize)}
-        run_state = SharedRunState(group.world_size, fragments=fragments, **schedule)
+        run_state = SharedRunState(group.world_size, fragments=fragments, is_local=group.is_local, **schedule)
         run_state.members = group.members
         shared_data = None
         if spec.supports_elastic and weighting != "shard" and (node is None or node.weights is not None):

@@ -446,3 +446,14 @@ def test_a_resumed_run_continues_counting_its_seconds():
 def test_a_budget_is_one_of_two(budget):
     with pytest.raises(ConfigurationError, match="either a number of samples or one of seconds"):
         SharedRunState(1, **budget)
+
+
+def test_a_run_probes_the_link_once_it_is_no_longer_on_one_host():
+    options = {"samples": 100, "wire": "auto", "model_size": (10**6, 4)}
+    assert SharedRunState(2, **options).wire == "sparse"
+    assert SharedRunState(1, **options).wire == "fp32"
+    run_state = SharedRunState(2, is_local=True, **options)
+    run_state.set_members([0, 1, 2], False, is_local=True)
+    assert run_state.wire == "fp32"
+    run_state.set_members([0, 1, 2, 3], False)
+    assert run_state.wire == "sparse"

@@ -106,6 +106,7 @@ _SHARED_ATTRIBUTES = (
     "_checkpoint_due_s",
     "buffer_debt_bytes",
     "sends_buffers",
+    "_is_local",
 )
 """The attributes of SharedRunState that a joining rank copies unchanged from a member."""
 
@@ -126,6 +127,7 @@ class SharedRunState:
         min_fragments: int = 1,
         wire: str = "fp32",
         model_size: tuple[int, int] = (0, 4),
+        is_local: bool = False,
     ):
         """Creates the state of a run whose budget is either `samples`, summed over all ranks, or `seconds`.
 
@@ -133,7 +135,7 @@ class SharedRunState:
         nonzero `checkpoint_every_s`, one is also due after that long without any, and sooner early in the run.
 
         Dense rounds with `fragments="auto"` have at least `min_fragments`. `model_size` is the number of averaged
-        elements and the bytes of one.
+        elements and the bytes of one. If the ranks share a host (`is_local`), the run does not probe the link.
         """
         if (samples is None) == (seconds is None):
             raise ConfigurationError("the budget is either a number of samples or one of seconds; give one of the two")
@@ -197,7 +199,8 @@ class SharedRunState:
         """True while some members are catching up on missed rounds or new parameters, and lack the latest mean."""
         self.transfers_mean = False
         """True if those members receive the latest mean beside the rounds, which can therefore stay compressed."""
-        if world_size > 1:
+        self._is_local = is_local or world_size == 1
+        if not self._is_local:
             self.controller.probe()
 
     @property
@@ -354,7 +357,7 @@ class SharedRunState:
         self.end = EndReason[state["end"]] if state["end"] else None
         self.controller.load_state_dict(state["controller"])
 
-    def set_members(self, members: Sequence[int], has_joining_ranks: bool) -> None:
+    def set_members(self, members: Sequence[int], has_joining_ranks: bool, is_local: bool = False) -> None:
         """Sets the ranks that participate from the next round on. All of them must call it after the same round.
 
         `has_joining_ranks` means that some of them missed rounds and must first receive the whole model.
@@ -365,7 +368,8 @@ class SharedRunState:
         joined, lost = (tuple(sorted(set(a) - set(b))) for a, b in ((members, self.members), (self.members, members)))
         if joined or lost:
             self.changes.append(MembershipChange(self.round, joined, lost))
-        if joined and len(self.members) == 1:  # a rank that is alone has measured no link
+        was_local, self._is_local = self._is_local, is_local or len(members) == 1
+        if was_local and not self._is_local:
             self.controller.probe()
         self.members, self._member_samples, self._header = (
             tuple(members),

@@ -90,6 +90,11 @@ class RankGroup:
         return transport
 
     @property
+    def is_local(self) -> bool:
+        """Whether the members are known to average over loopback, which needs no compression."""
+        return getattr(self._transport, "is_local", False)
+
+    @property
     def bytes_sent(self) -> int:
         """The payload bytes that this rank has sent for averaging, across all membership changes."""
         transport = self._transport

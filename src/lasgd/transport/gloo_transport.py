@@ -228,6 +228,11 @@ class GlooTransport:
         return {}
 
     @property
+    def is_local(self) -> bool:
+        """Whether the ranks are connected over loopback."""
+        return interfaces.is_loopback(self.address)
+
+    @property
     def bytes_sent(self) -> int:
         """The payload bytes that this rank has sent for averaging, including DDP's gradients."""
         return self._bytes_sent + (self._gradient_group.bytes_sent if self._gradient_group is not None else 0)

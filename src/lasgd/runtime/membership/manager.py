@@ -220,7 +220,7 @@ class MembershipManager:
             replica.resume_from(tuple(positions[source]))
         self._generation, self._rendezvous.has_model = statuses[source].generation, True
         self._final_offsets = list(final_offsets) if run_state.end is not None else []
-        run_state.set_members(group.members, transition.has_joining_ranks or any(additions))
+        run_state.set_members(group.members, transition.has_joining_ranks or any(additions), group.is_local)
         if self._mean_transfer is not None:
             receivers = {
                 each.rank: each.round
