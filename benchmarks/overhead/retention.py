@@ -265,7 +265,7 @@ def measure(
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the chosen cells; returns the exit code."""
     parser = make_parser("retention", __doc__)
-    parser.add_argument("--cell", type=_cells, default=tuple(CELLS), help="some of a,b,c; default all")
+    parser.add_argument("--cell", type=_cells, default=tuple(CELLS), help="some of a,b,c,d; default all")
     parser.add_argument("--elastic", action="store_true", help="with elastic runs of lasgd")
     parser.add_argument("--repeats", type=int, help="pairs of runs per cell; default 3")
     parser.add_argument("--seconds", type=float, help="length of a run; default 30")

@@ -8,7 +8,7 @@ import pytest
 
 from helpers import LIMIT_S
 from lasgd.errors import ConfigurationError
-from lasgd.network.messenger import Contact, Messenger
+from lasgd.network.messenger import Messenger
 from lasgd.network.secret import Secret
 from lasgd.network.sockets import parse_address
 from lasgd.network.store_server import StoreServer

@@ -70,6 +70,8 @@ class GlooTransport:
         )
         self.address = interfaces.LOOPBACK
         """The IP address at which the other ranks reach this one."""
+        self.is_local = True
+        """Whether all ranks are connected over loopback."""
         self._store, self._context = store, f"rank {rank} of {world_size}"
         self._bytes_sent, self._num_connections = 0, 1
         self._has_left = False
@@ -90,7 +92,7 @@ class GlooTransport:
         payload = f"{local} {secrets.token_hex(16)} {options.cores or usable_cores()}".encode()
         rows = (row.decode().split() for row in self.wait_exchange("joined", payload, timeout_s))
         hosts, keys, cores = zip(*rows, strict=True)
-        self._keys = list(map(bytes.fromhex, keys))
+        self._keys, self.is_local = list(map(bytes.fromhex, keys)), all(map(interfaces.is_loopback, hosts))
         self._num_connections = connections_per_peer(hosts, list(map(int, cores)))
         self.address = local if interface else interfaces.advertised_address(local, hosts)
         if len(set(hosts)) > 1:
@@ -226,11 +228,6 @@ class GlooTransport:
     def links(self) -> dict[int, LinkStatus]:
         """Returns an empty dict, because Gloo does not measure its connections."""
         return {}
-
-    @property
-    def is_local(self) -> bool:
-        """Whether the ranks are connected over loopback."""
-        return interfaces.is_loopback(self.address)
 
     @property
     def bytes_sent(self) -> int:
