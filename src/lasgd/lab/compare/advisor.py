@@ -37,7 +37,7 @@ SAMPLE_EFFICIENCY: dict[int, dict[float, float]] = {
 Keyed by ranks and by the duration of an fp32 all-reduce in local steps (small CNN, docs/results/many_ranks.md).
 """
 
-SLOW_LINK_LOSS = {100: 1.461, 400: 1.500, 1600: 1.583, 10_000: 1.702}
+SLOW_LINK_LOSS = {100: 1.461, 400: 1.477, 1600: 1.571, 10_000: 1.702}
 SYNCHRONOUS_LOSS, ALONE_LOSS = 1.432, 1.702
 """The loss of `lasgd` on four ranks by the duration of an fp32 all-reduce in local steps, and that of synchronous SGD
 and of one machine, after equally many steps (small transformer, docs/results/slow_links.md)."""
