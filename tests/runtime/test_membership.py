@@ -69,7 +69,7 @@ class FakeGroup:
     def __init__(self, hub: Hub, rank: int, is_joining: bool):
         self.hub, self.rank, self.is_joining = hub, rank, is_joining
         self.generation = "" if is_joining else "the first"
-        self.has_failed = self.is_change_requested = self.is_complete = False
+        self.has_failed = self.is_change_requested = self.is_complete = self.is_local = False
         self.rendezvous, self.policy = self, MembershipPolicy.CONTINUE
         self.rounds = 0  # of this generation: like Gloo, the hub matches them by their order
 
