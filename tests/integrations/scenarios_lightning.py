@@ -525,6 +525,7 @@ def time_limit(run: Run) -> dict[str, Any]:
     saver = callbacks.ModelCheckpoint("saved", train_time_interval=timedelta(seconds=0.2))
     module, trainer = Regression(), trainer_for(run, max_time=timedelta(seconds=1), callbacks=[saver])
     trainer.fit(module, loader())
+    trainer.strategy.barrier()  # under DDP, rank 0 may still be deleting the previous checkpoint
     values = {"files": len(files("saved")), "exists": os.path.exists(saver.best_model_path)}
     return values | {"weights": weights(module), "max_epochs": trainer.max_epochs, "step": trainer.global_step}
 
