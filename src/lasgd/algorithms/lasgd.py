@@ -15,6 +15,9 @@ x_i is the model's parameters, r_i `replica`'s residual, n `world_size`, beta `o
 boost, the m - s_i sum to zero over the ranks. The other terms are equal on all ranks, so the mean of all x_i + r_i
 changes only through local steps, outer momentum and the boost.
 
+In a compressed round, s_i is only the part that rank i has sent (core/compressed_all_reduce.py). A sparse round has no
+boost, and multiplies the update of m by 1 / (1 - beta) in place of the momentum term.
+
 With beta = 0, the default here, only the local optimizers have momentum. With beta = 0.9 and no local momentum, the
 mean moves as if each optimizer had momentum 0.9, but one rank's noise moves its replica only a tenth as far before it
 is averaged. `lasgd.attach` splits a momentum of 0.9 into 0.8 outer and 0.5 local momentum (core/outer_momentum.py,

@@ -129,7 +129,7 @@ class CommunicationController:
         self.burst_bytes = 0.0
         """The payload since the link has looked fast enough for a dense format. Rounds do not pause meanwhile."""
         self._trial_interval, self._rounds_to_trial = MIN_TRIAL_INTERVAL, 0
-        self._settled_wire = "fp32"  # what the previous decision between the dense formats has chosen
+        self._decision = "fp32"  # the previous choice between the dense formats; a key of _INT8_LIMITS
         self.times = RoundTimeModel()
 
     @property
@@ -199,14 +199,14 @@ class CommunicationController:
             return "sparse"
         if self.wire == "int8" and self._rounds_to_trial <= 0 and self.times.rounds >= MIN_TRIAL_INTERVAL:
             self._begin_trial()
-        steps, latencies = _INT8_LIMITS[self._settled_wire]
+        steps, latencies = _INT8_LIMITS[self._decision]
         latencies *= self.fragments
-        self._settled_wire = "int8" if latency + transfer >= steps and transfer > latencies * latency else "fp32"
-        return self._settled_wire
+        self._decision = "int8" if latency + transfer >= steps and transfer > latencies * latency else "fp32"
+        return self._decision
 
     def _begin_trial(self) -> None:
         self._trial_interval = self._rounds_to_trial = min(MAX_TRIAL_INTERVAL, 2 * self._trial_interval)
-        self._settled_wire, self.burst_bytes = "trial", 0.0
+        self._decision, self.burst_bytes = "trial", 0.0
 
     def _choose_sparsity(self, min_steps: float, load: float) -> None:
         times = self.times

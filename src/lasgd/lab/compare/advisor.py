@@ -40,7 +40,9 @@ Keyed by ranks and by the duration of an fp32 all-reduce in local steps (small C
 SLOW_LINK_LOSS = {100: 1.461, 400: 1.477, 1600: 1.571, 10_000: 1.702}
 SYNCHRONOUS_LOSS, ALONE_LOSS = 1.432, 1.702
 """The loss of `lasgd` on four ranks by the duration of an fp32 all-reduce in local steps, and that of synchronous SGD
-and of one machine, after equally many steps (small transformer, docs/results/slow_links.md)."""
+and of one machine, after equally many steps (small transformer). Only 400 has a stored result
+(docs/results/slow_links.md). 100 and 1,600 are from trial runs, and 10,000 is set to the loss of one machine, although
+`lasgd` is probably worse there."""
 
 MIN_GAIN = 1.2
 """One machine is recommended if all together are predicted to learn less than this many times as fast."""

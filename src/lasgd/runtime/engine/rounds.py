@@ -15,8 +15,8 @@ from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.membership.manager import MembershipManager
 
 MIN_TRANSFERS, ROUNDS_BEFORE_WARNING = 0.15, 10
-"""One machine alone tends to learn more if the link carries less than this part of the model during the whole run
-(docs/results/slow_links.md). A warning is logged once that has been the forecast for this many rounds in a row."""
+"""One machine alone tends to learn more if the link carries less than this part of the model during the whole run. That
+limit is an estimate. A warning is logged once it has been the forecast for this many rounds in a row."""
 
 
 class RoundExecutor:
@@ -30,7 +30,7 @@ class RoundExecutor:
         self._timeout = AdaptiveTimeout(context.timeout_s)
         self._due_s: float | None = None
         self._round_s, self._round_fragments = 0.0, 0
-        self._starved_rounds = 0
+        self._low_forecasts = 0
 
     def schedule(self, delay_s: float) -> float:
         """Schedules the next round `delay_s` after the end of the previous one, and returns that `time.monotonic()`."""
@@ -74,7 +74,7 @@ class RoundExecutor:
             self._timeout.reset()
             raise
         self._timeout.record(kind, arrived_s - begin_s)
-        self._warn_if_starved()
+        self._warn_if_link_too_slow()
         context.peer_stats.update(header)
         context.scalars.update(run_state.members, context.peer_stats.latest)
         if sent.values.numel():  # otherwise only the header was sent
@@ -88,15 +88,13 @@ class RoundExecutor:
         self._due_s, self._round_fragments = None, len(replica.fragments) if is_typical else 0
         return mean
 
-    def _warn_if_starved(self) -> None:
+    def _warn_if_link_too_slow(self) -> None:
         run_state = self._context.run_state
-        if (
-            transfers := run_state.expected_transfers
-        ) >= MIN_TRANSFERS and self._starved_rounds < ROUNDS_BEFORE_WARNING:
-            self._starved_rounds = 0
+        if (transfers := run_state.expected_transfers) >= MIN_TRANSFERS and self._low_forecasts < ROUNDS_BEFORE_WARNING:
+            self._low_forecasts = 0
             return
-        self._starved_rounds += 1
-        if self._starved_rounds == ROUNDS_BEFORE_WARNING and self._context.group.rank == run_state.members[0]:
+        self._low_forecasts += 1
+        if self._low_forecasts == ROUNDS_BEFORE_WARNING and self._context.group.rank == run_state.members[0]:
             logging.getLogger("lasgd").warning(
                 f"the links can carry only {transfers:.0%} of the model's bytes during this run, so the final model "
                 "may be worse than that of one machine alone. Train for longer, train fewer parameters (as with "
