@@ -96,7 +96,7 @@ def measure_codecs(elements: int) -> dict[str, float]:
             values.normal_()
             begin_s = time.perf_counter()
             codec.encode(values, codes)
-            codec.decode(codes, values)
+            codec.add_decoded(codes.unsqueeze(0), values)
             durations_s.append(time.perf_counter() - begin_s)
         rates[f"{bits} index bits"] = elements / statistics.median(durations_s) / 1e6
     return rates

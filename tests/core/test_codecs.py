@@ -39,10 +39,18 @@ def test_decoding_gives_what_encoding_has_left_behind(name, size, dtype, monkeyp
     monkeypatch.setattr(codecs, "CPU_TILE_SIZE", 10_000)
     values, out = randn(size, dtype=dtype), torch.full((size,), 7.0, dtype=dtype)
     codes, sent = encoded(name, values)
-    codec_named(name).decode(codes, out)
-    assert torch.equal(out, sent)
+    codec_named(name).add_decoded(codes.unsqueeze(0), out)
+    assert torch.equal(out, 7 + sent)
     assert (values - sent).norm() < values.norm(), "error feedback converges only if every round reduces the error"
-    assert codec_named(name).find_defect(codes, size) is None
+    assert codec_named(name).find_defect(codes.unsqueeze(0), size) is None
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_several_tensors_are_added_with_their_factors_even_if_they_select_the_same_elements(name):
+    (codes, sent), (other_codes, other) = encoded(name, randn(5000)), encoded(name, randn(5000).flip(0))
+    total = torch.zeros(5000)
+    codec_named(name).add_decoded(torch.stack([codes, other_codes, codes]), total, [1.0, -2.0, 0.5])
+    torch.testing.assert_close(total, 1.5 * sent - 2 * other)
 
 
 def test_bf16_keeps_eight_bits():

@@ -10,7 +10,7 @@ A row of zero bytes stands for a block of zeros. Decoding gives the same bits on
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Protocol
 
 import torch
@@ -25,7 +25,7 @@ MIN_INDEX_BITS, MAX_INDEX_BITS = 3, 15
 """The sparse codecs send one element in 2^bits - 1. Denser ones would take much longer to encode."""
 
 CPU_TILE_SIZE, GPU_TILE_SIZE = 1 << 18, 1 << 22
-"""The elements that the sparse codec processes at a time: few enough for a CPU's cache, and enough to save kernels."""
+"""The elements that a codec processes at a time: few enough for a CPU's cache, and enough to save kernels."""
 
 
 class Codec(Protocol):
@@ -39,12 +39,15 @@ class Codec(Protocol):
         """Compresses `values` into `codes`, and overwrites `values` with the decoded result."""
         ...
 
-    def decode(self, codes: Tensor, out: Tensor) -> None:
-        """Decodes the first `out.numel()` elements of `codes` into `out`."""
+    def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
+        """Adds several encoded tensors, `codes` (len(factors), blocks, block_bytes), to `total`, each times its factor.
+
+        Decoding them in one call matters for small models, whose rounds consist mostly of the overhead of operations.
+        """
         ...
 
     def find_defect(self, codes: Tensor, elements: int) -> str | None:
-        """Returns what is wrong with `codes` if they cannot be an encoding of this many finite values."""
+        """Returns why `codes` (tensors, blocks, block_bytes) cannot encode this many finite values each, or None."""
         ...
 
 
@@ -56,11 +59,14 @@ class _BFloat16(Codec):
     def encode(self, values: Tensor, codes: Tensor) -> None:
         values.copy_(codes.view(-1).view(torch.bfloat16)[: values.numel()].copy_(values))
 
-    def decode(self, codes: Tensor, out: Tensor) -> None:
-        out.copy_(codes.view(-1).view(torch.bfloat16)[: out.numel()])
+    def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
+        for blocks, rows in _tiles(total, codes, self.block, _tile_size(total) // self.block):
+            for decoded, factor in zip(rows.view(torch.bfloat16)[..., : blocks.shape[1]], factors, strict=True):
+                blocks.add_(decoded, alpha=factor)
 
     def find_defect(self, codes: Tensor, elements: int) -> str | None:
-        return None if _is_finite(codes.view(-1).view(torch.bfloat16)[:elements]) else "a value that is not finite"
+        values = codes.flatten(1).view(torch.bfloat16)[:, :elements]
+        return None if _is_finite(values) else "a value that is not finite"
 
 
 class _Int8(Codec):
@@ -79,13 +85,16 @@ class _Int8(Codec):
             rows.view(torch.int8)[:, 4 : 4 + blocks.shape[1]].copy_(blocks)
             blocks.mul_(divisors)
 
-    def decode(self, codes: Tensor, out: Tensor) -> None:
-        for blocks, rows in _tiles(out, codes, self.block, len(codes)):
-            blocks.copy_(rows.view(torch.int8)[:, 4 : 4 + blocks.shape[1]])
-            blocks.mul_(rows[:, :4].view(torch.float32).to(out.dtype))
+    def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
+        for blocks, rows in _tiles(total, codes, self.block, _tile_size(total) // (len(codes) * self.block)):
+            decoded = rows.view(torch.int8)[..., 4 : 4 + blocks.shape[1]].to(total.dtype)
+            # A fused multiply-add would round differently on different machines.
+            decoded.mul_(rows[..., :4].view(torch.float32).to(total.dtype))
+            for each, factor in zip(decoded, factors, strict=True):
+                blocks.add_(each, alpha=factor)
 
     def find_defect(self, codes: Tensor, elements: int) -> str | None:
-        scales = codes[: -(-elements // self.block), :4].view(torch.float32)
+        scales = codes[:, : -(-elements // self.block), :4].view(torch.float32)
         return None if _is_finite(scales) else "a scale that is not finite"
 
 
@@ -111,7 +120,7 @@ class _Sparse(Codec):
 
     def encode(self, values: Tensor, codes: Tensor) -> None:
         row_numbers = torch.arange(self.sparsity, dtype=torch.int32, device=values.device).unsqueeze(1)
-        for blocks, rows in self._tiles(values, codes):
+        for blocks, rows in _tiles(values, codes, self.block, _tile_size(values) // self.block):
             matrices = self._as_matrices(blocks)
             # The bits of a magnitude order like an integer. With the row in the lowest of them, a vectorized maximum
             # replaces argmax, which is several times slower.
@@ -121,33 +130,35 @@ class _Sparse(Codec):
             magnitudes = largest.abs()
             peaks = magnitudes.amax(2, keepdim=True).clamp_(1e-37, 3e38)  # dividing by them prevents overflow
             scales = ((magnitudes / peaks).square_().mean(2).sqrt_() * peaks[:, 0]).to(torch.bfloat16)  # (blocks, 1)
-            entries = (2 * selected + 2 + (largest < 0)) * (2 * magnitudes > scales.unsqueeze(1))
+            is_sent = 2 * magnitudes > scales.unsqueeze(1)
+            entries = (2 * selected + 2 + (largest < 0)) * is_sent
             rows[:, :2].view(torch.bfloat16).copy_(scales)
             self._pack(torch.nn.functional.pad(entries.squeeze(1), (0, self.COLUMNS - entries.shape[2])), rows)
-            self._expand(entries, scales, matrices, blocks)
+            matrices.zero_().scatter_(1, selected, largest.sign_().mul_(is_sent).mul_(scales.unsqueeze(1)))
+            self._write_back(matrices, blocks)
 
-    def decode(self, codes: Tensor, out: Tensor) -> None:
-        for blocks, rows in self._tiles(out, codes):
+    def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
+        weights = total.new_tensor(factors).view(-1, 1, 1)
+        # Only the entries are processed, and each of them takes several int64.
+        for blocks, rows in _tiles(total, codes, self.block, _tile_size(total) // (4 * len(codes) * self.COLUMNS)):
             matrices = self._as_matrices(blocks)
-            entries = self._unpack(rows)[:, None, : matrices.shape[2]]
-            self._expand(entries, rows[:, :2].view(torch.bfloat16), matrices, blocks)
+            entries = self._unpack(rows)[..., : matrices.shape[2]]  # (tensors, blocks, columns)
+            values = (1 - 2 * (entries & 1)).mul_(entries > 1) * (rows[..., :2].view(torch.bfloat16) * weights)
+            matrices.scatter_add_(1, (entries >> 1).sub_(1).clamp_min_(0).transpose(0, 1), values.transpose(0, 1))
+            self._write_back(matrices, blocks)
 
     def find_defect(self, codes: Tensor, elements: int) -> str | None:
-        if not _is_finite(codes[: -(-elements // self.block), :2].view(torch.bfloat16)):
+        if not _is_finite(codes[:, : -(-elements // self.block), :2].view(torch.bfloat16)):
             return "a scale that is not finite"
         if remainder := elements % self.block:  # in a full block, every index is valid
             columns = -(-remainder // self.sparsity)
-            entries = self._unpack(codes[elements // self.block].unsqueeze(0))[0].tolist()
             if any(
                 entry and (k >= columns or (entry // 2 - 1) * columns + k >= remainder)
+                for entries in self._unpack(codes[:, elements // self.block]).tolist()
                 for k, entry in enumerate(entries)
             ):
                 return "an index that is out of range"
         return None
-
-    def _tiles(self, values: Tensor, codes: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        size = CPU_TILE_SIZE if values.device.type == "cpu" else GPU_TILE_SIZE
-        return _tiles(values, codes, self.block, max(1, size // self.block))
 
     def _as_matrices(self, blocks: Tensor) -> Tensor:
         """Returns `blocks` in the shape (blocks, s, columns): a view, or a copy that is padded with zeros."""
@@ -155,12 +166,7 @@ class _Sparse(Codec):
             blocks = torch.nn.functional.pad(blocks, (0, padding))
         return blocks.view(len(blocks), self.sparsity, -1)
 
-    def _expand(self, entries: Tensor, scales: Tensor, matrices: Tensor, blocks: Tensor) -> None:
-        """Writes the values that `entries` stand for into `matrices`, and from there into `blocks`."""
-        signs = (1 - 2 * (entries & 1)) * (entries > 1)
-        matrices.zero_().scatter_(
-            1, (entries >> 1).sub_(1).clamp_min_(0), (scales.unsqueeze(1) * signs).to(blocks.dtype)
-        )
+    def _write_back(self, matrices: Tensor, blocks: Tensor) -> None:
         if matrices.numel() != blocks.numel():
             blocks.copy_(matrices.view(1, -1)[:, : blocks.shape[1]])
 
@@ -168,7 +174,7 @@ class _Sparse(Codec):
         """Splits entries into digits of up to 7 bits, of which eight fill as many bytes of one int64."""
         for low in range(0, self._entry_bits, 7):
             width = min(7, self._entry_bits - low)
-            packed = rows[:, 2 + 4 * low : 2 + 4 * (low + width)].unflatten(1, (self.COLUMNS // 8, width))
+            packed = rows[..., 2 + 4 * low : 2 + 4 * (low + width)].unflatten(-1, (self.COLUMNS // 8, width))
             yield low, 2**width - 1, torch.arange(0, 8 * width, width, device=rows.device), packed
 
     def _pack(self, entries: Tensor, rows: Tensor) -> None:
@@ -177,21 +183,25 @@ class _Sparse(Codec):
             packed.copy_(words.view(torch.uint8)[:, :, : packed.shape[2]])
 
     def _unpack(self, rows: Tensor) -> Tensor:
-        entries = rows.new_zeros(len(rows), self.COLUMNS, dtype=torch.int64)
+        entries = rows.new_zeros(*rows.shape[:-1], self.COLUMNS, dtype=torch.int64)
         for low, mask, shifts, packed in self._digits(rows):
-            words = torch.nn.functional.pad(packed, (0, 8 - packed.shape[2])).view(torch.int64)
-            entries |= ((words >> shifts) & mask).flatten(1) << low
+            words = torch.nn.functional.pad(packed, (0, 8 - packed.shape[-1])).view(torch.int64)
+            entries |= ((words >> shifts) & mask).flatten(-2) << low
         return entries
 
 
 def _tiles(values: Tensor, codes: Tensor, block: int, max_blocks: int) -> Iterator[tuple[Tensor, Tensor]]:
     """Yields 2-D views of up to `max_blocks` full blocks of `values`, then of a short last block, with their codes."""
-    full = values.numel() // block
-    for begin in range(0, full, max(1, max_blocks)):
+    full, max_blocks = values.numel() // block, max(1, max_blocks)
+    for begin in range(0, full, max_blocks):
         end = min(full, begin + max_blocks)
-        yield values[begin * block : end * block].view(-1, block), codes[begin:end]
+        yield values[begin * block : end * block].view(-1, block), codes[..., begin:end, :]
     if values.numel() % block:
-        yield values[full * block :].view(1, -1), codes[full : full + 1]
+        yield values[full * block :].view(1, -1), codes[..., full : full + 1, :]
+
+
+def _tile_size(values: Tensor) -> int:
+    return CPU_TILE_SIZE if values.device.type == "cpu" else GPU_TILE_SIZE
 
 
 def _is_finite(values: Tensor) -> bool:

@@ -50,7 +50,7 @@ def chunk_blocks(codec: Codec, elements: int, owners: int) -> int:
 
 
 class CompressedAllReduce:
-    """One rank's latest mean and buffers. Memory: D elements, two encoded copies of a fragment, and one chunk."""
+    """One rank's latest mean and buffers. Memory: D elements and two encoded copies of a fragment."""
 
     def __init__(self, rank: int, members: Sequence[int], latest: Tensor):
         """Takes ownership of `latest`, which must be equal on all ranks. Buffers are allocated on its device."""
@@ -65,7 +65,7 @@ class CompressedAllReduce:
 
     def free_buffers(self) -> None:
         """Frees the buffers until the next compressed round."""
-        self.codes = self._scratch = self.latest.new_empty(0)
+        self.codes = self.latest.new_empty(0)
 
     def encode(
         self, codec: Codec, sent: AllReduceInput, shares: RoundShares, segments: int = 1, capacity: int = 0
@@ -87,12 +87,10 @@ class CompressedAllReduce:
         rows = owners + len(self.members)
         if self.codes.numel() < (n_bytes := segments * rows * max_blocks * codec.block_bytes):
             self.codes = self.latest.new_zeros(n_bytes, dtype=torch.uint8)
-        if self._scratch.numel() < (size := min(max_blocks * codec.block, max(capacity, values.numel()))):
-            self._scratch = self.latest.new_empty(size)
         codes = self.codes[: segments * rows * blocks * codec.block_bytes].view(segments, rows, blocks, -1)
         offsets = range(0, values.numel(), owners * blocks * codec.block)
         return [
-            CompressedSegment(self, codec, sent, shares, offset, each, self._scratch)
+            CompressedSegment(self, codec, sent, shares, offset, each)
             for offset, each in zip(offsets, codes, strict=False)
         ]
 
@@ -115,16 +113,9 @@ class CompressedSegment:
         shares: RoundShares,
         offset: int,
         codes: Tensor,
-        scratch: Tensor,
     ):
         """`codes` has the shape (owners + members, blocks per chunk, bytes per block)."""
-        self._all_reduce, self._codec, self._sent, self._shares, self._scratch = (
-            all_reduce,
-            codec,
-            sent,
-            shares,
-            scratch,
-        )
+        self._all_reduce, self._codec, self._sent, self._shares = all_reduce, codec, sent, shares
         periods, self._blocks, self._offset = shares.periods, codes.shape[1], offset
         self._position, owners = all_reduce.members.index(all_reduce.rank), periods.count(0)
         self._chunks = [None if period else periods[:k].count(0) for k, period in enumerate(periods)]  # by member
@@ -143,7 +134,8 @@ class CompressedSegment:
         members = range(len(periods))
         self.outgoing = [self._own_codes[self._chunks[k] or 0, self._part(self._position, k)].view(-1) for k in members]
         self.incoming = [self._received[j, self._part(j, self._position)].view(-1) for j in members]
-        self.gathered = [self._received[k, self._part(k, k)].view(-1) for k in members]
+        self.gathered = [self._received[self._chunks[k] or 0, self._part(k, k)].view(-1) for k in members]
+        self._update = self._received[:owners].view(1, -1, codec.block_bytes)  # the gathered rows as one tensor
 
     def reduce(self, weights: Sequence[float]) -> Tensor:
         """Averages the incoming rows and returns the encoded mean. Raises PeerError if a row is invalid.
@@ -154,8 +146,14 @@ class CompressedSegment:
             return self.incoming[self._position]  # which is empty
         periods, total = self._shares.periods, self._chunk(self._values, self._position)
         weight = sum(w for w, period in zip(weights, periods, strict=True) if period <= 1) or sum(weights) or 1.0
-        thin_share = weight / (sum(weights) or 1.0)
-        self._add_incoming(total, 1, thin_share)
+        factors = [weight / (sum(weights) or 1.0) if period > 1 else 1.0 for period in periods]
+        self._received[self._position].zero_()  # its own contribution is already in `total`
+        for j in (j for j, period in enumerate(periods) if period > 1):
+            part = self._part(j, self._position)
+            self._received[j, : part.start], self._received[j, part.stop :] = 0, 0
+        if self._codec.find_defect(self._received, total.numel()):
+            self._raise_defect([(row, total.numel()) for row in self._received])
+        self._codec.add_decoded(self._received, total, factors)
         total.div_(weight)
         gains = self._gains(total, self._offset + index * self._blocks * self._codec.block)
         for run, gain in gains:
@@ -163,24 +161,15 @@ class CompressedSegment:
         self._codec.encode(total, self._own_codes[index])
         for run, gain in gains:
             run.div_(gain)
-        self._add_incoming(total.mul_(weight), -1, thin_share)
+        # Decoding the incoming rows a second time saves a buffer.
+        self._codec.add_decoded(self._received, total.mul_(weight), [-factor for factor in factors])
         return self._own_codes[index].view(-1)
-
-    def _add_incoming(self, total: Tensor, sign: int, thin_share: float) -> None:
-        """Adds or subtracts what the other ranks have sent. Decoding it twice saves a buffer."""
-        for j, period in enumerate(self._shares.periods):
-            if j != self._position:
-                blocks = self._part(j, self._position)
-                part = total[blocks.start * self._codec.block : blocks.stop * self._codec.block]
-                if sign > 0:
-                    self._check(j, self._received[j, blocks], part.numel())
-                self._codec.decode(self._received[j, blocks], decoded := self._scratch[: part.numel()])
-                part.add_(decoded, alpha=sign * (thin_share if period > 1 else 1.0))
 
     def check_gathered(self) -> None:
         """Raises PeerError if a gathered row is invalid."""
-        for k in range(len(self._chunks)):
-            self._check(k, self._received[k], self._chunk(self._values, k).numel())
+        if self._codec.find_defect(self._update, self._values.numel()):
+            chunks = enumerate(self._chunks)
+            self._raise_defect([(self._received[i or 0], self._chunk(self._values, k).numel()) for k, i in chunks])
 
     def finish(self) -> None:
         """Adds the gathered update to the latest mean. Leaves what this rank has effectively sent in its values."""
@@ -190,17 +179,16 @@ class CompressedSegment:
             if weight != 1.0:
                 values.div_(weight)
             values.add_(latest)
-        for k in range(len(self._chunks)):
-            chunk = self._chunk(latest, k)
-            self._codec.decode(self._received[k], update := self._scratch[: chunk.numel()])
-            chunk.add_(update)
+        self._codec.add_decoded(self._update, latest)
 
-    def _check(self, sender: int, codes: Tensor, elements: int) -> None:
-        if defect := self._codec.find_defect(codes, elements):
-            raise PeerError(
-                f"rank {self._all_reduce.members[sender]} has sent {defect} in the {self._codec.name} format, so the "
-                "round was discarded. Check that all ranks run the same version, and test that machine's memory"
-            )
+    def _raise_defect(self, rows: Sequence[tuple[Tensor, int]]) -> None:
+        """Names the sender of the first invalid row. `rows` has the codes and the element count of every member."""
+        for rank, (codes, elements) in zip(self._all_reduce.members, rows, strict=True):
+            if defect := self._codec.find_defect(codes.unsqueeze(0), elements):
+                raise PeerError(
+                    f"rank {rank} has sent {defect} in the {self._codec.name} format, so the round was discarded. "
+                    "Check that all ranks run the same version, and test that machine's memory"
+                )
 
     def _gains(self, chunk: Tensor, offset: int) -> list[tuple[Tensor, float]]:
         """Returns views of the `chunk` at `offset` of the fragment, each with its gain."""

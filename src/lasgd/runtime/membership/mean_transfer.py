@@ -126,8 +126,7 @@ class MeanTransfer:
             codec, latest = find_codec("sparse", index_bits), self._all_reduce.latest[begin : begin + elements]
             assert codec is not None
             codes = torch.frombuffer(bytearray(message), dtype=torch.uint8)[_UPDATE.size :].to(latest.device)
-            codec.decode(codes.view(-1, codec.block_bytes), update := torch.empty_like(latest))
-            latest.add_(update)
+            codec.add_decoded(codes.view(1, -1, codec.block_bytes), latest)
         self._send(peer, b"".join(self._pieces.digests))
 
     def _wait_compared(self, peer: int, timeout_s: float) -> None:
