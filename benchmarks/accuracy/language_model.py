@@ -5,13 +5,14 @@
     python benchmarks/accuracy/language_model.py --quick           smoke test with a tiny random model
 
 The text is that of Python's `help()`. Steps are small and padded by sleeping, so that two cores and 16 GB carry all
-ranks. Every entry has the same time, to which its learning rate schedule is fitted. Entries are added to the stored
-result one by one, and are not repeated without --again.
+ranks. Every entry has the same time, to which its learning rate schedule is fitted. Runs are added to the stored
+result one by one, and are not repeated without --again. Each takes ten minutes.
 """
 
 from __future__ import annotations
 
 import functools
+import os
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -29,11 +30,11 @@ from shared.char_lm import CharTask, help_texts
 from shared.paced_baselines import train_alone, train_powersgd
 from shared.paced_runs import MAX_STEP_RATIO, Plan, measure, train_lasgd
 from shared.reporting import Bar, make_parser, run_card
-from shared.slow_link_tables import LANGUAGE_MODEL_ENTRIES
+from shared.slow_link_tables import LANGUAGE_MODEL_ENTRIES, best_runs
 from shared.stored_runs import Runs, StoredRuns
 
-MODEL, DELAY, SECONDS, EVALUATIONS = "distilbert/distilgpt2", 400, 240.0, 4
-LR = {"lasgd": 3e-4, "powersgd": 3e-4, "alone": 1.5e-4}
+MODEL, DELAY, SECONDS, EVALUATIONS = "distilbert/distilgpt2", 400, 600.0, 4
+LEARNING_RATES = {"lasgd": [3e-4], "powersgd": [3e-4], "alone": [7.5e-5, 1.5e-4, 3e-4]}
 
 
 def _cached_folder(name: str) -> str:
@@ -96,21 +97,21 @@ def make_plan(entry: str, cluster: Cluster, lr: float, matrix_rank: int, seed: i
     return plan(train_powersgd, settings | fit_powersgd(cluster, settings) | transfer)
 
 
-def run_entry(entry: str, cluster: Cluster, arguments: Any) -> dict[str, Any]:
+def run_entry(entry: str, lr: float, cluster: Cluster, arguments: Any) -> dict[str, Any]:
     """Runs an entry on real links."""
-    lr = arguments.lr or (3e-3 if arguments.quick else LR[entry])
     plan = make_plan(entry, cluster, lr, arguments.matrix_rank, arguments.seed)
     record = measure(plan)
     record.pop("round_log", None)
-    return record | {"settings": {"lr": lr, **plan.settings}}
+    return record | {"entry": entry, "lr": lr, "settings": plan.settings}
 
 
 def bars(runs: Runs) -> Iterator[Bar]:
     """Yields the bars. Those without runs are not measured."""
+    best = best_runs(runs)
     for entry in ("powersgd", "alone"):
-        difference = runs["lasgd"]["loss"] - runs[entry]["loss"] if {"lasgd", entry} <= runs.keys() else None
+        difference = best["lasgd"]["loss"] - best[entry]["loss"] if {"lasgd", entry} <= best.keys() else None
         yield Bar(f"final loss of lasgd minus that of {LANGUAGE_MODEL_ENTRIES[entry]}", difference, at_most=0)
-    yield Bar("all ranks of lasgd end with the same bits", runs.get("lasgd", {}).get("is_identical"))
+    yield Bar("all ranks of lasgd end with the same bits", best.get("lasgd", {}).get("is_identical"))
     slowest = max((run["step_ratio"] for run in runs.values() if "step_ratio" in run), default=None)
     yield Bar("duration of a step relative to its padded duration, in the worst run", slowest, at_most=MAX_STEP_RATIO)
 
@@ -121,7 +122,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--entries", nargs="+", choices=entries, default=entries)
     parser.add_argument("--seconds", type=float, default=SECONDS, help="the training time of each entry")
     parser.add_argument("--step-s", type=float, default=FineTuningTask.step_s, help="the padded duration of a step")
-    parser.add_argument("--lr", type=float, help="the peak learning rate of the selected entries")
+    parser.add_argument("--lr", type=float, nargs="+", help="the peak learning rates of the selected entries")
     parser.add_argument("--matrix-rank", type=int, default=2, help="the rank of PowerSGD's approximation")
     stored_runs.add_options(parser)
     arguments = parser.parse_args(argv)
@@ -136,7 +137,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     settings |= {"step_s": task.step_s, "tokens per step": task.batch_size * task.context}
     stored = StoredRuns("language_model", arguments, run_card(settings, [arguments.seed]), bars)
     stored.measure({"initial": lambda: {"loss": task.held_out_loss(task.model(arguments.seed))}}, keep=True)
-    stored.measure({entry: functools.partial(run_entry, entry, cluster, arguments) for entry in arguments.entries})
+    # Page faults would otherwise take a third of a step, because the ranks allocate every gradient anew.
+    os.environ.update(MALLOC_MMAP_MAX_="0", MALLOC_TRIM_THRESHOLD_=str(2**32))
+    runs = {
+        f"{entry} lr={lr:g}": functools.partial(run_entry, entry, lr, cluster, arguments)
+        for entry in arguments.entries
+        for lr in arguments.lr or ([3e-3] if arguments.quick else LEARNING_RATES[entry])
+    }
+    stored.measure(runs)
     return stored.finish()
 
 

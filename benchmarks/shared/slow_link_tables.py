@@ -64,10 +64,6 @@ def _of(results: Mapping[str, Result], name: str) -> Runs:
     return results[name]["figures"]["runs"] if name in results else {}
 
 
-def _settings(settings: Mapping[str, float]) -> str:
-    return ", ".join(f"{name} {value:.3g}" for name, value in settings.items())
-
-
 def loss_rows(results: Mapping[str, Result]) -> Iterator[Sequence[str]]:
     """Tabulates the loss of lasgd, DDP and one machine by delay, as means over the seeds. The first row is the head."""
     runs = _of(results, "slow_links")
@@ -118,10 +114,17 @@ def tuning_rows(results: Mapping[str, Result]) -> Iterator[Sequence[str]]:
                 yield (TITLES[entry], straggler, str(len(trials)), f"{best['loss']:.3f}", "; ".join(cells))
 
 
+def best_runs(runs: Runs) -> Runs:
+    """Returns the run with the lowest loss of each entry of language_model.py that has runs."""
+    by_entry = {entry: [run for run in runs.values() if run.get("entry") == entry] for entry in LANGUAGE_MODEL_ENTRIES}
+    return {entry: min(each, key=lambda run: run["loss"]) for entry, each in by_entry.items() if each}
+
+
 def language_model_rows(results: Mapping[str, Result]) -> Iterator[Sequence[str]]:
-    """Tabulates the entries of language_model.py."""
+    """Tabulates the runs of language_model.py, with the lowest loss of each entry in bold."""
     runs = _of(results, "language_model")
-    yield ("method", "time", "steps", "held-out loss", "settings")
-    for entry, title in LANGUAGE_MODEL_ENTRIES.items():
-        if run := runs.get(entry):
-            yield (title, f"{run['wall_s']:.0f} s", str(run["steps"]), f"{run['loss']:.3f}", _settings(run["settings"]))
+    yield ("method", "learning rate", "time", "steps", "held-out loss")
+    for entry, best in best_runs(runs).items():
+        for run in sorted((run for run in runs.values() if run.get("entry") == entry), key=lambda run: run["lr"]):
+            loss = f"**{run['loss']:.3f}**" if run is best else f"{run['loss']:.3f}"
+            yield (TITLES[entry], f"{run['lr']:g}", f"{run['wall_s']:.0f} s", str(run["steps"]), loss)

@@ -34,7 +34,7 @@ def digest(tensors) -> str:
     return hashlib.sha256(b"".join(t.detach().numpy().tobytes() for t in tensors)).hexdigest()
 
 
-def train(rank: int, port: int, folder: str, kind: str) -> None:
+def train(rank: int, port: int, folder: str, kind: str, wire: str) -> None:
     """One of four ranks, of which the first holds NaN for a while. Notes what its model was after every local step."""
     os.environ.update(RANK=str(rank), WORLD_SIZE="4", MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
     import torch.distributed as dist
@@ -42,7 +42,9 @@ def train(rank: int, port: int, folder: str, kind: str) -> None:
     from torch.nn.parallel import DistributedDataParallel
 
     import lasgd
+    from lasgd.core import run_state
 
+    run_state.MIN_END_S = run_state.END_SHARE = 0.0  # as on a slow link, sparse rounds end without an exact average
     torch.set_num_threads(1)
     dist.init_process_group("gloo")
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("nodes", "ranks"))["ranks"]
@@ -56,9 +58,8 @@ def train(rank: int, port: int, folder: str, kind: str) -> None:
 
         fully_shard(model, mesh=mesh)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
-    averaging = lasgd.attach(
-        model, optimizer, samples=4 * 8 * STEPS, batch_size=8, config=lasgd.AveragingConfig(fragments=FRAGMENTS)
-    )
+    config = lasgd.AveragingConfig(fragments=FRAGMENTS, wire=wire)
+    averaging = lasgd.attach(model, optimizer, samples=4 * 8 * STEPS, batch_size=8, config=config)
     data = torch.Generator().manual_seed(rank)
     after: list[str] = []
     while not averaging.finished:
@@ -83,6 +84,7 @@ def train(rank: int, port: int, folder: str, kind: str) -> None:
         "members": averaging.group.members,
         "sent": averaging.bytes_sent,
         "rounds": averaging.run_state.round,
+        "flush_cycles": averaging.run_state.flush_cycles,
         "sick": [sickness.rank for sickness in averaging.run_state.health_incidents],
     }
     model.eval()
@@ -93,9 +95,9 @@ def train(rank: int, port: int, folder: str, kind: str) -> None:
     dist.destroy_process_group()
 
 
-def run(folder: Path, kind: str) -> list[dict]:
+def run(folder: Path, kind: str, wire: str = "auto") -> list[dict]:
     port = free_port()
-    ranks = [server.Process(target=train, args=(r, port, str(folder), kind), daemon=True) for r in range(4)]
+    ranks = [server.Process(target=train, args=(r, port, str(folder), kind, wire), daemon=True) for r in range(4)]
     for rank in ranks:
         rank.start()
     for rank in ranks:
@@ -128,6 +130,14 @@ def test_the_shards_of_a_model_are_averaged_with_the_same_shards_of_other_nodes(
     assert told[0]["end"] != told[1]["end"]
     assert [rank["members"] for rank in told] == [[0, 2], [1, 3], [0, 2], [1, 3]]
     assert [rank["sick"] for rank in told] == [[0], [1], [0], [1]], "the whole node takes the others' mean"
+
+
+@pytest.mark.parametrize("kind", ["whole", "sharded"])
+def test_nodes_learn_and_end_identical_with_sparse_rounds_over_gloo(tmp_path, kind):
+    told = run(tmp_path, kind, "sparse")
+    assert_they_learnt_although_one_held_nan(told)
+    assert told[0]["flush_cycles"] and told[2]["flush_cycles"]
+    assert [rank["end"] for rank in told[:2]] == [rank["end"] for rank in told[2:]]
 
 
 def assert_they_learnt_although_one_held_nan(told: list[dict]) -> None:

@@ -53,8 +53,8 @@ class Algorithm:
     """True if ranks share progress through the round header and finish together. Otherwise each stops by itself."""
     supports_fragments: bool = False
     """True if the model can be averaged one fragment per round. Otherwise it is always averaged whole."""
-    supports_quantization: bool = False
-    """True if rounds may use a quantized wire format, because the algorithm feeds the quantization error back."""
+    supports_compression: bool = False
+    """True if rounds may use a compressed wire format, because the algorithm feeds the compression error back."""
     supports_outer_momentum: bool = False
     """True if some of the optimizer's momentum can be converted to outer momentum (core/outer_momentum.py)."""
     supports_uneven_steps: bool = True
@@ -82,11 +82,11 @@ class Algorithm:
 
         Raises ConfigurationError if a quantized format is requested but not supported.
         """
-        if self.supports_quantization:
+        if self.supports_compression:
             return requested
         if requested not in ("fp32", "auto"):
             supported = ", ".join(
-                algorithm.name for algorithm in _ALGORITHMS.values() if algorithm.supports_quantization
+                algorithm.name for algorithm in _ALGORITHMS.values() if algorithm.supports_compression
             )
             raise ConfigurationError(
                 f"wire format {requested}: {self.name} has no error feedback for quantization. The format is "
@@ -159,7 +159,7 @@ _ALGORITHMS = {
             lasgd.communicate,
             settings=lasgd.AlgorithmSettings(),
             supports_fragments=True,
-            supports_quantization=True,
+            supports_compression=True,
             supports_outer_momentum=True,
             supports_elastic=True,
             must_run_after_leaving=False,

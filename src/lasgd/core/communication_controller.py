@@ -41,6 +41,10 @@ SPARSE_STEPS, DENSE_STEPS = 32.0, 20.0
 
 MIN_RELATIVE_LOAD, MAX_RELATIVE_LOAD = 0.5, 1.45
 """The sparsity is kept while its load, relative to the best one, is within these limits."""
+PAYLOAD_STEPS, PAYLOAD_LATENCIES = 0.8, 1.5
+"""The payload of a sparse round should take the longer of this many steps and this many times the latency."""
+MAX_LOAD_GROWTH = 4.0
+"""The factor by which the load may grow from one decision to the next. It limits the damage of a wrong estimate."""
 MIN_SPARSE_ELEMENTS = 2**15
 """A smaller model is never sent in the sparse format by choice, because the headers would outweigh its payload."""
 
@@ -49,12 +53,16 @@ FIRST_ROUND_BYTES, BURST_BYTES = 2**10, 2**18
 tried. A rate limiter passes a short burst at full speed."""
 MIN_TRIAL_INTERVAL, MAX_TRIAL_INTERVAL = 64, 4096
 """The rounds between two trials of a denser format. Between wire formats it doubles with each trial."""
+UNCERTAIN_LATENCIES = 100.0
+"""Below this b / a, the densest sparse payload takes less than half the latency, so only a trial can measure b."""
 FAILED_TRIAL_STEPS = 5.0
 """One round of this many times max(1, a) steps suffices to end a trial."""
 
 MIN_ROUNDS, RECENT_ROUNDS = 3, 9
 MIN_LOAD_RATIO = 1.5
 """The factor by which the load must change before latency can be distinguished from noise."""
+MAX_LATENCY_GROWTH = 2.0
+"""Rounds that grow by more than this factor count as less bandwidth. The resulting change of load shows if they are."""
 CHANGED_RATIO = 3.0
 """If rounds differ from the expected duration by this factor, the link has changed and earlier ones are ignored."""
 
@@ -96,10 +104,9 @@ class RoundTimeModel:
             self.fit = [latency, (duration - latency) / load]
         if self.rounds >= RECENT_ROUNDS:
             self._earlier = []
-        # Much longer rounds count as less bandwidth. The resulting change of load shows if that is wrong.
         latency, transfer = self.fit or (0.0, 1.0)
         growth = duration / (latency + transfer * load)
-        self.latency = latency * (growth if growth < 2 else 1.0)
+        self.latency = latency * (growth if growth < MAX_LATENCY_GROWTH else 1.0)
         self.transfer = max(0.0, duration - self.latency) / load
         return True
 
@@ -185,10 +192,8 @@ class CommunicationController:
         latency, transfer = self.times.latency, self.times.transfer
         unit = max(min_steps, latency)
         if self.wire == "sparse":
-            # A trial is also due if the payload takes less than half the latency, because b is then uncertain.
-            is_fast = self.times.min_transfer < DENSE_STEPS * unit + (
-                100 * latency if self._rounds_to_trial <= 0 else 0
-            )
+            uncertainty = UNCERTAIN_LATENCIES * latency if self._rounds_to_trial <= 0 else 0.0
+            is_fast = self.times.min_transfer < DENSE_STEPS * unit + uncertainty
             self.burst_bytes = self.burst_bytes + payload_bytes if is_fast else 0.0
             if self.index_bits > MIN_INDEX_BITS or self.burst_bytes < min(BURST_BYTES, self._elements / 2):
                 return "sparse"
@@ -211,8 +216,8 @@ class CommunicationController:
     def _choose_sparsity(self, min_steps: float, load: float) -> None:
         times = self.times
         self.fragments = SPARSE_FRAGMENTS if self._tunes_fragments else self.fragments
-        affordable = max(0.8 * min_steps, 1.5 * times.latency) / max(times.transfer, 1e-9)
-        target = min(affordable, 4 * load)  # limits the damage of a wrong estimate
+        affordable = max(PAYLOAD_STEPS * min_steps, PAYLOAD_LATENCIES * times.latency) / max(times.transfer, 1e-9)
+        target = min(affordable, MAX_LOAD_GROWTH * load)
         if not MIN_RELATIVE_LOAD <= self._load(self.index_bits) / target <= MAX_RELATIVE_LOAD:
             self.index_bits = self._nearest_bits(target)
         elif times.rounds >= MIN_TRIAL_INTERVAL and load == self._load(self.index_bits):

@@ -185,7 +185,7 @@ class ThroughputEstimator:
             return self._estimate_p2p(algorithm, steps_per_round)
         fragments = min(MIN_FRAGMENTS, self.cluster.vector.elements) if algorithm.supports_fragments else 1
         transfer_steps = self.round_steps(1) - self.round_steps(math.inf)  # compression does not shorten the latency
-        max_compression = MAX_COMPRESSION if algorithm.supports_quantization else 1.0
+        max_compression = MAX_COMPRESSION if algorithm.supports_compression else 1.0
         compression = min(max(1.0, transfer_steps / PASS_STEPS), max_compression)
         never_waits = algorithm.communicate is not None
         round_steps = max(1.0, self.round_steps(fragments * compression)) if never_waits else steps_per_round

@@ -145,36 +145,38 @@ class CompressingAverager(Averager):
         """Runs a compressed round. The sparse codec leaves out buffers, because it could make a variance negative."""
         group, replica, run_state, all_reduce = self._group, self._replica, self._run_state, self._all_reduce
         self._buffer.release()  # only fp32 rounds use it
+        is_sparse, row_bytes = codec.name == "sparse", self._row_bytes(codec)
         end, parameters = sent.begin + sent.values.numel(), sent.values.numel() - sent.buffers
-        encoded = replace(sent, values=sent.values[:parameters]) if codec.name == "sparse" else sent
         shares = RoundShares(run_state.periods, run_state.round // len(replica.fragments), parameters)
-        row_bytes = self._row_bytes(codec)
-        count = row_bytes // (PIPELINED_SEGMENT_BYTES if group.links() else SEQUENTIAL_SEGMENT_BYTES)
-        count = min(MAX_SEGMENTS, max(1, count))
+        min_segment_bytes = PIPELINED_SEGMENT_BYTES if group.links() else SEQUENTIAL_SEGMENT_BYTES
+        count = min(MAX_SEGMENTS, max(1, row_bytes // min_segment_bytes))
+        encoded = replace(sent, values=sent.values[:parameters]) if is_sparse else sent
         segments = all_reduce.encode(codec, encoded, shares, count, replica.max_fragment_size)
         arrived_s = self._wait_segments(segments, header, timeout_s)
         if not any(_weights(header)):
             return AllReduceResult(None, header), arrived_s
-        payload_bytes, buffers = sum(row.nbytes for each in segments for row in each.gathered), None
-        if encoded is not sent:
-            buffer_bytes = 0
+
+        gathered = [row for segment in segments for row in segment.gathered]
+        write_buffers, buffer_bytes = None, 0
+        if is_sparse:
             if sent.buffers and run_state.sends_buffers:
-                buffers, buffer_bytes, arrived_s = self._wait_buffers(sent, header, timeout_s)
+                write_buffers, buffer_bytes, arrived_s = self._wait_buffers(sent, header, timeout_s)
             run_state.count_sparse_round(group.world_size * row_bytes, buffer_bytes, end == replica.layout.size)
 
         def update() -> Tensor:
             for segment in segments:
                 segment.finish()
             mean = all_reduce.latest[sent.begin : end]
-            if buffers is not None:
-                buffers(mean[parameters:])
-            if encoded is not sent:
-                self._transfer.remember(sent.begin, parameters, [row for each in segments for row in each.gathered])
+            if write_buffers is not None:
+                write_buffers(mean[parameters:])
+            if is_sparse:
+                self._transfer.remember(sent.begin, parameters, gathered)
             return mean
 
-        mean = self._transfer.wait_updated(update, sent.begin, payload_bytes, timeout_s)
-        is_partial, has_buffers = shares.periods[group.members.index(group.rank)] > 1, encoded is sent or bool(buffers)
-        return AllReduceResult(mean, header, None, is_partial, encoded is not sent, has_buffers), arrived_s
+        mean = self._transfer.wait_updated(update, sent.begin, sum(row.nbytes for row in gathered), timeout_s)
+        is_partial = shares.periods[group.members.index(group.rank)] > 1
+        has_buffers = not is_sparse or write_buffers is not None
+        return AllReduceResult(mean, header, None, is_partial, is_sparse, has_buffers), arrived_s
 
     def _wait_segments(self, segments: Sequence[CompressedSegment], header: Tensor, timeout_s: float) -> float:
         """Exchanges and checks the rows of all segments, through host memory if they are on a GPU."""
