@@ -62,13 +62,13 @@ LabeledImages = tuple[Tensor, Tensor]
 """Images (N, 3, SIZE, SIZE) as uint8, and labels (N,)."""
 
 
-def small_network() -> nn.Sequential:
-    """Returns a network of four convolutions with 61,338 parameters."""
+def small_network(widths: tuple[int, int] = (64, 64)) -> nn.Sequential:
+    """Returns a network of four convolutions, whose last two have these `widths`. The default has 61,338 parameters."""
     layers: list[nn.Module] = []
-    for before, width, stride in ((3, 16, 2), (16, 32, 2), (32, 64, 2), (64, 64, 1)):
+    for before, width, stride in ((3, 16, 2), (16, 32, 2), (32, widths[0], 2), (*widths, 1)):
         conv = nn.Conv2d(before, width, 3, stride=stride, padding=1, bias=False)
         layers += [conv, nn.GroupNorm(4, width), nn.ReLU(inplace=True)]
-    return nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10))
+    return nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(widths[1], 10))
 
 
 def cache_images(data: Path, folder: Path, size: int = SIZE) -> None:
