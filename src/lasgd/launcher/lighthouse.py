@@ -75,7 +75,8 @@ class Lighthouse(contextlib.AbstractContextManager):
             listener = sockets.listen(host, port)
         except OSError as error:
             hint = "Choose another --port, or join the run that uses it" if error.errno == errno.EADDRINUSE else ""
-            reason = f"{os.strerror(errno.EADDRINUSE) if hint else error}. {hint or 'Check --host and --port'}"
+            cause = os.strerror(errno.EADDRINUSE) if hint else str(error).rstrip(".")
+            reason = f"{cause}. {hint or 'Check --host and --port'}"
             raise ConfigurationError(f"the lighthouse cannot listen on port {port} of {host}: {reason}") from error
         host, port = listener.getsockname()[:2]
         host = default if host == "0.0.0.0" else "::1" if host == "::" else host

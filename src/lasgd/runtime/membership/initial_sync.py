@@ -111,9 +111,10 @@ def _check_equal_settings(group: RankGroup, all_settings: Sequence[Mapping[str, 
         for key in sorted(all_settings[0].keys() | actual.keys(), key=lambda key: (key == "algorithm_settings", key)):
             first = all_settings[0].get(key)
             if actual.get(key) != first:
+                hint = ", and pass `run` to `attach` on all of them or on none" if key.startswith("checkpoint") else ""
                 raise ConfigurationError(
                     f"ranks disagree on {key}: rank {group.members[0]} has {first!r}, rank {rank} has "
-                    f"{actual.get(key)!r}. Start all ranks with the same settings"
+                    f"{actual.get(key)!r}. Start all ranks with the same settings{hint}"
                 )
 
 
