@@ -84,7 +84,7 @@ def attach(
             loss_fn(model(x), y).backward()
             optimizer.step()
             optimizer.zero_grad()
-        # here every replica is identical
+        # here all replicas have identical weights
 
     Persistent floating-point buffers are averaged, and so is every parameter from the time when it is trained: it may
     be unfrozen or added to an optimizer at any step. Optimizer state, frozen parameters, integer buffers, buffers that
