@@ -61,8 +61,8 @@ FAILED_TRIAL_STEPS = 5.0
 MIN_ROUNDS, RECENT_ROUNDS = 3, 9
 MIN_LOAD_RATIO = 1.5
 """The factor by which the load must change before latency can be distinguished from noise."""
-MAX_LATENCY_GROWTH = 2.0
-"""Rounds that grow by more than this factor count as less bandwidth. The resulting change of load shows if they are."""
+MAX_LATENCY_RATIO = 2.0
+"""A larger change in the duration of rounds is attributed to bandwidth. The change of load shows if that is wrong."""
 CHANGED_RATIO = 3.0
 """If rounds differ from the expected duration by this factor, the link has changed and earlier ones are ignored."""
 
@@ -106,7 +106,7 @@ class RoundTimeModel:
             self._earlier = []
         latency, transfer = self.fit or (0.0, 1.0)
         growth = duration / (latency + transfer * load)
-        self.latency = latency * (growth if growth < MAX_LATENCY_GROWTH else 1.0)
+        self.latency = latency * growth if _ratio(growth, 1.0) < MAX_LATENCY_RATIO else min(latency, duration)
         self.transfer = max(0.0, duration - self.latency) / load
         return True
 
