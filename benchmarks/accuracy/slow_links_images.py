@@ -32,7 +32,7 @@ from lasgd.lab.cluster.network_model import NetworkModel
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 from shared.virtual_training import TrainingLoop, train_simulated
 
-DELAY, SEEDS, LEARNING_RATES = 400, (0, 1, 2), (0.025, 0.05, 0.1, 0.2, 0.4)
+DELAY, SEEDS, LEARNING_RATES = 400, (0, 1, 2), (0.0125, 0.025, 0.05, 0.1, 0.2)
 CELLS = {"4-small": (4, (64, 64)), "16-small": (16, (64, 64)), "16-wide": (16, (128, 256))}
 """The ranks, and the widths of the network's last two convolutions."""
 

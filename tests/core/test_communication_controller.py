@@ -94,11 +94,11 @@ def test_a_recovered_link_is_used_again_although_headers_had_looked_like_latency
     assert statistics.median(map(rounds_until_as_dense_as_before, range(30))) <= 10
 
 
-@pytest.mark.parametrize("seed", range(5))
-def test_a_busy_machine_with_a_fast_link_leaves_the_sparse_format(seed):
-    link = Link(400_000, noise=0.5, seed=seed)
-    link.run(1, 1, 600)
-    assert link.share("sparse", 600) < 0.25
+def test_a_busy_machine_with_a_fast_link_leaves_the_sparse_format():
+    links = [Link(400_000, noise=0.5, seed=seed) for seed in range(60)]
+    shares = [link.share("sparse", len(link.run(1, 1, 600))) for link in links]
+    assert statistics.median(shares) < 0.1
+    assert max(shares) < 0.5, "even if noise has made the first estimate of the latency far too low"
 
 
 def test_a_tiny_model_starts_in_fp32_and_is_never_sparse():

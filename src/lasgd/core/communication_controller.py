@@ -10,11 +10,14 @@ they all choose the same.
 
     b below 5 steps, or below 0.67 a F  fp32
     b up to 32 max(1, a)                int8
-    above                               sparse, with the sparsity at which the payload takes max(0.8, 1.5 a) steps
+    above                               sparse, with the sparsity at which the payload takes p steps
 
 Dense formats use the fragment count F that minimizes staleness. With a format that needs b' for the model, an element
 is averaged every F t steps and its mean arrives t steps late. Its average age F t / 2 + t is minimal at
 F = sqrt(2 b' / a). More than a + b' fragments gain nothing, because a mean is applied only at a step boundary.
+
+A sparse round whose payload takes p steps wastes the share a / (a + p) of the link, and delays updates by a + p steps.
+The controller balances these costs with p = max(0.8, 4 min(a, sqrt(a))), which was fitted to a small language model.
 """
 
 from __future__ import annotations
@@ -39,10 +42,10 @@ uses fp32 if the payload of a round in int8 is too short to be measured beside t
 SPARSE_STEPS, DENSE_STEPS = 32.0, 20.0
 """The b / max(1, a) from which the sparse format is used, and below which it is given up."""
 
-MIN_RELATIVE_LOAD, MAX_RELATIVE_LOAD = 0.5, 1.45
+MIN_RELATIVE_LOAD, MAX_RELATIVE_LOAD = 0.65, 1.45
 """The sparsity is kept while its load, relative to the best one, is within these limits."""
-PAYLOAD_STEPS, PAYLOAD_LATENCIES = 0.8, 1.5
-"""The payload of a sparse round should take the longer of this many steps and this many times the latency."""
+MIN_PAYLOAD_STEPS, PAYLOAD_FACTOR = 0.8, 4.0
+"""The payload of a sparse round takes at least this many steps, and this factor times min(a, sqrt(a))."""
 MAX_LOAD_GROWTH = 4.0
 """The factor by which the load may grow from one decision to the next. It limits the damage of a wrong estimate."""
 MIN_SPARSE_ELEMENTS = 2**15
@@ -121,7 +124,7 @@ class RoundTimeModel:
 
 
 class CommunicationController:
-    """Keeps rounds about one local step long, with the least compression that the link allows."""
+    """Keeps rounds one or a few local steps long, with the least compression that the link allows."""
 
     def __init__(self, wire: str, fragments: int | Literal["auto"], min_fragments: int, elements: int, itemsize: int):
         """Tunes whichever of `wire` and `fragments` is "auto", for a model with `elements` of `itemsize` bytes each."""
@@ -216,11 +219,11 @@ class CommunicationController:
     def _choose_sparsity(self, min_steps: float, load: float) -> None:
         times = self.times
         self.fragments = SPARSE_FRAGMENTS if self._tunes_fragments else self.fragments
-        affordable = max(PAYLOAD_STEPS * min_steps, PAYLOAD_LATENCIES * times.latency) / max(times.transfer, 1e-9)
-        target = min(affordable, MAX_LOAD_GROWTH * load)
+        payload_steps = max(MIN_PAYLOAD_STEPS * min_steps, PAYLOAD_FACTOR * min(times.latency, times.latency**0.5))
+        target = min(payload_steps / max(times.transfer, 1e-9), MAX_LOAD_GROWTH * load)
         if not MIN_RELATIVE_LOAD <= self._load(self.index_bits) / target <= MAX_RELATIVE_LOAD:
             self.index_bits = self._nearest_bits(target)
-        elif times.rounds >= MIN_TRIAL_INTERVAL and load == self._load(self.index_bits):
+        if times.rounds >= MIN_TRIAL_INTERVAL and load == self._load(self.index_bits):
             self.index_bits += -1 if self.index_bits > MIN_INDEX_BITS else 2  # to measure the latency again
         self.is_probing &= times.rounds < MIN_ROUNDS or bool(self.burst_bytes)
 
