@@ -36,7 +36,8 @@ from lasgd.run_folder.records import RunRecord, read_run
 from shared.reporting import Bar, Report, make_parser, result_path, retention_bars, run_card, spread
 from shared.timed_runs import MAX_PADDING_OVERRUN, make_images
 
-BATCH_SIZE = 16
+BATCH_SIZE, PADDED_BATCH_SIZE = 16, 4
+"""Padded steps have a smaller batch, so that four ranks do not saturate two cores even if they never communicate."""
 MAX_WAIT_FRACTION = 0.005
 MAX_ROUND_GROWTH = 0.10
 
@@ -63,6 +64,11 @@ class Cell:
     def is_padded(self) -> bool:
         """Whether steps are padded, so that each rank emulates a machine and can be checked individually."""
         return parse_condition(self.condition).step_s is not None
+
+    @property
+    def batch_size(self) -> int:
+        """The samples of one local step."""
+        return PADDED_BATCH_SIZE if self.is_padded else BATCH_SIZE
 
 
 CELLS = {
@@ -108,7 +114,7 @@ def samples_for(cell: Cell, algorithm: str, condition: str, seconds: float) -> i
         steps = min(seconds / min(step_s), 2 * seconds / max(step_s)) * cell.ranks
     else:
         steps = sum(seconds / s for s in step_s)
-    return BATCH_SIZE * max(cell.ranks, math.ceil(steps))
+    return cell.batch_size * max(cell.ranks, math.ceil(steps))
 
 
 def steps_per_s(run: RunRecord, rank: int) -> float:
@@ -202,7 +208,7 @@ def train(cell: Cell, run: Run, seconds: float, data: Path, seed: int, out: Path
         "model": cell.model,
         "algorithm": algorithm,
         "ranks": cell.ranks,
-        "batch-size": BATCH_SIZE,
+        "batch-size": cell.batch_size,
         "samples": samples_for(cell, algorithm, condition, seconds),
         "condition": condition,
         "lr": 0.01,
@@ -280,7 +286,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         "cells": list(arguments.cell),
         "repeats": repeats,
         "seconds": seconds,
-        "batch_size": BATCH_SIZE,
+        "batch_size": [CELLS[key].batch_size for key in arguments.cell],
         "data": arguments.data.name if arguments.data else "random noise, 32x32 JPEG, 10 classes",
     }
     report = Report(name, run_card(settings, [arguments.seed + number for number in range(repeats)]))
