@@ -1,6 +1,6 @@
 """Measures lasgd with default settings on links so slow that the model needs hundreds of steps to travel. Needs root.
 
-    python benchmarks/accuracy/slow_links.py loss --jobs 2                 against DDP and one machine, for every delay
+    python benchmarks/accuracy/slow_links.py loss                          against DDP and one machine, for every delay
     python benchmarks/accuracy/slow_links.py loss --delays 400 --seeds 0   one of those runs
     python benchmarks/accuracy/slow_links.py link_drop                     the links drop to a tenth and recover
     python benchmarks/accuracy/slow_links.py codec                         the speed of the sparse codecs on one core
@@ -40,6 +40,7 @@ MAX_EXCESS_PERCENT = {100: 2.5, 400: 5.0, 1600: 11.0}
 """The bars for the loss above that of DDP at equal samples, by delay."""
 ALONE_LR = 4e-3
 DROP_DELAY, DROP_FACTOR, PHASE_S = 100, 10, 30.0
+MAX_ROUND_STEPS = 5
 SETTLED_RATIO = 1.5
 """A round is back at its length, or at its size, if it is within this factor of the median before the drop."""
 
@@ -128,15 +129,19 @@ def bars(runs: Runs) -> Iterator[Bar]:
         yield _mean_bar(what, differences, at_most=round(max(alone, default=0) - min(alone, default=0), 3))
     shares = [100 * (run["start_s"] + run["end_s"]) / run["wall_s"] for run in by_delay[400]]
     yield _mean_bar("D = 400: start and end, as a share of the run", shares, at_most=10, unit=" %")
-    after_drop = after_recovery = None
+    after_drop = after_recovery = until_steady = slow_length = None
     if "link_drop" in runs:
         before, slow, recovered = runs["link_drop"]["phases"]
         length, size = map(statistics.median, zip(*before[len(before) // 2 :] or [(0, math.inf)], strict=True))
         after_drop = rounds_to_settle([steps <= SETTLED_RATIO * length for steps, _ in slow])
+        slow_length = statistics.median([steps for steps, _ in slow[len(slow) // 2 :]] or [math.inf])
+        until_steady = rounds_to_settle([steps <= SETTLED_RATIO * slow_length for steps, _ in slow])
         after_recovery = rounds_to_settle(
             [steps <= SETTLED_RATIO * length and n_bytes >= size / SETTLED_RATIO for steps, n_bytes in recovered]
         )
     yield Bar("rounds until they are back at their length after the drop", after_drop, at_most=10)
+    yield Bar("rounds until they have a steady length after the drop", until_steady, at_most=10)
+    yield Bar("that steady length", slow_length, at_most=MAX_ROUND_STEPS, unit=" steps")
     yield Bar("rounds until they are back at their length and size after the recovery", after_recovery, at_most=10)
     rates = [rate for name, rate in runs.get("codec", {}).items() if name != "commit"]
     yield Bar("encoding plus decoding, slowest sparsity", min(rates, default=None), at_least=50, unit=" M/s")
