@@ -6,7 +6,7 @@
 
 The text is that of Python's `help()`. Steps are small and padded by sleeping, so that two cores and 16 GB carry all
 ranks. Every entry has the same time, to which its learning rate schedule is fitted. Runs are added to the stored
-result one by one, and are not repeated without --again. Each takes ten minutes.
+result one by one, and are not repeated without --again. Each takes nine minutes.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from shared.reporting import Bar, make_parser, run_card
 from shared.slow_link_tables import LANGUAGE_MODEL_ENTRIES, best_runs
 from shared.stored_runs import Runs, StoredRuns
 
-MODEL, DELAY, SECONDS, EVALUATIONS = "distilbert/distilgpt2", 400, 600.0, 4
+MODEL, DELAY, SECONDS, EVALUATIONS = "distilbert/distilgpt2", 400, 480.0, 4
 LEARNING_RATES = {"lasgd": [3e-4], "powersgd": [3e-4], "alone": [7.5e-5, 1.5e-4, 3e-4]}
 
 
