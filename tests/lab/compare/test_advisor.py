@@ -164,7 +164,7 @@ def test_lasgd_is_advised_over_one_machine_when_the_model_takes_hundreds_of_step
 
 
 def test_one_machine_is_advised_when_the_others_would_add_too_little():
-    assert "Try first: one machine alone." in advice_at(30_000)[1]
+    assert "Try first: one machine alone." in advice_at(10_000)[1]
     estimates, text = advice_at(400, StepTimesWithStragglers(STEP, {0: 20.0}), ranks=2)
     assert select(estimates, "alone").samples_per_s == pytest.approx(32 / 0.2), "the faster of the two"
     assert "Try first: one machine alone." in text

@@ -37,12 +37,10 @@ SAMPLE_EFFICIENCY: dict[int, dict[float, float]] = {
 Keyed by ranks and by the duration of an fp32 all-reduce in local steps (small CNN, docs/results/many_ranks.md).
 """
 
-SLOW_LINK_LOSS = {100: 1.461, 400: 1.477, 1600: 1.571, 10_000: 1.702}
-SYNCHRONOUS_LOSS, ALONE_LOSS = 1.432, 1.702
+SLOW_LINK_LOSS = {100: 1.446, 400: 1.465, 1600: 1.55, 10_000: 2.2}
+SYNCHRONOUS_LOSS, ALONE_LOSS = 1.435, 1.702
 """The loss of `lasgd` on four ranks by the duration of an fp32 all-reduce in local steps, and that of synchronous SGD
-and of one machine, after equally many steps (small transformer). Only 400 has a stored result
-(docs/results/slow_links.md). 100 and 1,600 are from trial runs, and 10,000 is set to the loss of one machine, although
-`lasgd` is probably worse there."""
+and of one machine, after about 800 steps (small transformer, docs/results/slow_links.md)."""
 
 MIN_GAIN = 1.2
 """One machine is recommended if all together are predicted to learn less than this many times as fast."""
@@ -144,11 +142,11 @@ def sample_efficiency(ranks: int, delay_steps: float, latency_steps: float = 0.0
     synchronous SGD and of one machine counts as the samples of the square root of `ranks` machines.
     """
     dense_steps, log_delay = max(SAMPLE_EFFICIENCY[max(SAMPLE_EFFICIENCY)]), math.log(max(1.0, delay_steps))
-    if ranks == 1 or delay_steps > 2 * max(SLOW_LINK_LOSS):
+    loss = np.interp(log_delay, np.log([dense_steps, *SLOW_LINK_LOSS]), [SYNCHRONOUS_LOSS, *SLOW_LINK_LOSS.values()])
+    if ranks == 1 or loss >= ALONE_LOSS:
         return 1 / ranks
     if ranks > max(SAMPLE_EFFICIENCY) or latency_steps > dense_steps:
         return None
-    loss = np.interp(log_delay, np.log([dense_steps, *SLOW_LINK_LOSS]), [SYNCHRONOUS_LOSS, *SLOW_LINK_LOSS.values()])
     limit = ranks ** -max(0.0, (loss - SYNCHRONOUS_LOSS) / (ALONE_LOSS - SYNCHRONOUS_LOSS))
     by_ranks = [np.interp(log_delay, np.log(list(row)), list(row.values())) for row in SAMPLE_EFFICIENCY.values()]
     return float(min(limit, np.interp(math.log(ranks), np.log(list(SAMPLE_EFFICIENCY)), by_ranks)))
