@@ -16,7 +16,7 @@ from shared.comparison_runs import DDP, EntryRuns, group_runs
 from shared.drawing import BLUE, GREEN, GREY, IMAGES, ORANGE, PURPLE, pyplot, save
 from shared.headline import BUDGET, CONDITION, read_headline
 from shared.reporting import Result, read_results
-from shared.slow_link_tables import LANGUAGE_MODEL_ENTRIES, best_runs
+from shared.slow_link_tables import LANGUAGE_MODEL_ENTRIES, best_runs, credited_seconds
 from simulator import calibrate, clusters, scale
 
 ACCURACY = IMAGES / "accuracy.svg"
@@ -120,7 +120,10 @@ def language_model_data(result: Result) -> dict[str, list[list[float]]]:
     """Returns (seconds, held-out loss) of each entry, from the pretrained model to the final one."""
     runs = result["figures"]["runs"]
     return {
-        entry: [[0.0, runs["initial"]["loss"]], *run["curve"], [run["wall_s"], run["loss"]]]
+        entry: [
+            [credited_seconds(run, seconds), loss]
+            for seconds, loss in [(0.0, runs["initial"]["loss"]), *run["curve"], (run["wall_s"], run["loss"])]
+        ]
         for entry, run in best_runs(runs).items()
     }
 

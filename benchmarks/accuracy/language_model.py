@@ -6,7 +6,7 @@
 
 The text is that of Python's `help()`. Steps are small and padded by sleeping, so that two cores and 16 GB carry all
 ranks. Every entry has the same time, to which its learning rate schedule is fitted. Runs are added to the stored
-result one by one, and are not repeated without --again. Each takes nine minutes.
+result one by one, and are not repeated without --again. Each takes 10 to 20 minutes.
 """
 
 from __future__ import annotations

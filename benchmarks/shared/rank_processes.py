@@ -14,7 +14,7 @@ from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
 from lasgd.rendezvous.membership_service import MembershipService
 
-TIMEOUT_S = 900.0
+TIMEOUT_S = 1800.0
 
 
 def fork_server() -> Any:

@@ -120,11 +120,17 @@ def best_runs(runs: Runs) -> Runs:
     return {entry: min(each, key=lambda run: run["loss"]) for entry, each in by_entry.items() if each}
 
 
+def credited_seconds(run: Mapping[str, Any], seconds: float) -> float:
+    """Returns a time of a run of language_model.py. A baseline is not charged for exceeding its padded steps."""
+    return seconds if run["entry"] == "lasgd" else seconds / run["step_ratio"]
+
+
 def language_model_rows(results: Mapping[str, Result]) -> Iterator[Sequence[str]]:
     """Tabulates the runs of language_model.py, with the lowest loss of each entry in bold."""
     runs = _of(results, "language_model")
-    yield ("method", "learning rate", "time", "steps", "held-out loss")
+    yield ("method", "learning rate", "measured time", "credited time", "steps", "held-out loss")
     for entry, best in best_runs(runs).items():
         for run in sorted((run for run in runs.values() if run.get("entry") == entry), key=lambda run: run["lr"]):
             loss = f"**{run['loss']:.3f}**" if run is best else f"{run['loss']:.3f}"
-            yield (TITLES[entry], f"{run['lr']:g}", f"{run['wall_s']:.0f} s", str(run["steps"]), loss)
+            times = (f"{seconds:.0f} s" for seconds in (run["wall_s"], credited_seconds(run, run["wall_s"])))
+            yield (TITLES[entry], f"{run['lr']:g}", *times, str(run["steps"]), loss)
