@@ -161,12 +161,12 @@ def test_pairs_of_runs_alternate_their_order():
 
 
 def test_an_independent_straggler_takes_at_most_twice_the_wanted_time():
-    from overhead.retention import BATCH_SIZE, CELLS, samples_for
+    from overhead.retention import CELLS, samples_for
 
     cell = CELLS["c"]
-    share = samples_for(cell, "independent", cell.condition, 30.0) / cell.ranks / BATCH_SIZE
+    share = samples_for(cell, "independent", cell.condition, 30.0) / cell.ranks / cell.batch_size
     assert share * 0.4 == pytest.approx(60.0, abs=0.5)
-    assert samples_for(cell, "lasgd", cell.condition, 30.0) / BATCH_SIZE == pytest.approx(30 * 32.5, abs=1)
+    assert samples_for(cell, "lasgd", cell.condition, 30.0) / cell.batch_size == pytest.approx(30 * 32.5, abs=1)
 
 
 def test_a_rank_is_timed_while_it_steps():
