@@ -83,13 +83,13 @@ def test_rounds_are_back_at_their_length_within_ten_rounds_after_the_link_drops_
     assert link.share(wire, 100) > 0.9
 
 
-def test_a_recovered_link_is_used_again_although_headers_had_looked_like_latency():
+def test_a_recovered_link_is_used_again_although_latency_then_takes_most_of_a_round():
     def rounds_until_as_dense_as_before(seed: int) -> int:
         link = Link(430_000, seed=seed)
-        link.run(0.35, 400, 200)
+        link.run(0.5, 400, 200)
         index_bits = link.controller.index_bits
-        link.run(2.15, 4000, 100 + seed)
-        return next((n for n in range(99) if link.run(0.35, 400, 1) and link.controller.index_bits <= index_bits), 99)
+        link.run(0.5, 4000, 100 + seed)
+        return next((n for n in range(99) if link.run(0.5, 400, 1) and link.controller.index_bits <= index_bits), 99)
 
     assert statistics.median(map(rounds_until_as_dense_as_before, range(30))) <= 10
 
