@@ -1,6 +1,6 @@
 """Measures the final accuracy of image classifiers that are trained to the end, and the virtual time to reach it.
 
-    python benchmarks/accuracy/converged.py cifar10 --data cifar10.tar.xz               a ResNet-20 on eight ranks
+    python benchmarks/accuracy/converged.py cifar10 --data cifar10.tar.xz               a ResNet-8 on eight ranks
     python benchmarks/accuracy/converged.py cifar10 --data cifar10.tar.xz --entries lasgd,sync_sgd --seed 1
     python benchmarks/accuracy/converged.py pretrained --data tiny-imagenet-20.tar.xz   a pretrained ResNet-50
 
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import functools
 import json
 import math
 import statistics
@@ -29,6 +30,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from lasgd.errors import DivergenceError
 from lasgd.lab.compare.results import first_crossing
 from lasgd.lab.simulator import recipe_run
+from lasgd.recipe.data.images import ImageFileDataset
 from lasgd.recipe.settings import SimulationSettings
 from lasgd.recipe.setup import make_model, make_optimizer, open_dataset
 from lasgd.run_folder.records import read_metrics, read_run
@@ -40,7 +42,7 @@ Run = dict[str, Any]
 VARIANTS = {"powersgd": add_powersgd, "muon": add_muon}
 SYNCHRONOUS, GOSSIP = ("sync_sgd", *VARIANTS), ("ad_psgd", "sgp")
 STUDIES: dict[str, dict[str, Any]] = {
-    "cifar10": {"model": "resnet20", "norm": "batch", "ranks": 8, "batch_size": 32, "epochs": 10.0, "lr": 0.1},
+    "cifar10": {"model": "resnet8", "norm": "batch", "ranks": 8, "batch_size": 32, "epochs": 8.0, "lr": 0.2},
     "pretrained": {"model": "microsoft/resnet-50", "pretrained": True, "image_size": 64, "ranks": 8, "batch_size": 16}
     | {"epochs": 2.0, "lr": 0.01},
 }
@@ -66,7 +68,8 @@ def simulate(link: tuple[float, float], entry: str, values: dict[str, Any]) -> R
         mbit *= sum(tensor.numel() for tensor in tensors) / sum(map(compressed_size, tensors))
         latency_ms *= 2
     step_ms = STEP_MS_PER_SAMPLE * settings.batch_size
-    condition = f"link={mbit:.3f}mbit,latency={latency_ms:g}ms+straggler=last:4x+step={step_ms:g}ms"
+    condition = f"link={mbit:.3f}mbit,latency={latency_ms:g}ms+step={step_ms:g}ms"
+    condition += "+straggler=last:4x" if settings.world_size > 1 else ""
     settings = SimulationSettings.model_validate(settings.model_dump() | {"condition": condition})
 
     def make_variant(settings: SimulationSettings, model: Any) -> Any:
@@ -74,7 +77,11 @@ def simulate(link: tuple[float, float], entry: str, values: dict[str, Any]) -> R
         VARIANTS.get(name, lambda *_: None)(optimizer, model)
         return optimizer
 
-    with tempfile.TemporaryDirectory() as folder, patch.object(recipe_run, "make_optimizer", make_variant):
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        patch.object(recipe_run, "make_optimizer", make_variant),
+        patch.object(ImageFileDataset, "__getitem__", functools.cache(ImageFileDataset.__getitem__)),
+    ):
         try:
             if recipe_run.run_simulation(settings, Path(folder)):
                 sys.exit(130)
@@ -167,9 +174,10 @@ def main() -> int:
                 return earlier[0]
         budget = {
             "epochs": shared["epochs"] * (TUNING_FRACTION if is_trial else 1),
-            "evaluations": 0 if is_trial else 20,
+            "evaluations": 0 if is_trial else 16,
         }
         values = shared | budget | {"data": arguments.data, "lr": lr, "seed": key["seed"], "workers": 0}
+        values["channels_last"] = True
         run = key | {"shared": shared, "commit": report.card["commit"]} | simulate(link, entry, values)
         with stored_runs(path) as runs:
             report.figures["runs"] = [*runs, run]

@@ -1,4 +1,4 @@
-"""The built-in image classifiers (three ResNets and a small CNN), and loading of a user's model by import path.
+"""The built-in image classifiers (four ResNets and a small CNN), and loading of a user's model by import path.
 
 Built-in models map images (B, C, H, W) of 8x8 to 224x224 pixels to logits (B, num_classes). None is pretrained.
 """
@@ -100,6 +100,19 @@ class CNN4(nn.Sequential):
         for in_channels, width, stride in zip(widths, widths[1:], strides, strict=False):
             layers += [_conv3x3(in_channels, width, stride), norm(width), nn.ReLU(inplace=True)]
         super().__init__(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(widths[-1], num_classes))
+        _init_weights(self)
+
+
+class ResNet8(nn.Sequential):
+    """A shallow ResNet that learns small images in a few epochs. It has 464,842 parameters for RGB and 10 classes."""
+
+    def __init__(self, num_classes: int, channels: int, norm: Norm) -> None:
+        conv = WeightStandardizedConv2d if isinstance(norm(32), nn.GroupNorm) else nn.Conv2d
+        layers = [conv(channels, 32, 4, stride=2, padding=1, bias=False), norm(32), nn.ReLU(inplace=True)]
+        for width in (64, 128):
+            layers += [_conv3x3(width // 2, width, conv=conv), nn.MaxPool2d(2), norm(width), nn.ReLU(inplace=True)]
+            layers += [_BasicBlock(width, width, stride=1, norm=norm, conv=conv)]
+        super().__init__(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(128, num_classes))
         _init_weights(self)
 
 
@@ -242,6 +255,7 @@ def _init_weights(model: nn.Module) -> None:
 
 BUILT_IN: dict[str, Callable[[int, int, Norm], nn.Module]] = {
     "cnn4": CNN4,
+    "resnet8": ResNet8,
     "resnet20": lambda num_classes, channels, norm: ResNet(3, num_classes, channels, norm),
     "resnet50": ResNet50,
     "resnet56": lambda num_classes, channels, norm: ResNet(9, num_classes, channels, norm),
