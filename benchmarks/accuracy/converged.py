@@ -4,10 +4,10 @@
     python benchmarks/accuracy/converged.py cifar10 --data cifar10.tar.xz --entries lasgd,sync_sgd --seed 1
     python benchmarks/accuracy/converged.py pretrained --data tiny-imagenet-20.tar.xz   a pretrained ResNet-50
 
-An entry is an algorithm, `powersgd` or `muon`, followed by settings, as in `sync_sgd:batch_size=128`. Its learning rate
-is doubled or halved on shorter runs with seed 0 until both neighbors have a higher validation loss. Every run is stored
-when it ends and is never repeated, so the command can be interrupted, and several may run at once with other entries.
-Delete the stored result after a change to the code.
+An entry is an algorithm, `powersgd`, `muon` or `alone`, followed by settings, as in `sync_sgd:batch_size=64`. Its
+learning rate is doubled or halved on shorter runs with seed 0 until both neighbors have a higher validation loss. Every
+run is stored when it ends and is never repeated, so the command can be interrupted, and several may run at once with
+other entries. Delete the stored result after a change to the code.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ import fcntl
 import functools
 import json
 import math
-import statistics
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
@@ -28,40 +27,49 @@ from unittest.mock import patch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.errors import DivergenceError
-from lasgd.lab.compare.results import first_crossing
 from lasgd.lab.simulator import recipe_run
 from lasgd.recipe.data.images import ImageFileDataset
 from lasgd.recipe.settings import SimulationSettings
 from lasgd.recipe.setup import make_model, make_optimizer, open_dataset
 from lasgd.run_folder.records import read_metrics, read_run
+from shared.converged_tables import (
+    GOSSIP,
+    SLOWDOWN,
+    STEP_MS_PER_SAMPLE,
+    SYNCHRONOUS,
+    Run,
+    fastest,
+    group_entries,
+    reference,
+)
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 from shared.synchronous_variants import add_muon, add_powersgd, compressed_size
 
-Run = dict[str, Any]
-
 VARIANTS = {"powersgd": add_powersgd, "muon": add_muon}
-SYNCHRONOUS, GOSSIP = ("sync_sgd", *VARIANTS), ("ad_psgd", "sgp")
 STUDIES: dict[str, dict[str, Any]] = {
     "cifar10": {"model": "resnet8", "norm": "batch", "ranks": 8, "batch_size": 32, "epochs": 8.0, "lr": 0.2},
     "pretrained": {"model": "microsoft/resnet-50", "pretrained": True, "image_size": 64, "ranks": 8, "batch_size": 16}
     | {"epochs": 2.0, "lr": 0.01},
 }
+LARGER_BATCHES = ("sync_sgd:batch_size=64", "powersgd:batch_size=64", "muon:batch_size=128")
 ENTRIES = {
-    "cifar10": ["lasgd", "plain_lasgd", *GOSSIP, *SYNCHRONOUS, *(f"{name}:batch_size=128" for name in SYNCHRONOUS)],
+    "cifar10": ["lasgd", "plain_lasgd", *GOSSIP, *SYNCHRONOUS, *LARGER_BATCHES, "alone"],
     "pretrained": ["lasgd", "lasgd:boost=0", "sync_sgd", "lasgd:ranks=4", "sync_sgd:ranks=4"],
 }
 LINKS = {"cifar10": (20.0, 5.0), "pretrained": (10_000.0, 0.1)}
 """The bandwidth in Mbit/s and the latency in ms. Ranks exceed the budget by about two rounds, so a short run needs a
 fast link for the entries to see equal numbers of samples."""
-STEP_MS_PER_SAMPLE = 3.0
+FIRST_LR_SCALES = {"alone": 1 / 4, "muon": 1 / 4}
+"""Where the search begins, relative to the study's `lr`."""
 TUNING_FRACTION, MAX_TRIALS = 0.2, 10
 
 
 def simulate(link: tuple[float, float], entry: str, values: dict[str, Any]) -> Run:
     """Trains `entry` in virtual time, with a straggler that is four times slower, and returns its accuracy curve."""
     name, *options = entry.split(":")
-    values = values | dict(option.split("=") for option in options)
-    settings = SimulationSettings.model_validate(values | {"algorithm": "sync_sgd" if name in VARIANTS else name})
+    values = values | dict(option.split("=") for option in options) | ({"ranks": 1} if name == "alone" else {})
+    algorithm = "sync_sgd" if name in (*VARIANTS, "alone") else name
+    settings = SimulationSettings.model_validate(values | {"algorithm": algorithm})
     mbit, latency_ms = link
     if name == "powersgd":  # the whole model on this link takes as long as two all-reduces of its factors
         tensors = list(make_model(settings, open_dataset(settings)).parameters())
@@ -69,7 +77,7 @@ def simulate(link: tuple[float, float], entry: str, values: dict[str, Any]) -> R
         latency_ms *= 2
     step_ms = STEP_MS_PER_SAMPLE * settings.batch_size
     condition = f"link={mbit:.3f}mbit,latency={latency_ms:g}ms+step={step_ms:g}ms"
-    condition += "+straggler=last:4x" if settings.world_size > 1 else ""
+    condition += f"+straggler=last:{SLOWDOWN}x" if settings.world_size > 1 else ""
     settings = SimulationSettings.model_validate(settings.model_dump() | {"condition": condition})
 
     def make_variant(settings: SimulationSettings, model: Any) -> Any:
@@ -105,38 +113,33 @@ def tune(loss_at: Callable[[float], float | None], lr: float) -> float:
 
 def bars(study: str, runs: Sequence[Run]) -> list[Bar]:
     """Returns the bars for the full runs that exist, averaged over seeds."""
-    entries: dict[str, list[Run]] = {}
-    for run in runs:
-        if not run["is_trial"]:
-            entries.setdefault(run["entry"], []).append(run)
-    top1 = {entry: 100 * statistics.mean(run["top1"] for run in each) for entry, each in entries.items()}
+    entries = group_entries(runs)
 
-    def gap(entry: str, other: str, minimum: float) -> Bar:
-        value = top1[entry] - top1[other] if {entry, other} <= top1.keys() else None
-        return Bar(f"final top-1 of {entry} minus that of {other}", value, at_least=minimum, unit=" points")
+    def gap(label: str, other: str, minimum: float) -> Bar:
+        value = entries[label].top1 - entries[other].top1 if {label, other} <= entries.keys() else None
+        return Bar(f"final top-1 of {label} minus that of {other}", value, at_least=minimum, unit=" points")
 
     if study == "pretrained":
         return [gap("lasgd", "sync_sgd", -1), gap("lasgd:ranks=4", "sync_sgd:ranks=4", -1)]
-    reference = max((entry for entry in top1 if entry.startswith("sync_sgd")), key=top1.__getitem__, default="sync_sgd")
+    if (synchronous := reference(entries)) is None or "lasgd" not in entries:
+        return [gap("lasgd", "sync_sgd", -0.5)]
+    target = synchronous.top1 - 1
 
-    def seconds(entry: str) -> float:
-        times = [first_crossing(run["curve"], (top1[reference] - 1) / 100, "virtual_s") for run in entries[entry]]
-        return statistics.mean(math.inf if time_s is None else time_s for time_s in times)
-
-    def speedup(names: Sequence[str], minimum: float) -> Bar:
-        rivals = [entry for entry in entries if entry.partition(":")[0] in names]
-        if not rivals or not {"lasgd", reference} <= entries.keys():
+    def speedup(names: Sequence[str], minimum: float, is_balanced: bool = False) -> Bar:
+        if (rival := fastest(entries, names, target, is_balanced)) is None:
             return Bar(f"speedup over the fastest of {', '.join(names)}", None, at_least=minimum, unit="x")
-        what = f"speedup over {(best := min(rivals, key=seconds))} to within one point of {reference}"
-        if math.isinf(seconds(best)):
-            return Bar(f"{what}: only lasgd gets there", math.isfinite(seconds("lasgd")))
-        return Bar(what, seconds(best) / seconds("lasgd"), at_least=minimum, unit="x")
+        what = f"speedup to {target:.1f} % over {rival.label}" + " with balanced batches" * is_balanced
+        own_s, rival_s = entries["lasgd"].seconds_to(target), rival.seconds_to(target, is_balanced)
+        if math.isinf(rival_s):
+            return Bar(f"{what}: only lasgd gets there", math.isfinite(own_s))
+        return Bar(what, rival_s / own_s, at_least=minimum, unit="x")
 
     return [
-        Bar(f"final top-1 of {reference}", top1.get(reference), at_least=80, unit=" %"),
-        gap("lasgd", reference, -0.5),
+        Bar(f"final top-1 of {synchronous.label}", synchronous.top1, at_least=80, unit=" %"),
+        gap("lasgd", synchronous.label, -0.5),
         *(gap("lasgd", name, 0) for name in GOSSIP),
         speedup(SYNCHRONOUS, 2),
+        speedup(SYNCHRONOUS, 2, is_balanced=True),
         speedup(GOSSIP, 1.5),
     ]
 
@@ -156,6 +159,7 @@ def main() -> int:
     parser.add_argument("--entries", help="separated by commas; default: all of the study")
     parser.add_argument("--epochs", type=float)
     parser.add_argument("--lr", type=float, help="use this learning rate instead of tuning it")
+    parser.add_argument("--only-tune", action="store_true", help="run only the shorter runs")
     arguments = parser.parse_args()
     study, name = arguments.study, f"converged_{arguments.study}"
     shared = STUDIES[study] | ({"epochs": arguments.epochs} if arguments.epochs else {})
@@ -185,8 +189,10 @@ def main() -> int:
         return run
 
     for entry in arguments.entries.split(",") if arguments.entries else ENTRIES[study]:
-        lr = arguments.lr or tune(lambda lr, entry=entry: measure(entry, lr, True)["loss"], shared["lr"])
-        measure(entry, lr, False)
+        first_lr = shared["lr"] * FIRST_LR_SCALES.get(entry.partition(":")[0], 1)
+        lr = arguments.lr or tune(lambda lr, entry=entry: measure(entry, lr, True)["loss"], first_lr)
+        if not arguments.only_tune:
+            measure(entry, lr, False)
     with scratch, stored_runs(path) as runs:
         report.figures["runs"], report.card["seeds"] = runs, sorted({run["seed"] for run in runs})
         for bar in bars(study, runs):

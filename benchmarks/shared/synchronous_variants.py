@@ -6,8 +6,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-MATRIX_RANK = 2
-"""The rank of PowerSGD's approximation, which its authors use for a ResNet on CIFAR-10."""
+MATRIX_RANK = 4
+"""The rank of PowerSGD's approximation, the best of 1, 2 and 4 in docs/results/comparison_cifar10.md."""
 
 
 def compressed_size(tensor: Tensor) -> int:

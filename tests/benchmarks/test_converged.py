@@ -22,11 +22,15 @@ def test_a_learning_rate_at_an_end_of_the_search_is_an_error():
 
 def test_lasgd_is_compared_with_the_most_accurate_and_with_the_fastest_synchronous_entry():
     def run(entry, top1, seconds, is_trial=False):
-        return {"entry": entry, "is_trial": is_trial, "top1": top1, "curve": [{"top1": top1, "virtual_s": seconds}]}
+        curve = [{"top1": top1, "virtual_s": seconds, "samples": 1000}]
+        return {"entry": entry, "is_trial": is_trial, "seed": 0, "shared": {"ranks": 8}, "top1": top1, "curve": curve}
 
     runs = [run("lasgd", 0.845, 10), run("lasgd", 0.1, 1, is_trial=True), run("sync_sgd", 0.85, 90)]
     runs += [run("sync_sgd:batch_size=128", 0.8, 5), run("powersgd", 0.85, 15), run("sgp", 0.7, 1)]
-    assert [bar.value for bar in bars("cifar10", runs)] == pytest.approx([85, -0.5, None, 14.5, 1.5, True])
+    runs += [run("alone", 0.9, 1)]
+    balanced_s = 15 - 1000 / 8 * 0.012 + 1000 / 7.25 * 0.003
+    expected = [85, -0.5, None, 14.5, 1.5, balanced_s / 10, True]
+    assert [bar.value for bar in bars("cifar10", runs)] == pytest.approx(expected)
 
 
 def test_powersgd_takes_steps_of_low_rank_that_add_up_to_the_gradient():

@@ -1,0 +1,158 @@
+"""Evaluates and tabulates the stored runs of accuracy/converged.py."""
+
+from __future__ import annotations
+
+import math
+import textwrap
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from statistics import fmean
+from typing import Any
+
+from lasgd.lab.compare.results import first_crossing
+from shared.reporting import Result
+
+Run = dict[str, Any]
+
+STEP_MS_PER_SAMPLE, SLOWDOWN = 3.0, 4
+SYNCHRONOUS, GOSSIP = ("sync_sgd", "powersgd", "muon"), ("ad_psgd", "sgp")
+TITLES = {
+    "lasgd": "lasgd",
+    "plain_lasgd": "plain LASGD",
+    "ad_psgd": "AD-PSGD",
+    "sgp": "SGP",
+    "sync_sgd": "synchronous SGD",
+    "powersgd": "synchronous SGD with PowerSGD",
+    "muon": "synchronous Muon",
+    "alone": "one machine alone",
+}
+
+
+@dataclass(frozen=True)
+class Entry:
+    """The full runs of one entry, such as `sync_sgd:batch_size=64`, with one run per seed."""
+
+    label: str
+    runs: Sequence[Run]
+
+    @property
+    def name(self) -> str:
+        """The label without its settings."""
+        return self.label.partition(":")[0]
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The settings of the study, overridden by those in the label."""
+        return self.runs[0]["shared"] | dict(option.split("=") for option in self.label.split(":")[1:])
+
+    @property
+    def title(self) -> str:
+        """The name and the settings in words."""
+        options = (option.replace("_", " ").replace("=", " ") for option in self.label.split(":")[1:])
+        return ", ".join([TITLES[self.name], *options])
+
+    @property
+    def top1(self) -> float:
+        """The mean final accuracy in percent."""
+        return 100 * fmean(run["top1"] for run in self.runs)
+
+    def curve(self, run: Run, is_balanced: bool) -> list[dict[str, float]]:
+        """Returns `seconds` and `top1` in percent at each evaluation.
+
+        With `is_balanced`, a synchronous entry divides its global batch among the ranks by speed. That gives the same
+        gradients, and nobody waits for the straggler.
+        """
+        ranks, saved_s_per_sample = int(self.settings["ranks"]), 0.0
+        if is_balanced and self.name in SYNCHRONOUS:
+            saved_s_per_sample = STEP_MS_PER_SAMPLE / 1e3 * (SLOWDOWN / ranks - 1 / (ranks - 1 + 1 / SLOWDOWN))
+        return [
+            {"seconds": point["virtual_s"] - saved_s_per_sample * point["samples"], "top1": 100 * point["top1"]}
+            for point in run["curve"]
+        ]
+
+    def seconds_to(self, top1: float, is_balanced: bool = False) -> float:
+        """Returns the mean time to reach `top1` percent, which is infinite if any seed does not."""
+        times = [first_crossing(self.curve(run, is_balanced), top1, "seconds") for run in self.runs]
+        return fmean(math.inf if seconds is None else seconds for seconds in times)
+
+
+def group_entries(runs: Sequence[Run]) -> dict[str, Entry]:
+    """Returns the entries that have a full run, by label, in the order of `TITLES`."""
+    full = sorted((run for run in runs if not run["is_trial"]), key=lambda run: (run["entry"], run["seed"]))
+    entries = [Entry(label, [run for run in full if run["entry"] == label]) for label in {r["entry"] for r in full}]
+    return {e.label: e for e in sorted(entries, key=lambda entry: (list(TITLES).index(entry.name), entry.label))}
+
+
+def reference(entries: Mapping[str, Entry]) -> Entry | None:
+    """Returns synchronous SGD at its most accurate batch size. The target is one point below its final accuracy."""
+    return max((entry for entry in entries.values() if entry.name == "sync_sgd"), key=lambda e: e.top1, default=None)
+
+
+def fastest(entries: Mapping[str, Entry], names: Sequence[str], target: float, is_balanced: bool) -> Entry | None:
+    """Returns the entry with one of `names` that reaches `target` first, or the most accurate one if none does."""
+    rivals = [entry for entry in entries.values() if entry.name in names]
+    return min(rivals, key=lambda entry: (entry.seconds_to(target, is_balanced), -entry.top1), default=None)
+
+
+def entries_and_target(results: Mapping[str, Result]) -> tuple[dict[str, Entry], float]:
+    """Returns the entries of the study on CIFAR-10, and its target accuracy in percent."""
+    entries = group_entries(results["converged_cifar10"]["figures"]["runs"])
+    synchronous = reference(entries)
+    assert synchronous is not None, "synchronous SGD sets the target"
+    return entries, synchronous.top1 - 1
+
+
+def _accuracy(entry: Entry) -> str:
+    seeds = ", ".join(f"{100 * run['top1']:.1f}" for run in entry.runs)
+    return f"{entry.top1:.1f} %" + (f" ({seeds})" if len(entry.runs) > 1 else "")
+
+
+def _seconds(seconds: float) -> str:
+    return f"{seconds:,.0f} s" if math.isfinite(seconds) else "not reached"
+
+
+def cifar10_rows(results: Mapping[str, Result]) -> Iterator[Sequence[str]]:
+    """Tabulates the final accuracy and the time to the target. The first row is the head."""
+    entries, target = entries_and_target(results)
+    yield ("method", "final top-1", "total time", f"time to {target:.1f} %", "with balanced batches")
+    for entry in entries.values():
+        total_s = fmean(run["curve"][-1]["virtual_s"] if run["curve"] else math.inf for run in entry.runs)
+        balanced = _seconds(entry.seconds_to(target, True)) if entry.name in SYNCHRONOUS else ""
+        yield (entry.title, _accuracy(entry), _seconds(total_s), _seconds(entry.seconds_to(target)), balanced)
+
+
+def pretrained_rows(results: Mapping[str, Result]) -> Iterator[Sequence[str]]:
+    """Tabulates the final accuracy of the pretrained model."""
+    yield ("method", "ranks", "learning rate", "samples", "final top-1", "validation loss")
+    entries = group_entries(results["converged_pretrained"]["figures"]["runs"])
+    for entry in sorted(entries.values(), key=lambda entry: int(entry.settings["ranks"])):
+        run, loss = entry.runs[0], fmean(run["loss"] for run in entry.runs)
+        cells = (entry.title.replace(", ranks 4", ""), str(entry.settings["ranks"]), f"{run['lr']:g}")
+        yield (*cells, f"{run['curve'][-1]['samples']:,}", _accuracy(entry), f"{loss:.3f}")
+
+
+def tuning_rows(results: Mapping[str, Result], name: str) -> Iterator[Sequence[str]]:
+    """Tabulates the validation loss of every trial, with the lowest of each entry in bold."""
+    trials = [run for run in results[name]["figures"]["runs"] if run["is_trial"]]
+    rates = sorted({run["lr"] for run in trials})
+    yield ("learning rate", *(f"{lr:g}" for lr in rates))
+    for entry in group_entries([run | {"is_trial": False} for run in trials]).values():
+        losses = {run["lr"]: math.inf if run["loss"] is None else run["loss"] for run in entry.runs}
+        cells = {lr: f"{loss:.3f}" if math.isfinite(loss) else "diverged" for lr, loss in losses.items()}
+        best = min(losses, key=losses.__getitem__)
+        yield (entry.title, *(f"**{cells[lr]}**" if lr == best else cells.get(lr, "") for lr in rates))
+
+
+def headline(results: Mapping[str, Result]) -> str:
+    """Returns the paragraph that compares `lasgd` with the fastest synchronous entry."""
+    entries, target = entries_and_target(results)
+    own, rival = entries["lasgd"], fastest(entries, SYNCHRONOUS, target, True)
+    own_s = own.seconds_to(target)
+    assert rival is not None and math.isfinite(own_s), "lasgd must reach the target"
+    text = (
+        f"On CIFAR-10, `lasgd` ends at **{own.top1:.1f} %** and synchronous SGD at {target + 1:.1f} % after the same "
+        f"number of epochs. `lasgd` comes within one point of that in {_seconds(own_s)}, "
+        f"**{rival.seconds_to(target, True) / own_s:.1f} times as fast** as the fastest synchronous method "
+        f"({rival.title}) with batches balanced for the straggler."
+    )
+    return textwrap.fill(text, 120, break_on_hyphens=False) + "\n"
