@@ -8,6 +8,7 @@ import sys
 
 import numpy as np
 import pytest
+import safetensors.torch
 import torch
 from pictures import CLASSES, assert_reproduces_run, make_dataset, picture, refused, run_json, train
 from PIL import ExifTags, Image
@@ -86,6 +87,48 @@ def test_classes_that_the_model_does_not_know_are_refused(run, data, tmp_path, c
     assert "not trained on the digits" in refused(capsys, "evaluate", run, "--data", "digits")
 
 
+def test_a_relative_dataset_path_that_leads_to_other_images_is_reported(copy, data, tmp_path, capsys, monkeypatch):
+    edit(copy / "run.json", settings=read_run(copy).settings | {"data": "images"})
+    monkeypatch.chdir(tmp_path)
+    assert "give its location with --data" in refused(capsys, "evaluate", copy)
+    other = shutil.copytree(data, tmp_path / "images")
+    assert main(["evaluate", str(copy), "--workers", "0"]) == 0 and not capsys.readouterr().err
+    shutil.copytree(other / "val" / "red", other / "val" / "blue", dirs_exist_ok=True)
+    assert main(["evaluate", str(copy), "--workers", "0"]) == 0
+    assert f"{other} may not be the dataset of the run" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("folder", [".", "val"])
+def test_a_class_may_be_named_val(copy, data, tmp_path, capsys, folder):
+    edit(copy / "classifier.json", classes=["val" if name == "red" else name for name in CLASSES])
+    other = shutil.copytree(data, tmp_path / "images")
+    (other / "val" / "red").rename(other / "val" / "val")
+    result = run_json(capsys, "evaluate", copy, "--data", other / folder, "--workers", 0)
+    assert (result["top1"], result["images"]) == (read_run(copy).final.top1, 30)
+
+
+def test_pictures_that_would_start_a_program_or_turn_black_are_refused(run, tmp_path, capsys):
+    picture("red", 0).save(tmp_path / "0.jpg", "EPS")
+    Image.fromarray(np.full((8, 8), 0.5, np.float32)).save(tmp_path / "1.tif")
+    Image.fromarray(np.full((8, 8), 200, np.int32)).save(tmp_path / "2.tif")
+    picture("red", 0).save(tmp_path / "3.gif")
+    rows = run_json(capsys, "predict", run, tmp_path, code=1)
+    assert rows[0]["error"] == "is not an image that Pillow can read" and "class" in rows[3]
+    assert all("32-bit pixels" in row["error"] for row in rows[1:3])
+
+
+def test_a_diverged_model_predicts_nothing(copy, data, capsys):
+    weights = safetensors.torch.load((copy / "model.safetensors").read_bytes())
+    safetensors.torch.save_file(weights | {"0.weight": weights["0.weight"] * torch.nan}, copy / "model.safetensors")
+    assert all("not finite" in row["error"] for row in run_json(capsys, "predict", copy, data / "val", code=1))
+
+
+def test_a_class_name_cannot_add_a_row_to_the_table(copy, data, capsys):
+    edit(copy / "classifier.json", classes=[f"{name}\nother.jpg" for name in CLASSES])
+    assert main(["predict", str(copy), str(data / "val" / "red")]) == 0
+    assert len(capsys.readouterr().out.splitlines()) == 11
+
+
 def test_damaged_pictures_are_named_and_the_others_are_classified(run, data, tmp_path, capsys):
     folder = shutil.copytree(data / "val" / "red", tmp_path / "red")
     (folder / "100.jpg").write_bytes((folder / "100.jpg").read_bytes()[:900])
@@ -144,6 +187,7 @@ def test_an_unfinished_run_is_refused_with_a_remedy(run, tmp_path, capsys, check
         (shutil.rmtree, "is not a folder"),
         (lambda run: (run / "classifier.json").unlink(), "has no classifier.json"),
         (lambda run: (run / "classifier.json").write_text("[]"), "is not the classifier.json"),
+        (lambda run: (run / "classifier.json").write_text("[" * 100_000), "nested too deeply"),
         (lambda run: edit(run / "classifier.json", classes=["one"]), "size mismatch"),
         (lambda run: (run / "model.safetensors").write_text("text"), "cannot be loaded"),
         (lambda run: (run / "model.safetensors").unlink(), "model.safetensors"),

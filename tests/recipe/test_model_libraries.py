@@ -101,13 +101,23 @@ def test_code_that_a_configuration_names_is_not_executed(tmp_path, data, capsys)
     config = json.loads((run / "config.json").read_text()) | {
         "auto_map": dict.fromkeys(["AutoConfig", "AutoModelForImageClassification"], "foreign.Model"),
         **dict.fromkeys(["attn_implementation", "_attn_implementation_internal"], "somebody/kernel"),
+        **{"attribute_map": {"alias": "_attn_implementation_internal"}, "alias": "somebody/kernel"},
+        **{"unknown_key": "somebody/kernel", "return_dict": False},
     }
     (run / "config.json").write_text(json.dumps(config))
-    assert lasgd.load_classifier(run)[0].config._attn_implementation == "sdpa"
+    loaded = lasgd.load_classifier(run)[0].config
+    assert loaded._attn_implementation == "sdpa" and "somebody" not in str(vars(loaded))
     build_model(str(run), num_classes=3, channels=3, pretrained=True)
-    (run / "config.json").write_text(json.dumps(config | {"model_type": "foreign"}))
-    assert "cannot be loaded" in refused(capsys, "evaluate", run)
+    for model_type in ("foreign", "detr"):  # the configuration of a detector may download that of its backbone
+        (run / "config.json").write_text(json.dumps(config | {"model_type": model_type}))
+        assert "no image classifier of the type" in refused(capsys, "evaluate", run)
     assert not (tmp_path / "executed").exists()
+
+
+def test_an_image_size_that_the_architecture_does_not_allow_is_refused_before_any_rank_starts(tmp_path, data, capsys):
+    options = ["--model", save_transformers_model(tmp_path / "source", "vit"), "--image-size", "48"]
+    assert "cannot process the images" in refused(capsys, "train", "--data", data, *options, "--out", tmp_path / "o")
+    assert not (tmp_path / "o").exists()
 
 
 @pytest.mark.parametrize(

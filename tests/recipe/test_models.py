@@ -64,7 +64,7 @@ def test_logits_start_in_a_sane_range_and_every_channel_learns_from_the_second_s
     torch.manual_seed(0)
     model = build_model(name, num_classes=10, channels=3, norm="group")
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    side = 64 if name == "resnet50" else 12  # it makes images 32 times smaller
+    side = {"resnet50": 64, "resnet8": 32}.get(name, 12)  # these make images 32 and 8 times smaller
     images, labels = torch.randn(16, 3, side, side), torch.arange(16) % 10
     assert 0.01 < model(images).std() < 10
     for _ in range(2):  # behind a scale of 0 the first gradient is 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from json import dumps
 from pathlib import Path
@@ -9,10 +10,10 @@ from typing import Annotated, Any, Literal
 
 from cyclopts import Parameter, validators
 
-from lasgd.errors import ConfigurationError, format_count
+from lasgd.errors import ConfigurationError, DataError, format_count
 from lasgd.processes.safe_output import print_error, print_line
 from lasgd.processes.signals import raise_on_sigint
-from lasgd.run_folder.records import as_json
+from lasgd.run_folder.records import EvalResult, as_json
 
 PREDICT_HELP = "Classify pictures with the model of a finished run."
 EVALUATE_HELP = "Measure the accuracy of the model of a finished run on labeled images."
@@ -83,13 +84,23 @@ def evaluate(
     from lasgd.run_folder.records import read_run
 
     classifier, transform = load_classifier(run, model=model)
-    with raise_on_sigint():  # so that Ctrl-C removes a partially unpacked archive
-        images = open_validation(
-            data or str(read_run(run).settings.get("data")), vars(classifier)["classes"], transform
-        )
+    record = None if data else read_run(run)
+    source = str(data if record is None else record.settings.get("data"))
+    try:
+        with raise_on_sigint():  # so that Ctrl-C removes a partially unpacked archive
+            images = open_validation(source, vars(classifier)["classes"], transform)
+    except DataError as error:
+        if record is None:
+            raise
+        raise DataError(f"{error} That is the dataset in {run / 'run.json'}; give its location with --data.") from error
     [result], skipped = evaluation.evaluate([classifier.to(target := pick_device(device))], images, target, workers)
     for message in skipped:
         print_error(f"lasgd: skipped {message}")
+    if record is not None and record.final is not None and not _is_same_result(result, record.final):
+        print_error(
+            f"lasgd: run.json has a different result, with a top-1 of {record.final.top1:.2%}. "
+            f"{os.path.abspath(source)} may not be the dataset of the run; give its location with --data."
+        )
     num_images = len(images.val) - len(skipped)
     if json:
         print(dumps(result.model_dump() | {"images": num_images, "skipped_images": skipped}))
@@ -100,7 +111,13 @@ def evaluate(
         )
 
 
+def _is_same_result(first: EvalResult, second: EvalResult) -> bool:
+    """Compares the losses, with a tolerance for the rounding of different devices."""
+    return math.isclose(first.loss or 0.0, second.loss or 0.0, rel_tol=0.01, abs_tol=1e-4)
+
+
 def _print_table(rows: list[tuple[Any, ...]]) -> None:
+    rows = [tuple(cell.replace("\n", "\\n") for cell in row) for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         print_line("  ".join(map(str.ljust, row, widths)).rstrip())

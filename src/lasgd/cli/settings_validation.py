@@ -8,7 +8,7 @@ from typing import Literal
 from lasgd.errors import ConfigurationError
 from lasgd.processes.safe_output import print_line
 from lasgd.processes.signals import raise_on_sigint
-from lasgd.recipe.settings import SimulationSettings, TrainSettings
+from lasgd.recipe.settings import SimulationSettings, TrainSettings, is_library_model
 
 
 def check_settings(settings: TrainSettings, launcher: Literal["local", "torchrun"] | None = None) -> None:
@@ -64,16 +64,19 @@ def check_data_and_model(settings: TrainSettings) -> None:
 
     This also unpacks a dataset archive and downloads pretrained weights. Raises ConfigurationError or DataError.
     """
-    from lasgd.recipe.models import BUILT_IN, build_model
+    from lasgd.recipe.models import BUILT_IN, build_model, check_model
     from lasgd.recipe.setup import check_device, open_images
 
     check_device(settings.device)
     if Path(settings.data).is_file():
         print_line(f"opening {settings.data}; the archive is unpacked on first use")
     with raise_on_sigint():  # so that Ctrl-C removes a partially unpacked archive
-        if settings.model not in BUILT_IN or settings.pretrained:
-            build_model(settings.model, num_classes=10, channels=3, norm=settings.norm, pretrained=settings.pretrained)
-        open_images(settings)
+        name, model = settings.model, None
+        if name not in BUILT_IN or settings.pretrained:
+            model = build_model(name, num_classes=10, channels=3, norm=settings.norm, pretrained=settings.pretrained)
+        data = open_images(settings)
+        if model is not None and is_library_model(name):  # some architectures have a fixed image size
+            check_model(model, channels=3, image_size=data.image_size, num_classes=10)
 
 
 def check_simulation(settings: SimulationSettings) -> None:

@@ -14,7 +14,7 @@ from lasgd.errors import ConfigurationError
 from lasgd.recipe.data.dataset import ImageSplits
 from lasgd.recipe.data.preprocessing import Preprocessing
 from lasgd.recipe.model_libraries import find_model, loading_errors, read_folder
-from lasgd.recipe.models import build_model
+from lasgd.recipe.models import build_model, check_model
 from lasgd.recipe.settings import TrainSettings, is_import_path, is_library_model
 from lasgd.run_folder.records import has_checkpoint, is_finished, read_record, write_json_atomically
 
@@ -77,6 +77,7 @@ def load_classifier(run: str | os.PathLike[str], *, model: str | None = None) ->
             module = build_model(record.model, num_classes=num_classes, channels=channels, norm=record.norm)
         extra_state = {key: value for key, value in module.state_dict().items() if not isinstance(value, Tensor)}
         module.load_state_dict(extra_state | safetensors.torch.load_file(folder / "model.safetensors"))
+    check_model(module, channels=channels, image_size=record.preprocessing.size, num_classes=num_classes)
     vars(module)["classes"] = record.classes
     return module.eval(), record.preprocessing
 

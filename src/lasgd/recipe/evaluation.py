@@ -88,6 +88,9 @@ def classify(model: Any, transform: Preprocessing, paths: Sequence[Path], top: i
             yield {"image": str(path), "error": describe_error(error)}
             continue
         values, labels = model(inputs.to(device))[0].float().softmax(0).topk(min(top, len(model.classes)))
+        if not values.isfinite().all():
+            yield {"image": str(path), "error": "the model's output is not finite, so its training has diverged"}
+            continue
         best = [{"class": model.classes[n], "probability": float(p)} for n, p in zip(labels, values, strict=True)]
         yield {"image": str(path), **best[0], "top": best}
 

@@ -30,11 +30,15 @@ class TransformersModel:
 
     def __init__(self, source: str, config: dict[str, Any]):
         self._library, self._source, self._config = importlib.import_module("transformers"), source, config
+        auto = importlib.import_module("transformers.models.auto.modeling_auto")
+        if config["model_type"] not in auto.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING_NAMES:
+            problem = f"Transformers has no image classifier of the type {config['model_type']!r}"
+            raise ConfigurationError(f"model {source!r} cannot be loaded: {problem}.")
 
     def _configure(self, classes: Sequence[str]) -> Any:
         labels = {"id2label": dict(enumerate(classes)), "label2id": {name: i for i, name in enumerate(classes)}}
         changes = {"num_labels": len(classes), "problem_type": "single_label_classification", "dtype": "float32"}
-        return self._library.AutoConfig.for_model(**self._config | labels | changes)
+        return self._library.AutoConfig.for_model(**self._config | labels | changes | {"return_dict": True})
 
     def build(self, num_classes: int, pretrained: bool) -> nn.Module:
         """Returns the model, whose forward pass returns only the logits."""
@@ -190,12 +194,22 @@ def read_folder(folder: Path) -> LibraryModel:
 
 
 def _read_config(path: Path) -> dict[str, Any]:
-    """Reads a config.json without the keys that name code, such as attention kernels that would be downloaded."""
+    """Reads a config.json without the entries that name code, such as attention kernels that would be downloaded.
 
-    def without_code(values: dict[str, Any]) -> dict[str, Any]:
-        return {key: value for key, value in values.items() if key != "auto_map" and "_implementation" not in key}
+    Transformers turns every key into an attribute, which may be private or alias another one. So values that could
+    name a repository are dropped too, whatever their key.
+    """
 
-    return json.loads(path.read_bytes(), object_hook=without_code)
+    def may_name_code(key: str, value: object) -> bool:
+        is_special = key in ("auto_map", "attribute_map") or key.startswith("_") or "_implementation" in key
+        return is_special or (isinstance(value, str) and "/" in value)
+
+    try:
+        return json.loads(path.read_bytes(), object_pairs_hook=lambda p: dict(i for i in p if not may_name_code(*i)))
+    except (FileNotFoundError, ValueError) as error:
+        raise ConfigurationError(
+            f"{path} cannot be read: {format_error(error)}. Expected the folder of a Transformers or timm model."
+        ) from error
 
 
 def build_library_model(name: str, num_classes: int, pretrained: bool) -> nn.Module:

@@ -248,7 +248,7 @@ def read_record(path: Path, schema: type[RecordT]) -> RecordT:
         return schema.model_validate(read_json(path))
     except ValidationError as error:
         detail = error.errors()[0]
-        location = ".".join(str(key) for key in detail["loc"])
+        location = ".".join(str(key) for key in detail["loc"]) or "top level"
         raise ConfigurationError(
             f"{path} is not the {path.name} of this version of lasgd: {location}: {detail['msg']}."
         ) from error
@@ -266,6 +266,8 @@ def read_json(path: Path) -> Any:
         raise ConfigurationError(f"{path}, line {error.lineno}: not JSON: {error.msg}.") from error
     except UnicodeDecodeError as error:
         raise ConfigurationError(f"{path} is not a text file.") from error
+    except (RecursionError, ValueError) as error:
+        raise ConfigurationError(f"{path} has JSON that is nested too deeply, or a number that is too long.") from error
 
 
 def append_metrics(

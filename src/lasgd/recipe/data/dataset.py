@@ -136,7 +136,8 @@ def open_validation(name_or_path: str, classes: tuple[str, ...], preprocessing: 
             present = [str(label) for label in range(int(files.labels.max()) + 1)]
         else:
             root = find_dataset_root(folder) if any(folder.glob("*/val/")) else folder
-            split = root / "val" if (root / "val").is_dir() and "val" not in classes else root
+            is_class = "val" in classes and not any((root / "val" / name).is_dir() for name in classes)
+            split = root / "val" if (root / "val").is_dir() and not is_class else root
             files = FolderImageFiles(split, present := list_classes(split))
     if unknown := sorted(set(names := _printable(present)) - set(classes)):
         raise DataError(
@@ -150,7 +151,7 @@ def open_validation(name_or_path: str, classes: tuple[str, ...], preprocessing: 
 @contextmanager
 def _dataset_folder(name: str, cache: Path | None) -> Iterator[tuple[Path, str]]:
     """Yields the folder and the name of a dataset, unpacking it if necessary. An OSError becomes a DataError."""
-    path = Path(name).expanduser()
+    path = Path(os.path.expanduser(name))
     try:
         if path.is_dir():
             yield path, path.resolve().name

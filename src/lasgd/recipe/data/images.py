@@ -6,6 +6,7 @@ into every forked worker, because updating their reference counts defeats copy-o
 
 from __future__ import annotations
 
+import functools
 import io
 import os
 import warnings
@@ -21,7 +22,7 @@ from PIL import Image, UnidentifiedImageError
 from lasgd.errors import DataError
 from lasgd.recipe.data.preprocessing import Preprocessing
 
-EXTENSIONS = (b".jpg", b".jpeg", b".png", b".bmp", b".webp", b".ppm", b".pgm", b".tif", b".tiff")
+EXTENSIONS = tuple(b".jpg .jpeg .jfif .png .bmp .gif .webp .avif .ppm .pgm .tif .tiff".split())
 
 MAX_BYTES = 2**30  # per file, because files are read whole
 
@@ -88,9 +89,15 @@ def open_image(file: bytes | Path) -> Iterator[Image.Image]:
     """Opens an image file, or its contents, with Pillow, without decoding the pixels yet."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", Image.DecompressionBombWarning)  # `Preprocessing` has a limit of its own
-        image = Image.open(io.BytesIO(file) if isinstance(file, bytes) else file)
+        image = Image.open(io.BytesIO(file) if isinstance(file, bytes) else file, formats=_formats())
     with image:
         yield image
+
+
+@functools.cache
+def _formats() -> list[str]:
+    """Returns Pillow's formats for EXTENSIONS. Others are refused, because for EPS it would start Ghostscript."""
+    return sorted({name for suffix, name in Image.registered_extensions().items() if suffix.encode() in EXTENSIONS})
 
 
 class ImageFiles:

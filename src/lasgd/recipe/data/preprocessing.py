@@ -64,12 +64,16 @@ class Preprocessing(BaseModel, frozen=True, extra="forbid", allow_inf_nan=False)
                 f"has {image.width:,} x {image.height:,} pixels. Scale it down: at most {MAX_PIXELS / 1e6:g} million "
                 "are decoded"
             )
+        if image.mode == "F" or (image.mode, image.format) == ("I", "TIFF"):
+            raise DataError("has signed or 32-bit pixels, whose range is unknown. Convert it to 8 or 16 unsigned bits")
         image.load()
         with suppress(Exception):  # damaged metadata does not make the pixels unusable
             if image.getexif().get(ExifTags.Base.Orientation, 1) != 1:
                 ImageOps.exif_transpose(image := image.copy(), in_place=True)
         if image.mode.startswith("I"):  # 16 bits per pixel: `convert` would clip instead of scaling
             image = Image.fromarray((np.asarray(image) >> 8).clip(0, 255).astype(np.uint8))
+        if image.mode == "P":  # Pillow warns if a palette with transparency is converted directly
+            image = image.convert("RGBA")
         return image if image.mode == self.mode else image.convert(self.mode)
 
     def crop(self, image: Image.Image) -> Image.Image:
