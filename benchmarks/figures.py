@@ -12,9 +12,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from accuracy import many_ranks
-from shared.comparison_runs import DDP, EntryRuns, group_runs
+from shared.converged_tables import entries_and_target, fastest
 from shared.drawing import BLUE, GREEN, GREY, IMAGES, ORANGE, PURPLE, pyplot, save
-from shared.headline import BUDGET, CONDITION, read_headline
 from shared.reporting import Result, read_results
 from shared.slow_link_tables import LANGUAGE_MODEL_ENTRIES, best_runs, credited_seconds
 from simulator import calibrate, clusters, scale
@@ -23,64 +22,47 @@ ACCURACY = IMAGES / "accuracy.svg"
 
 # Accuracy against seconds, for the README
 
-LASGD, SYNCHRONOUS = "lasgd", "sync_sgd"
-PLAIN_DDP_BUDGET = "200 seconds"
-"""Uncompressed DDP is shown for context, from an earlier comparison under the same condition with this budget."""
-POWERSGD_COLORS = (GREEN, PURPLE, BLUE)
+LINE_STYLES: dict[str, dict[str, Any]] = {
+    "lasgd": {"color": ORANGE, "linewidth": 3, "zorder": 3},
+    "plain_lasgd": {"color": ORANGE, "linestyle": "--"},
+    "ad_psgd": {"color": PURPLE},
+    "sgp": {"color": PURPLE, "linestyle": "--"},
+    "sync_sgd": {"color": BLUE},
+    "powersgd": {"color": GREEN},
+    "muon": {"color": BLUE, "linestyle": "--"},
+    "alone": {"color": GREY},
+}
 
 
-def accuracy_data(result: Result) -> dict[str, Any]:
-    """Returns the headline's target, times and accuracy curves. A curve lists (seconds, top-1 in percent)."""
-
-    def curves(entry: EntryRuns) -> list[list[list[float]]]:
-        return [[[point[0], 100 * point[2]] for point in run["curve"]] for run in entry.finished]
-
-    headline = read_headline(result)
-    return {
-        "target": 100 * headline.target,
-        "lasgd_s": headline.lasgd_s,
-        "powersgd_s": headline.powersgd_s,
-        "best_rank": headline.best_rank,
-        "lasgd": curves(headline.lasgd),
-        "powersgd": {rank: curves(entry) for rank, entry in headline.powersgd.items()},
-        "ddp": curves(group_runs(result["figures"]["runs"])[CONDITION, PLAIN_DDP_BUDGET][DDP]),
-    }
+def accuracy_data(results: Mapping[str, Result]) -> dict[str, Any]:
+    """Returns the target, and (seconds, top-1 in percent) of each method with its fastest settings and first seed."""
+    entries, target = entries_and_target(results)
+    curves = {}
+    for name in LINE_STYLES:
+        if (entry := fastest(entries, [name], target, is_balanced=True)) is not None:
+            points = [[point["seconds"], point["top1"]] for point in entry.curve(entry.runs[0], is_balanced=True)]
+            curves[name] = {"title": entry.title, "points": points}
+    return {"target": target, "curves": curves}
 
 
 def draw_accuracy(data: Mapping[str, Any]) -> None:
-    """Plots accuracy against time, and marks when `lasgd` and the best PowerSGD entry reach the target."""
-    figure, axes = pyplot().subplots(figsize=(8.4, 4.4), layout="constrained")
-
-    def plot(curves: Sequence[Any], label: str, **style: Any) -> None:
-        for index, curve in enumerate(curves):
-            axes.plot(*zip(*curve, strict=True), label=None if index else label, **style)
-
-    colors = dict(zip(data["powersgd"], POWERSGD_COLORS, strict=True))
-    plot(data["lasgd"], "lasgd", color=ORANGE, linewidth=2.6, zorder=3)
-    for rank, curves in data["powersgd"].items():
-        width = 2.6 if rank == data["best_rank"] else 1.2
-        plot(curves, f"DDP + PowerSGD, matrix rank {rank}", color=colors[rank], linewidth=width)
-    axes.set(xlim=(0, axes.get_xlim()[1]), ylim=(10, 50))  # fixed before the longer curve of plain DDP is added
-    plot(data["ddp"], f"plain DDP (earlier run of {PLAIN_DDP_BUDGET})", color=GREY, linestyle=":")
-
-    target, lasgd_s, powersgd_s = data["target"], data["lasgd_s"], data["powersgd_s"]
-    axes.plot([0, max(lasgd_s, powersgd_s)], [target, target], color=GREY, linewidth=1, linestyle="--")
-    for seconds, color in ((lasgd_s, ORANGE), (powersgd_s, colors[data["best_rank"]])):
-        axes.plot([seconds, seconds], [target, 46], "o-", color=color, linewidth=1, markersize=9, markevery=[0])
-        side = "right" if seconds == min(lasgd_s, powersgd_s) else "left"
-        axes.text(seconds, 46.5, f"{seconds:.0f} s", color=color, size=15, weight="bold", ha=side)
-    title = f"Time to {target:.0f}% accuracy: {lasgd_s:.0f} s with lasgd, {powersgd_s:.0f} s with DDP + PowerSGD"
-    axes.set_title(title, loc="left", size=13, weight="bold")
-    axes.set_xlabel(f"seconds of training (four ranks, 20 Mbit/s links, {BUDGET})", size=12)
-    axes.set_ylabel("CIFAR-10 test accuracy, %", size=12)
-    axes.tick_params(labelsize=12)
-    axes.legend(loc="lower right", frameon=False, labelcolor="linecolor", fontsize=11)
+    """Plots accuracy against time on a logarithmic axis."""
+    figure, axes = pyplot().subplots(figsize=(9.6, 4.2), layout="constrained")
+    for name, curve in data["curves"].items():
+        seconds, top1 = zip(*curve["points"], strict=True)
+        label = f"{curve['title']}: {top1[-1]:.1f} %"
+        axes.plot(seconds, top1, label=label, marker="o", markevery=[-1], **LINE_STYLES[name])
+    axes.axhline(data["target"], color=GREY, linewidth=1, linestyle=":", label="one point below synchronous SGD")
+    axes.set(xscale="log", xlim=(30, None), ylim=(55, 86), xlabel="virtual seconds", ylabel="test accuracy, %")
+    axes.set_xticks(ticks := [30, 100, 300, 1000], [f"{tick:,}" for tick in ticks])
+    axes.set_title("ResNet-8 on CIFAR-10: eight ranks, 20 Mbit/s links, one straggler", loc="left", size=12)
+    figure.legend(loc="outside right center", frameon=False, labelcolor="linecolor")
     save(figure, ACCURACY, data)
 
 
 # Accuracy against seconds with more and more ranks, for docs/results/many_ranks.md
 
-NAMES = {LASGD: "lasgd", SYNCHRONOUS: "plain synchronous SGD", "local_sgd": "local SGD", "osgp": "gossip (OSGP)"}
+NAMES = {"lasgd": "lasgd", "sync_sgd": "plain synchronous SGD", "local_sgd": "local SGD", "osgp": "gossip (OSGP)"}
 COLOURS = dict(zip(NAMES, (ORANGE, GREY, BLUE, GREEN), strict=True))
 
 
@@ -118,14 +100,14 @@ def draw_many_ranks(panels: Mapping[str, Mapping[str, Sequence[Sequence[float]]]
 
 def language_model_data(result: Result) -> dict[str, list[list[float]]]:
     """Returns (seconds, held-out loss) of each entry, from the pretrained model to the final one."""
-    runs = result["figures"]["runs"]
-    return {
-        entry: [
-            [credited_seconds(run, seconds), loss]
-            for seconds, loss in [(0.0, runs["initial"]["loss"]), *run["curve"], (run["wall_s"], run["loss"])]
-        ]
-        for entry, run in best_runs(runs).items()
-    }
+    runs, curves = result["figures"]["runs"], {}
+    for entry, run in best_runs(runs).items():
+        points = [[0.0, runs["initial"]["loss"]], *run["curve"], [run["wall_s"], run["loss"]]]
+        if entry != "lasgd":  # the evaluations are evenly spaced in steps, and so in credited time
+            interval_s = credited_seconds(run) / (len(points) - 1)
+            points = [[index * interval_s, loss] for index, (_, loss) in enumerate(points)]
+        curves[entry] = points
+    return curves
 
 
 def draw_language_model(results: Mapping[str, Result]) -> None:
@@ -148,7 +130,7 @@ def draw_language_model(results: Mapping[str, Result]) -> None:
 # The command
 
 FIGURES: dict[str, Callable[[Mapping[str, Result]], None]] = {
-    "accuracy": lambda results: draw_accuracy(accuracy_data(results["comparison_cifar10"])),
+    "accuracy": lambda results: draw_accuracy(accuracy_data(results)),
     "calibration": lambda results: calibrate.draw(results["calibrate"]),
     "clusters": lambda results: clusters.draw(results["clusters"]),
     "language_model": draw_language_model,

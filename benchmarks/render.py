@@ -17,7 +17,6 @@ from typing import Any
 from lasgd.lab.compare.results import is_at_edge
 from shared.comparison_runs import EntryRuns, baseline_labels, fastest_label, group_runs, target_accuracy
 from shared.examples import diff
-from shared.headline import has_headline
 from shared.reporting import FOLDER, Result, format_value, read_results
 from shared.tables import TABLES
 
@@ -33,8 +32,6 @@ def render(page: str, results: Mapping[str, Result]) -> str:
 
 
 def _block(name: str, results: Mapping[str, Result]) -> str:
-    if name in ("headline", "powersgd") and not has_headline(results["comparison_cifar10"]):
-        return "The comparison with PowerSGD has not been measured yet.\n"
     if name in TABLES:
         return TABLES[name](results)
     if name.startswith("diff_"):

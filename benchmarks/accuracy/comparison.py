@@ -3,7 +3,6 @@
     python benchmarks/accuracy/comparison.py digits                          all algorithms and conditions
     python benchmarks/accuracy/comparison.py cifar10 --data cifar10.tar.xz   the main algorithms and the peers
     python benchmarks/accuracy/comparison.py tiny-imagenet --data tiny-imagenet-20.tar.xz
-    python benchmarks/accuracy/comparison.py quality                         run-to-run variation
     python benchmarks/accuracy/comparison.py digits --conditions slow --entries lasgd,sync_sgd --seeds 0 --runs runs
 
 All entries get the same budget: the study's time limit for the condition, or a number of samples (`--budget samples`).
@@ -19,7 +18,6 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import json
-import statistics
 import sys
 import tempfile
 from collections.abc import Iterable, Mapping, Sequence
@@ -64,13 +62,13 @@ MIN_PEER_SPEEDUP = 1.2
 """The required speedup on a slow link over PowerSGD, the other peers and the blocking algorithms."""
 GOSSIP = ("d_psgd", "sgp", "osgp", "ad_psgd")
 ALL_ENTRIES = (
-    "lasgd,lasgd:outer-momentum=0,sync_sgd,local_sgd:steps-per-round=10,post_local_sgd:steps-per-round=10,"
+    "lasgd,plain_lasgd,sync_sgd,local_sgd:steps-per-round=10,post_local_sgd:steps-per-round=10,"
     "diloco:steps-per-round=10:outer-momentum=0.5,"  # 0.9 with outer_lr 0.7 moves up to seven times as far
     "overlap_local_sgd:steps-per-round=10,cocod_sgd:steps-per-round=10,d_psgd,sgp,osgp,ad_psgd,parameter_server,"
     "easgd:steps-per-round=10"
 )
 MAIN_ENTRIES = (
-    "lasgd,lasgd:outer-momentum=0,sync_sgd,local_sgd:steps-per-round=10,local_sgd:steps-per-round=40,"
+    "lasgd,plain_lasgd,sync_sgd,local_sgd:steps-per-round=10,local_sgd:steps-per-round=40,"
     "diloco:steps-per-round=10:outer-momentum=0.5,ad_psgd,osgp,parameter_server"
 )
 
@@ -122,11 +120,6 @@ STUDIES = {
         *("tiny-imagenet-20.tar.xz", "lasgd,sync_sgd,ad_psgd", 20_000, (0,), ("fast", "slow", "straggler", "both")),
         batch_size=8,
         seconds={"slow": 100.0, "straggler": 60.0, "both": 60.0},
-    ),
-    "quality": Study(  # interleaved, so that each duplicate runs after the other algorithm
-        *("digits", "lasgd,sync_sgd,lasgd,sync_sgd", 20_000, (0, 1, 2, 3, 4), ("fast",)),
-        grid=(),
-        seconds={"fast": 30.0},
     ),
 }
 
@@ -251,8 +244,6 @@ def bars(study: str, runs: Sequence[Mapping[str, Any]]) -> list[Bar]:
                 results.append(Bar(what, None, at_least=MIN_SPEEDUP[condition], unit="x"))
         elif study == "cifar10" and target is not None:
             results += time_bars(condition, budget, entries, target)
-        elif study == "quality" and target is not None:
-            results += repeatability_bars(f"{condition}, {budget}", entries, target)
     if study == "digits":
         equal_samples = [
             entries
@@ -299,21 +290,6 @@ def time_bars(condition: str, budget: str, entries: Mapping[str, EntryRuns], tar
     return results
 
 
-def repeatability_bars(title: str, entries: Mapping[str, EntryRuns], target: float) -> list[Bar]:
-    """Returns the bars on the difference between two entries of the same algorithm."""
-    results = []
-    for label in entries:
-        duplicate = f"{label} (2)"
-        if duplicate not in entries:
-            continue
-        rates = [statistics.fmean(run["steps_per_s"] for run in entries[name].finished) for name in (label, duplicate)]
-        results.append(Bar(f"{title}: {label} twice, steps/s apart", _relative_difference(*rates), at_most=0.05))
-        times = [entries[name].seconds_to(target) for name in (label, duplicate)]
-        difference = _relative_difference(*times) if all(times) else None
-        results.append(Bar(f"{title}: {label} twice, time to target apart", difference, at_most=0.15))
-    return results
-
-
 def baseline_bars(entries: Mapping[str, EntryRuns]) -> list[Bar]:
     """Returns bars that check that gossip and the parameter server match synchronous SGD at equal samples."""
     reference = entries[REFERENCE].top1() if REFERENCE in entries else None
@@ -324,10 +300,6 @@ def baseline_bars(entries: Mapping[str, EntryRuns]) -> list[Bar]:
         seeds = len(entries[name].finished) if name in entries else 0
         results.append(Bar(f"fast: {name} behind {REFERENCE}, {seeds} seeds", gap, at_most=2.0, unit=" points"))
     return results
-
-
-def _relative_difference(first: Any, second: Any) -> float:
-    return abs(first - second) / ((first + second) / 2)
 
 
 # The command

@@ -47,9 +47,9 @@ from shared.synchronous_variants import add_muon, add_powersgd, compressed_size
 
 VARIANTS = {"powersgd": add_powersgd, "muon": add_muon}
 STUDIES: dict[str, dict[str, Any]] = {
-    "cifar10": {"model": "resnet8", "norm": "batch", "ranks": 8, "batch_size": 32, "epochs": 8.0, "lr": 0.2},
+    "cifar10": {"model": "resnet8", "norm": "batch", "ranks": 8, "batch_size": 32, "epochs": 8.0},
     "pretrained": {"model": "microsoft/resnet-50", "pretrained": True, "image_size": 64, "ranks": 8, "batch_size": 16}
-    | {"epochs": 2.0, "lr": 0.01},
+    | {"epochs": 2.0},
 }
 LARGER_BATCHES = ("sync_sgd:batch_size=64", "powersgd:batch_size=64", "muon:batch_size=128")
 ENTRIES = {
@@ -59,13 +59,21 @@ ENTRIES = {
 LINKS = {"cifar10": (20.0, 5.0), "pretrained": (10_000.0, 0.1)}
 """The bandwidth in Mbit/s and the latency in ms. Ranks exceed the budget by about two rounds, so a short run needs a
 fast link for the entries to see equal numbers of samples."""
-FIRST_LR_SCALES = {"alone": 1 / 4, "muon": 1 / 4}
-"""Where the search begins, relative to the study's `lr`."""
+FIRST_LRS = {"cifar10": 0.8, "pretrained": 0.04, "alone": 0.1, "plain_lasgd": 0.4, "ad_psgd": 0.4, "sgp": 0.4}
+"""Where the search for a learning rate begins, by entry or else by study."""
+EVALUATIONS = {"cifar10": 16, "pretrained": 2}
 TUNING_FRACTION, MAX_TRIALS = 0.2, 10
 
 
-def simulate(link: tuple[float, float], entry: str, values: dict[str, Any]) -> Run:
-    """Trains `entry` in virtual time, with a straggler that is four times slower, and returns its accuracy curve."""
+def make_condition(link: tuple[float, float], batch_size: int, ranks: int, time_scale: float) -> str:
+    """Returns the `--condition` of a study with one straggler. Everything takes `time_scale` times as long."""
+    mbit, latency_ms, step_ms = link[0] / time_scale, link[1] * time_scale, STEP_MS_PER_SAMPLE * batch_size * time_scale
+    straggler = f"+straggler=last:{SLOWDOWN}x" if ranks > 1 else ""
+    return f"link={mbit:.3f}mbit,latency={latency_ms:g}ms+step={step_ms:g}ms{straggler}"
+
+
+def simulate(link: tuple[float, float], entry: str, values: dict[str, Any], time_scale: float = 1.0) -> Run:
+    """Trains `entry` in virtual time, and returns its final accuracy and loss and its accuracy curve."""
     name, *options = entry.split(":")
     values = values | dict(option.split("=") for option in options) | ({"ranks": 1} if name == "alone" else {})
     algorithm = "sync_sgd" if name in (*VARIANTS, "alone") else name
@@ -75,9 +83,7 @@ def simulate(link: tuple[float, float], entry: str, values: dict[str, Any]) -> R
         tensors = list(make_model(settings, open_dataset(settings)).parameters())
         mbit *= sum(tensor.numel() for tensor in tensors) / sum(map(compressed_size, tensors))
         latency_ms *= 2
-    step_ms = STEP_MS_PER_SAMPLE * settings.batch_size
-    condition = f"link={mbit:.3f}mbit,latency={latency_ms:g}ms+step={step_ms:g}ms"
-    condition += f"+straggler=last:{SLOWDOWN}x" if settings.world_size > 1 else ""
+    condition = make_condition((mbit, latency_ms), settings.batch_size, settings.world_size, time_scale)
     settings = SimulationSettings.model_validate(settings.model_dump() | {"condition": condition})
 
     def make_variant(settings: SimulationSettings, model: Any) -> Any:
@@ -172,13 +178,13 @@ def main() -> int:
     def measure(entry: str, lr: float, is_trial: bool) -> Run:
         key = {"entry": entry, "is_trial": is_trial, "lr": lr, "seed": 0 if is_trial else arguments.seed}
         with stored_runs(path) as runs:
-            if any(run["shared"] != shared for run in runs):
+            if any(not shared.items() <= run["shared"].items() for run in runs):
                 parser.error(f"{path} has runs with other settings. Delete it, or give --out")
             if earlier := [run for run in runs if key.items() <= run.items()]:
                 return earlier[0]
         budget = {
             "epochs": shared["epochs"] * (TUNING_FRACTION if is_trial else 1),
-            "evaluations": 0 if is_trial else 16,
+            "evaluations": 0 if is_trial else EVALUATIONS[study],
         }
         values = shared | budget | {"data": arguments.data, "lr": lr, "seed": key["seed"], "workers": 0}
         values["channels_last"] = True
@@ -189,7 +195,7 @@ def main() -> int:
         return run
 
     for entry in arguments.entries.split(",") if arguments.entries else ENTRIES[study]:
-        first_lr = shared["lr"] * FIRST_LR_SCALES.get(entry.partition(":")[0], 1)
+        first_lr = FIRST_LRS.get(entry, FIRST_LRS[study])
         lr = arguments.lr or tune(lambda lr, entry=entry: measure(entry, lr, True)["loss"], first_lr)
         if not arguments.only_tune:
             measure(entry, lr, False)

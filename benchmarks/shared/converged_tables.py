@@ -144,15 +144,22 @@ def tuning_rows(results: Mapping[str, Result], name: str) -> Iterator[Sequence[s
 
 
 def headline(results: Mapping[str, Result]) -> str:
-    """Returns the paragraph that compares `lasgd` with the fastest synchronous entry."""
+    """Returns the paragraph that compares `lasgd` with synchronous SGD, and with the fastest synchronous entry."""
     entries, target = entries_and_target(results)
     own, rival = entries["lasgd"], fastest(entries, SYNCHRONOUS, target, True)
-    own_s = own.seconds_to(target)
-    assert rival is not None and math.isfinite(own_s), "lasgd must reach the target"
     text = (
-        f"On CIFAR-10, `lasgd` ends at **{own.top1:.1f} %** and synchronous SGD at {target + 1:.1f} % after the same "
-        f"number of epochs. `lasgd` comes within one point of that in {_seconds(own_s)}, "
-        f"**{rival.seconds_to(target, True) / own_s:.1f} times as fast** as the fastest synchronous method "
-        f"({rival.title}) with batches balanced for the straggler."
+        "Eight simulated ranks train a ResNet on CIFAR-10, with 20 Mbit/s links and one straggler. After "
+        f"{own.settings['epochs']:g} epochs, `lasgd` has a top-1 accuracy of **{own.top1:.1f} %** and synchronous SGD "
+        f"**{target + 1:.1f} %**. "
     )
+    if missing := [TITLES[name] for name in SYNCHRONOUS if name not in entries]:
+        text += f"No speedup is stated, because stronger baselines are not measured yet: {' and '.join(missing)}."
+    elif rival is None or math.isinf(own_s := own.seconds_to(target)):
+        text += "`lasgd` does not come within one point of synchronous SGD."
+    else:
+        text += (
+            f"`lasgd` comes within one point of that in {_seconds(own_s)}, "
+            f"**{rival.seconds_to(target, True) / own_s:.1f} times as fast** as the fastest synchronous method "
+            f"({rival.title}) with batches balanced for the straggler."
+        )
     return textwrap.fill(text, 120, break_on_hyphens=False) + "\n"

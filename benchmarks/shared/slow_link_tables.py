@@ -120,9 +120,9 @@ def best_runs(runs: Runs) -> Runs:
     return {entry: min(each, key=lambda run: run["loss"]) for entry, each in by_entry.items() if each}
 
 
-def credited_seconds(run: Mapping[str, Any], seconds: float) -> float:
-    """Returns a time of a run of language_model.py. A baseline is not charged for exceeding its padded steps."""
-    return seconds if run["entry"] == "lasgd" else seconds / run["step_ratio"]
+def credited_seconds(run: Mapping[str, Any]) -> float:
+    """Returns the time of a run of language_model.py. A baseline is not charged for exceeding its padded steps."""
+    return run["wall_s"] / (1.0 if run["entry"] == "lasgd" else run["step_ratio"])
 
 
 def language_model_rows(results: Mapping[str, Result]) -> Iterator[Sequence[str]]:
@@ -132,5 +132,5 @@ def language_model_rows(results: Mapping[str, Result]) -> Iterator[Sequence[str]
     for entry, best in best_runs(runs).items():
         for run in sorted((run for run in runs.values() if run.get("entry") == entry), key=lambda run: run["lr"]):
             loss = f"**{run['loss']:.3f}**" if run is best else f"{run['loss']:.3f}"
-            times = (f"{seconds:.0f} s" for seconds in (run["wall_s"], credited_seconds(run, run["wall_s"])))
+            times = (f"{seconds:.0f} s" for seconds in (run["wall_s"], credited_seconds(run)))
             yield (TITLES[entry], f"{run['lr']:g}", *times, str(run["steps"]), loss)

@@ -8,6 +8,8 @@ from torch.optim import Optimizer
 
 MATRIX_RANK = 4
 """The rank of PowerSGD's approximation, the best of 1, 2 and 4 in docs/results/comparison_cifar10.md."""
+MUON_LR_RATIO = 1 / 16
+"""Muon's learning rate relative to that of SGD, which updates the other parameters and needs a much higher one."""
 
 
 def compressed_size(tensor: Tensor) -> int:
@@ -40,7 +42,7 @@ def add_powersgd(optimizer: Optimizer, model: nn.Module) -> None:
 
 
 def add_muon(optimizer: Optimizer, model: nn.Module) -> None:
-    """Updates the hidden convolutions with torch's Muon at SGD's learning rate, and leaves the rest to SGD."""
+    """Updates the hidden convolutions with torch's Muon, and leaves the rest to SGD."""
     filters = [parameter for parameter in model.parameters() if parameter.dim() == 4][1:]
     matrices = [torch.zeros_like(parameter).flatten(1) for parameter in filters]  # Muon takes only matrices
     muon = torch.optim.Muon(matrices, weight_decay=0.01)
@@ -50,7 +52,7 @@ def add_muon(optimizer: Optimizer, model: nn.Module) -> None:
         for matrix, parameter in zip(matrices, filters, strict=True):
             matrix.data, matrix.grad = parameter.view(matrix.shape), parameter.grad.flatten(1)
             parameter.grad = None
-        muon.param_groups[0]["lr"] = optimizer.param_groups[0]["lr"]
+        muon.param_groups[0]["lr"] = MUON_LR_RATIO * optimizer.param_groups[0]["lr"]
         muon.step()
 
     optimizer.register_step_pre_hook(step)

@@ -2,25 +2,13 @@
 
 from __future__ import annotations
 
-import textwrap
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from shared import slow_link_tables
-from shared.comparison_runs import DDP, REFERENCE, EntryRuns, group_runs, is_lasgd, target_accuracy
-from shared.headline import BUDGET, read_headline
+from shared import converged_tables, slow_link_tables
 from shared.reporting import Result
 
-LASGD = "lasgd"
-BOTTLENECKS = {
-    ("slow", "200 seconds"): "links of 20 Mbit/s",
-    ("both", "100 seconds"): "the same links, and one rank four times slower",
-    ("straggler", "100 seconds"): "one rank four times slower",
-    ("jitter", "60 seconds"): "one step in a hundred takes a second",
-    ("fast", "20,000 samples"): "none",
-}
-"""Descriptions of the CIFAR-10 comparisons with uncompressed baselines, keyed by (condition, budget)."""
 COSTS = {
     "F = 4, outer momentum 0.8": "default, 4 fragments",
     "F = 4, outer momentum 0.8, int8": "the same with `--wire int8`",
@@ -40,52 +28,6 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Returns a Markdown table."""
     head, *lines = [f"| {' | '.join(row)} |\n" for row in (columns, *rows)]
     return "".join([head, "|---" * len(columns) + "|\n", *lines])
-
-
-def headline_text(results: Mapping[str, Result]) -> str:
-    """Returns the paragraph that compares `lasgd` with the best PowerSGD entry."""
-    headline = read_headline(results["comparison_cifar10"])
-    lasgd, best = headline.lasgd, headline.powersgd[headline.best_rank]
-    seeds = min(len(lasgd.runs), len(best.runs))
-    text = (
-        f"With four ranks on 20 Mbit/s links, `lasgd` reaches {headline.target:.0%} accuracy on CIFAR-10 "
-        f"**{headline.powersgd_s / headline.lasgd_s:.1f} times as fast as DDP with PowerSGD** gradient compression "
-        f"at its best matrix rank ({headline.lasgd_s:.0f} s against {headline.powersgd_s:.0f} s). "
-        f"After {BUDGET}, `lasgd` has {lasgd.top1():.1%} in {lasgd.wall_s():.0f} s and PowerSGD {best.top1():.1%} in "
-        f"{best.wall_s():.0f} s. These are short runs of a small CNN on one CPU machine with emulated links, with "
-        f"{'one seed' if seeds == 1 else f'{seeds} seeds'}."
-    )
-    return textwrap.fill(text, 120, break_on_hyphens=False) + "\n"
-
-
-def powersgd_table(results: Mapping[str, Result]) -> str:
-    """Tabulates the time and accuracy of `lasgd` and of every PowerSGD matrix rank at equal samples."""
-    headline = read_headline(results["comparison_cifar10"])
-    entries = {"`lasgd`": headline.lasgd}
-    entries |= {f"DDP with PowerSGD, matrix rank {rank}": entry for rank, entry in headline.powersgd.items()}
-    rows = []
-    for name, entry in entries.items():
-        seconds = entry.seconds_to(headline.target)
-        time = "not reached" if seconds is None else f"{seconds:.0f} s"
-        rows.append((name, time, f"{entry.wall_s():.0f} s", f"{entry.top1():.1%}", str(len(entry.runs))))
-    return table(("method", f"time to {headline.target:.1%}", f"time for {BUDGET}", "final top-1", "seeds"), rows)
-
-
-def time_to_target(results: Mapping[str, Result]) -> str:
-    """Tabulates the time to target of `lasgd`, plain synchronous SGD and the fastest other entry."""
-    groups = group_runs(results["comparison_cifar10"]["figures"]["runs"])
-    columns = ("bottleneck", "`lasgd`", "fastest other entry", "`sync_sgd`", "plain DDP")
-    return table(columns, (_time_to_target_row(title, groups[key]) for key, title in BOTTLENECKS.items()))
-
-
-def _time_to_target_row(title: str, entries: Mapping[str, EntryRuns]) -> list[str]:
-    target = target_accuracy(entries)
-    assert target is not None, "synchronous SGD sets the target"
-    times = {label: seconds for label, cell in entries.items() if (seconds := cell.seconds_to(target)) is not None}
-    others = [label for label in times if not is_lasgd(label) and label not in (REFERENCE, DDP)]
-    best = min(others, key=times.__getitem__)
-    cells = [f"{times[label]:.0f} s" for label in (LASGD, REFERENCE, DDP, best)]
-    return [title, f"**{cells[0]}**", f"{cells[3]} (`{best}`)", *cells[1:3]]
 
 
 def sample_efficiency(results: Mapping[str, Result]) -> str:
@@ -161,9 +103,11 @@ def language_model_losses(results: Mapping[str, Result]) -> str:
 
 
 TABLES = {
-    "headline": headline_text,
-    "powersgd": powersgd_table,
-    "time_to_target": time_to_target,
+    "headline": converged_tables.headline,
+    "converged_times": partial(_rows_table, converged_tables.cifar10_rows),
+    "converged_tuning": partial(_rows_table, partial(converged_tables.tuning_rows, name="converged_cifar10")),
+    "pretrained_accuracy": partial(_rows_table, converged_tables.pretrained_rows),
+    "pretrained_tuning": partial(_rows_table, partial(converged_tables.tuning_rows, name="converged_pretrained")),
     "sample_efficiency": sample_efficiency,
     "runs_with_many_ranks": runs_with_many_ranks,
     "runs_with_a_straggler": partial(runs_with_many_ranks, name="straggler"),

@@ -103,15 +103,6 @@ def test_digits_without_a_run_at_equal_samples_are_not_measured_and_not_passed_o
     assert all(bar.holds is None for bar in bars.values())
 
 
-def test_duplicate_entries_must_agree():
-    twins = [run("lasgd", "fast"), run("lasgd (2)", "fast", seconds=10.4), run("sync_sgd", "fast")]
-    bars = bars_by_label("quality", twins)
-    assert bars["fast, 900 samples: lasgd twice, steps/s apart"].value == pytest.approx(0.0392, abs=1e-3)
-    assert all(bar.holds for bar in bars.values())
-    twins[1] = run("lasgd (2)", "fast", seconds=12.0)
-    assert not any(bar.holds for bar in bars_by_label("quality", twins).values())
-
-
 def test_runs_made_again_replace_earlier_ones_and_others_stay():
     from accuracy.comparison import merge_runs
 

@@ -7,7 +7,8 @@ import torch
 from torch import nn
 
 from accuracy.converged import bars, tune
-from shared.synchronous_variants import MATRIX_RANK, add_muon, add_powersgd
+from shared.converged_tables import headline
+from shared.synchronous_variants import MATRIX_RANK, MUON_LR_RATIO, add_muon, add_powersgd
 
 
 @pytest.mark.parametrize("best", [0.0125, 0.1, 0.8])
@@ -20,11 +21,20 @@ def test_a_learning_rate_at_an_end_of_the_search_is_an_error():
         tune(lambda lr: lr, 0.1)
 
 
-def test_lasgd_is_compared_with_the_most_accurate_and_with_the_fastest_synchronous_entry():
-    def run(entry, top1, seconds, is_trial=False):
-        curve = [{"top1": top1, "virtual_s": seconds, "samples": 1000}]
-        return {"entry": entry, "is_trial": is_trial, "seed": 0, "shared": {"ranks": 8}, "top1": top1, "curve": curve}
+def run(entry, top1, seconds, is_trial=False):
+    curve = [{"top1": top1, "virtual_s": seconds, "samples": 1000}]
+    shared = {"ranks": 8, "epochs": 8}
+    return {"entry": entry, "is_trial": is_trial, "seed": 0, "shared": shared, "top1": top1, "curve": curve}
 
+
+def test_the_headline_compares_with_the_fastest_synchronous_entry_that_reaches_the_target():
+    runs = [run("lasgd", 0.85, 10), run("sync_sgd", 0.85, 90), run("powersgd", 0.8, 5), run("muon", 0.86, 31.086)]
+    text = " ".join(headline({"converged_cifar10": {"figures": {"runs": runs}}}).split())
+    assert "3.0 times as fast" in text and "Muon" in text
+    assert "times as fast" not in headline({"converged_cifar10": {"figures": {"runs": runs[:2]}}})
+
+
+def test_lasgd_is_compared_with_the_most_accurate_and_with_the_fastest_synchronous_entry():
     runs = [run("lasgd", 0.845, 10), run("lasgd", 0.1, 1, is_trial=True), run("sync_sgd", 0.85, 90)]
     runs += [run("sync_sgd:batch_size=128", 0.8, 5), run("powersgd", 0.85, 15), run("sgp", 0.7, 1)]
     runs += [run("alone", 0.9, 1)]
@@ -52,5 +62,5 @@ def test_muon_moves_a_hidden_convolution_by_an_orthogonalized_gradient():
     add_muon(optimizer := torch.optim.SGD(model.parameters(), lr=0.1), model)
     (1000 * model(torch.randn(8, 1, 8, 8)).square().sum()).backward()
     optimizer.step()
-    singular_values = torch.linalg.svdvals((before - model[1].weight).flatten(1) / 0.1)
+    singular_values = torch.linalg.svdvals((before - model[1].weight).flatten(1) / (0.1 * MUON_LR_RATIO))
     assert 0.5 < singular_values.min() <= singular_values.max() < 1.5  # Newton-Schulz is approximate

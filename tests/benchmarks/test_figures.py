@@ -7,12 +7,11 @@ import pytest
 import figures
 from shared.drawing import IMAGES, data_fingerprint
 from shared.reporting import read_results
-from shared.tables import headline_text
 from simulator import calibrate
 
 RESULTS = read_results()
 FIGURE_DATA = {
-    "accuracy": lambda: figures.accuracy_data(RESULTS["comparison_cifar10"]),
+    "accuracy": lambda: figures.accuracy_data(RESULTS),
     "calibration": lambda: calibrate.figure_data(RESULTS["calibrate"]),
     "crossover": lambda: RESULTS["clusters"]["figures"]["curves"],
     "language_model": lambda: figures.language_model_data(RESULTS["language_model"]),
@@ -33,13 +32,6 @@ def test_a_figure_shows_the_stored_figures(name):
 
 def test_a_figure_of_other_figures_is_marked_otherwise():
     assert data_fingerprint({"a": 1.0}) == data_fingerprint({"a": 1.0}) != data_fingerprint({"a": 1.5})
-
-
-def test_the_readme_figure_shows_all_matrix_ranks_and_the_times_of_the_headline():
-    data = FIGURE_DATA["accuracy"]()
-    assert list(data["powersgd"]) == [1, 2, 4]
-    text = " ".join(headline_text(RESULTS).split())
-    assert f"{data['lasgd_s']:.0f} s against {data['powersgd_s']:.0f} s" in text
 
 
 def test_an_unknown_figure_is_refused_by_name(capsys):

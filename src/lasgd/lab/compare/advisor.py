@@ -37,7 +37,7 @@ SAMPLE_EFFICIENCY: dict[int, dict[float, float]] = {
 Keyed by ranks and by the duration of an fp32 all-reduce in local steps (small CNN, docs/results/many_ranks.md).
 """
 
-SLOW_LINK_LOSS = {100: 1.446, 400: 1.465, 1600: 1.55, 10_000: 2.105}
+SLOW_LINK_LOSS = {100: 1.446, 400: 1.465, 1600: 1.55, 10_000: 1.996}
 SYNCHRONOUS_LOSS, ALONE_LOSS = 1.435, 1.702
 """The loss of `lasgd` on four ranks by the duration of an fp32 all-reduce in local steps, and that of synchronous SGD
 and of one machine, after about 800 steps (small transformer, docs/results/slow_links.md)."""
