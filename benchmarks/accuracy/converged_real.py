@@ -1,6 +1,6 @@
 """Checks the virtual times of converged.py against short runs of eight real ranks on shaped links. Needs root.
 
-    python benchmarks/accuracy/converged_real.py --data cifar10.tar.xz     10 minutes
+    python benchmarks/accuracy/converged_real.py --data cifar10.tar.xz
 
 Steps and links are five times slower than in that study, so that two cores can carry all ranks. `sync_sgd` is
 DistributedDataParallel, and `powersgd` is DistributedDataParallel with PyTorch's hook.
@@ -23,7 +23,7 @@ from shared.synchronous_variants import MATRIX_RANK
 
 TIME_SCALE = 5
 SAMPLES = {"lasgd": 40_000, "ad_psgd": 40_000, "powersgd": 7_680, "sync_sgd": 2_560}
-"""Budgets that take about 90 seconds."""
+"""Budgets for an estimated 90 seconds of training."""
 
 
 def train(entry: str, values: dict[str, Any]) -> list[dict[str, Any]]:
