@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from lasgd.lab.emulation.network_namespaces import namespaces_unavailable_reason
+from lasgd.rendezvous.eviction_timeout import MAX_EVICTION_S
 from lasgd.run_folder.step_log import read_steps
 from training_runs import Command, finished, running
 
@@ -67,8 +68,9 @@ def test_an_elastic_run_goes_on_without_those_that_are_cut_off_and_merges_them_a
     if (reason := namespaces_unavailable_reason()) is not None:
         pytest.skip(f"links cannot be cut here: {reason}")
     elastic = ("--elastic", "--ranks", "3", "--max-restarts", "0")
-    condition = ("--condition", "link=1gbit+step=50ms", "--faults", "cut=0,1|2@1s:9s")  # eviction takes up to 7 s
-    with running(Command(*QUICK[:-2], *elastic, "--seconds", "18", *condition, "--out", "run", cwd=folder)) as command:
+    cut_s = MAX_EVICTION_S + 6  # on a busy machine, heartbeats are slow and the eviction timeout grows up to this limit
+    condition = ("--condition", "link=1gbit+step=100ms", "--faults", f"cut=0,1|2@round2:{cut_s:g}s")
+    with running(Command(*QUICK[:-2], *elastic, "--seconds", "55", *condition, "--out", "run", cwd=folder)) as command:
         assert command.wait() == 0, command.err
     record = finished(folder / "run")
     events = [event.what for event in record.members if event.rank == 2]
