@@ -43,9 +43,8 @@ from shared.converged_tables import (
     reference,
 )
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
-from shared.synchronous_variants import add_muon, add_powersgd, compressed_size
+from shared.synchronous_variants import SharedMuon, add_powersgd, compressed_size
 
-VARIANTS = {"powersgd": add_powersgd, "muon": add_muon}
 STUDIES: dict[str, dict[str, Any]] = {
     "cifar10": {"model": "resnet8", "norm": "batch", "ranks": 8, "batch_size": 32, "epochs": 8.0},
     "pretrained": {"model": "microsoft/resnet-50", "pretrained": True, "image_size": 64, "ranks": 8, "batch_size": 16}
@@ -76,7 +75,8 @@ def simulate(link: tuple[float, float], entry: str, values: dict[str, Any], time
     """Trains `entry` in virtual time, and returns its final accuracy and loss and its accuracy curve."""
     name, *options = entry.split(":")
     values = values | dict(option.split("=") for option in options) | ({"ranks": 1} if name == "alone" else {})
-    algorithm = "sync_sgd" if name in (*VARIANTS, "alone") else name
+    variants = {"powersgd": add_powersgd, "muon": SharedMuon().add}
+    algorithm = "sync_sgd" if name in (*variants, "alone") else name
     settings = SimulationSettings.model_validate(values | {"algorithm": algorithm})
     mbit, latency_ms = link
     if name == "powersgd":  # the whole model on this link takes as long as two all-reduces of its factors
@@ -88,7 +88,7 @@ def simulate(link: tuple[float, float], entry: str, values: dict[str, Any], time
 
     def make_variant(settings: SimulationSettings, model: Any) -> Any:
         optimizer = make_optimizer(settings, model)
-        VARIANTS.get(name, lambda *_: None)(optimizer, model)
+        variants.get(name, lambda *_: None)(optimizer, model)
         return optimizer
 
     with (

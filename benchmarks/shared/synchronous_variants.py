@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -41,18 +43,34 @@ def add_powersgd(optimizer: Optimizer, model: nn.Module) -> None:
     optimizer.register_step_pre_hook(compress)
 
 
-def add_muon(optimizer: Optimizer, model: nn.Module) -> None:
-    """Updates the hidden convolutions with torch's Muon, and leaves the rest to SGD."""
-    filters = [parameter for parameter in model.parameters() if parameter.dim() == 4][1:]
-    matrices = [torch.zeros_like(parameter).flatten(1) for parameter in filters]  # Muon takes only matrices
-    muon = torch.optim.Muon(matrices, weight_decay=0.01)
+class SharedMuon:
+    """Updates the hidden convolutions of synchronous replicas with torch's Muon, and leaves the rest to SGD.
 
-    @torch.no_grad()
-    def step(*_: object) -> None:
-        for matrix, parameter in zip(matrices, filters, strict=True):
-            matrix.data, matrix.grad = parameter.view(matrix.shape), parameter.grad.flatten(1)
-            parameter.grad = None
-        muon.param_groups[0]["lr"] = MUON_LR_RATIO * optimizer.param_groups[0]["lr"]
-        muon.step()
+    All replicas have the same weights and gradients, so the first one to take a step computes the update for all.
+    """
 
-    optimizer.register_step_pre_hook(step)
+    def __init__(self) -> None:
+        self._muon: Optimizer | None = None
+        self._steps = 0
+
+    def add(self, optimizer: Optimizer, model: nn.Module) -> None:
+        """Adds a replica before its first step."""
+        filters = [parameter for parameter in model.parameters() if parameter.dim() == 4][1:]
+        if self._muon is None:  # Muon takes only matrices
+            self._muon = torch.optim.Muon([each.detach().flatten(1).clone() for each in filters], weight_decay=0.01)
+        muon, steps = self._muon, itertools.count(1)
+        pairs = list(zip(muon.param_groups[0]["params"], filters, strict=True))
+
+        @torch.no_grad()
+        def step(*_: object) -> None:
+            if next(steps) > self._steps:
+                for matrix, parameter in pairs:
+                    matrix.grad = parameter.grad.flatten(1)
+                muon.param_groups[0]["lr"] = MUON_LR_RATIO * optimizer.param_groups[0]["lr"]
+                muon.step()
+                self._steps += 1
+            for matrix, parameter in pairs:
+                parameter.copy_(matrix.view(parameter.shape))
+                parameter.grad = None
+
+        optimizer.register_step_pre_hook(step)

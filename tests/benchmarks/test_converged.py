@@ -1,5 +1,6 @@
 """The tuning, the bars and the synchronous baselines of benchmarks/accuracy/converged.py."""
 
+import copy
 import math
 
 import pytest
@@ -8,7 +9,7 @@ from torch import nn
 
 from accuracy.converged import bars, tune
 from shared.converged_tables import headline
-from shared.synchronous_variants import MATRIX_RANK, MUON_LR_RATIO, add_muon, add_powersgd
+from shared.synchronous_variants import MATRIX_RANK, MUON_LR_RATIO, SharedMuon, add_powersgd
 
 
 @pytest.mark.parametrize("best", [0.0125, 0.1, 0.8])
@@ -55,12 +56,28 @@ def test_powersgd_takes_steps_of_low_rank_that_add_up_to_the_gradient():
     assert torch.allclose(model.weight, -gradient, atol=1e-3)
 
 
-def test_muon_moves_a_hidden_convolution_by_an_orthogonalized_gradient():
+@pytest.mark.parametrize("memory_format", [torch.contiguous_format, torch.channels_last], ids=str)
+def test_muon_moves_a_hidden_convolution_by_an_orthogonalized_gradient(memory_format):
     torch.manual_seed(0)
-    model = nn.Sequential(nn.Conv2d(1, 4, 3), nn.Conv2d(4, 4, 3))
+    model = nn.Sequential(nn.Conv2d(1, 4, 3), nn.Conv2d(4, 4, 3)).to(memory_format=memory_format)
     before = model[1].weight.detach().clone()
-    add_muon(optimizer := torch.optim.SGD(model.parameters(), lr=0.1), model)
+    SharedMuon().add(optimizer := torch.optim.SGD(model.parameters(), lr=0.1), model)
     (1000 * model(torch.randn(8, 1, 8, 8)).square().sum()).backward()
     optimizer.step()
     singular_values = torch.linalg.svdvals((before - model[1].weight).flatten(1) / (0.1 * MUON_LR_RATIO))
     assert 0.5 < singular_values.min() <= singular_values.max() < 1.5  # Newton-Schulz is approximate
+
+
+def test_replicas_that_share_muon_take_the_steps_of_one_that_is_alone():
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Conv2d(1, 4, 3), nn.Conv2d(4, 4, 3))
+    models, shared = [copy.deepcopy(model) for _ in range(3)], SharedMuon()
+    optimizers = [torch.optim.SGD(each.parameters(), lr=0.1) for each in models]
+    for muon, optimizer, each in zip((shared, shared, SharedMuon()), optimizers, models, strict=True):
+        muon.add(optimizer, each)
+    for order, batch in zip(((0, 1, 2), (1, 0, 2), (0, 1, 2)), torch.randn(3, 8, 1, 8, 8), strict=True):
+        for index in order:
+            models[index](batch).square().mean().backward()
+            optimizers[index].step()
+            optimizers[index].zero_grad()
+    assert all(torch.equal(each[1].weight, models[2][1].weight) for each in models)
