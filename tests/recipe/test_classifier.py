@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import sys
+import tarfile
 
 import numpy as np
 import pytest
@@ -77,6 +78,15 @@ def test_classes_are_matched_by_name_if_some_are_absent(run, data, tmp_path, cap
     assert run_json(capsys, "evaluate", run, "--data", tmp_path, "--workers", 0)["loss"] == pytest.approx(
         expected, 1e-4
     )
+
+
+@pytest.mark.parametrize("top_folder", [".", "test"])
+def test_an_archive_of_class_folders_is_evaluated(run, data, tmp_path, capsys, monkeypatch, top_folder):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    with tarfile.open(tmp_path / "test.tar.gz", "w:gz") as archive:
+        archive.add(data / "val", top_folder)
+    result = run_json(capsys, "evaluate", run, "--data", tmp_path / "test.tar.gz", "--workers", 0)
+    assert result["loss"] == pytest.approx(read_run(run).final.loss, 1e-4)
 
 
 def test_classes_that_the_model_does_not_know_are_refused(run, data, tmp_path, capsys):
@@ -164,6 +174,12 @@ def test_a_picture_with_an_exif_orientation_is_upright_in_training_validation_an
         assert np.abs(pixels - np.asarray(upright, int)).max() <= 4  # JPEG is lossy
     with Image.open(path) as image:
         assert torch.allclose(data.preprocessing(image), data.preprocessing(upright), atol=0.1)
+
+
+@pytest.mark.parametrize("suffix", [".jpg", ".png"])
+def test_truncated_exif_data_gives_no_warning(run, tmp_path, capsys, recwarn, suffix):
+    Image.new("RGB", (20, 20)).save(path := tmp_path / f"a{suffix}", exif=b"Exif\0\0II*\0\x08\0\0\0\x05\0abc")
+    assert "top" in run_json(capsys, "predict", run, path)[0] and not recwarn.list
 
 
 def test_damaged_exif_data_is_ignored(run, tmp_path, capsys):

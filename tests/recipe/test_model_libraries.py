@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import sys
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -138,6 +139,25 @@ def test_a_model_that_is_unknown_or_needs_the_network_is_refused_before_any_rank
         capsys, "train", "--data", data, "--model", model, "--pretrained", "--out", tmp_path / "o"
     )
     assert not (tmp_path / "o").exists()
+
+
+def test_a_name_that_the_hub_rejects_is_not_blamed_on_the_network(monkeypatch):
+    def download(*_):
+        rejection = OSError("404 Client Error")
+        rejection.response = SimpleNamespace(status_code=404)
+        raise OSError("Please check your connection") from rejection
+
+    monkeypatch.setattr("huggingface_hub.hf_hub_download", download)
+    with pytest.raises(ConfigurationError, match="has no such model") as caught:
+        find_model("somebody/misspelt")
+    assert "connection" not in str(caught.value)
+
+
+def test_a_model_folder_without_a_slash_gets_a_hint(tmp_path, monkeypatch):
+    (tmp_path / "downloaded").mkdir()
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ConfigurationError, match=r"write \./downloaded"):
+        build_model("downloaded", num_classes=3, channels=3, pretrained=True)
 
 
 @pytest.mark.timeout(600)

@@ -244,6 +244,13 @@ def _find_head(model: nn.Module, num_classes: int) -> tuple[str, nn.Linear | nn.
     return [(name, layer) for name, layer in layers if len(layer.weight) == num_classes][-1]
 
 
+def _http_status(error: BaseException | None) -> int | None:
+    """Returns the status of the HTTP response that caused `error`. The Hub's client reports some as a lost network."""
+    if error is None:
+        return None
+    return getattr(getattr(error, "response", None), "status_code", None) or _http_status(error.__cause__)
+
+
 @contextmanager
 def loading_errors(name: str) -> Iterator[None]:
     """Converts any error of a library in the block into a ConfigurationError that names the model and a remedy."""
@@ -258,6 +265,9 @@ def loading_errors(name: str) -> Iterator[None]:
             remedy = f" Install it: pip install {'transformers timm' if package == 'huggingface_hub' else package}"
         elif "torchvision::" in problem:
             remedy = f" Install the torchvision build that matches torch {torch.__version__}."
+        elif (status := _http_status(error)) in (401, 403, 404):
+            problem = f"the Hugging Face Hub has no such model, or denies access to it (HTTP {status})"
+            remedy = " Check the name. For a private or gated model, log in with: hf auth login"
         elif not Path(name).is_dir():
             remedy = (
                 " Check the name and the network connection. Without a network, pass a folder with a downloaded "

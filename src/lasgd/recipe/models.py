@@ -43,10 +43,12 @@ def build_model(
         raise unknown_name_error("norm", norm, NORMS)
     if is_library_model(name):
         return build_library_model(name, num_classes, pretrained)
-    if pretrained:
+    if pretrained and (name in BUILT_IN or is_import_path(name)):
         raise ConfigurationError(f"--pretrained: there are no weights for the model {name!r}. Choose {_LIBRARY_NAMES}.")
     if is_import_path(name):
         return _build_imported_model(name, num_classes)
+    if name not in BUILT_IN and os.path.isdir(name):
+        raise ConfigurationError(f"model {name!r} is not known. To load the folder of that name, write ./{name}.")
     if name not in BUILT_IN:
         raise ConfigurationError(
             f"{unknown_name_error('model', name, BUILT_IN)} Any other model: {_LIBRARY_NAMES}, or an import path "

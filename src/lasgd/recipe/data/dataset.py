@@ -6,7 +6,7 @@ import difflib
 import functools
 import importlib.util
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -99,7 +99,7 @@ def open_data(
                 "the digits have 8x8 gray pixels, and this model needs pictures. Give them with --data DIR."
             )
         return _open_digits(image_size, augmentation)
-    with _dataset_folder(name_or_path, cache) as (folder, name):
+    with _dataset_folder(name_or_path, cache, find_dataset_root) as (folder, name):
         classes, train, val = _list_files(folder, cache or archive.default_cache())
     native_size, is_grey = _probe(train)
     _probe(val)  # fails before training if no validation image can be read
@@ -130,14 +130,12 @@ def open_validation(name_or_path: str, classes: tuple[str, ...], preprocessing: 
         if preprocessing != DIGITS:
             raise DataError("the model was not trained on the digits. Give a folder of images with --data.")
         return _open_digits(None, "auto")
-    with _dataset_folder(name_or_path, None) as (folder, name):
+    with _dataset_folder(name_or_path, None, lambda folder: _find_validation(folder, classes)) as (folder, name):
         if splits := find_shards(folder):
             files: ImageFiles = WebDatasetFiles("val", splits["val"], archive.default_cache())
             present = [str(label) for label in range(int(files.labels.max()) + 1)]
         else:
-            root = find_dataset_root(folder) if any(folder.glob("*/val/")) else folder
-            is_class = "val" in classes and not any((root / "val" / name).is_dir() for name in classes)
-            split = root / "val" if (root / "val").is_dir() and not is_class else root
+            split = _find_validation(folder, classes)
             files = FolderImageFiles(split, present := list_classes(split))
     if unknown := sorted(set(names := _printable(present)) - set(classes)):
         raise DataError(
@@ -148,15 +146,28 @@ def open_validation(name_or_path: str, classes: tuple[str, ...], preprocessing: 
     return ImageSplits(name, classes, images, images, "shift", preprocessing)
 
 
+def _find_validation(folder: Path, classes: tuple[str, ...]) -> Path:
+    """Returns the folder with the class folders: `folder` or its only subfolder, or the val/ in one of these."""
+    if len(children := list_classes(folder)) == 1 and children[0] not in classes and any(folder.glob("*/*/")):
+        folder /= children[0]
+    elif any(folder.glob("*/val/")):
+        folder = find_dataset_root(folder)
+    is_class = "val" in classes and not any((folder / "val" / name).is_dir() for name in classes)
+    return folder / "val" if (folder / "val").is_dir() and not is_class else folder
+
+
 @contextmanager
-def _dataset_folder(name: str, cache: Path | None) -> Iterator[tuple[Path, str]]:
-    """Yields the folder and the name of a dataset, unpacking it if necessary. An OSError becomes a DataError."""
+def _dataset_folder(name: str, cache: Path | None, check: Callable[[Path], object]) -> Iterator[tuple[Path, str]]:
+    """Yields the folder and the name of a dataset. An archive is unpacked, and cached if `check` accepts its contents.
+
+    An OSError becomes a DataError.
+    """
     path = Path(os.path.expanduser(name))
     try:
         if path.is_dir():
             yield path, path.resolve().name
         elif path.is_file():
-            yield archive.unpack_cached(path, cache, check=find_dataset_root), archive.archive_stem(path)
+            yield archive.unpack_cached(path, cache, check), archive.archive_stem(path)
         else:
             raise _not_found_error(name, path)
     except OSError as error:

@@ -89,6 +89,7 @@ def open_image(file: bytes | Path) -> Iterator[Image.Image]:
     """Opens an image file, or its contents, with Pillow, without decoding the pixels yet."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", Image.DecompressionBombWarning)  # `Preprocessing` has a limit of its own
+        warnings.simplefilter("ignore", UserWarning)  # about damaged metadata
         image = Image.open(io.BytesIO(file) if isinstance(file, bytes) else file, formats=_formats())
     with image:
         yield image

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import warnings
 from contextlib import suppress
 from typing import Annotated, Literal
 
@@ -67,7 +68,7 @@ class Preprocessing(BaseModel, frozen=True, extra="forbid", allow_inf_nan=False)
         if image.mode == "F" or (image.mode, image.format) == ("I", "TIFF"):
             raise DataError("has signed or 32-bit pixels, whose range is unknown. Convert it to 8 or 16 unsigned bits")
         image.load()
-        with suppress(Exception):  # damaged metadata does not make the pixels unusable
+        with suppress(Exception), warnings.catch_warnings(action="ignore"):  # pixels are usable without metadata
             if image.getexif().get(ExifTags.Base.Orientation, 1) != 1:
                 ImageOps.exif_transpose(image := image.copy(), in_place=True)
         if image.mode.startswith("I"):  # 16 bits per pixel: `convert` would clip instead of scaling
