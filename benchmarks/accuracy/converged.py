@@ -5,9 +5,11 @@
     python benchmarks/accuracy/converged.py pretrained --data tiny-imagenet-20.tar.xz   a pretrained ResNet-50
 
 An entry is an algorithm, `powersgd`, `muon` or `alone`, followed by settings, as in `sync_sgd:batch_size=64`. Its
-learning rate is doubled or halved on shorter runs with seed 0 until both neighbors have a higher validation loss. Every
-run is stored when it ends and is never repeated, so the command can be interrupted, and several may run at once with
-other entries. Delete the stored result after a change to the code.
+learning rate is doubled or halved on shorter runs with seed 0 until both neighbors have a higher validation loss. With
+the pretrained model, all entries use the learning rate of `sync_sgd`, scaled with the number of ranks.
+
+Every run is stored when it ends and is never repeated, so the command can be interrupted, and several may run at once
+with other entries. Delete the stored result after a change to the code.
 """
 
 from __future__ import annotations
@@ -38,6 +40,7 @@ from shared.converged_tables import (
     STEP_MS_PER_SAMPLE,
     SYNCHRONOUS,
     Run,
+    entry_options,
     fastest,
     group_entries,
     reference,
@@ -73,8 +76,8 @@ def make_condition(link: tuple[float, float], batch_size: int, ranks: int, time_
 
 def simulate(link: tuple[float, float], entry: str, values: dict[str, Any], time_scale: float = 1.0) -> Run:
     """Trains `entry` in virtual time, and returns its final accuracy and loss and its accuracy curve."""
-    name, *options = entry.split(":")
-    values = values | dict(option.split("=") for option in options) | ({"ranks": 1} if name == "alone" else {})
+    name = entry.partition(":")[0]
+    values = values | entry_options(entry) | ({"ranks": 1} if name == "alone" else {})
     variants = {"powersgd": add_powersgd, "muon": SharedMuon().add}
     algorithm = "sync_sgd" if name in (*variants, "alone") else name
     settings = SimulationSettings.model_validate(values | {"algorithm": algorithm})
@@ -195,8 +198,11 @@ def main() -> int:
         return run
 
     for entry in arguments.entries.split(",") if arguments.entries else ENTRIES[study]:
-        first_lr = FIRST_LRS.get(entry, FIRST_LRS[study])
-        lr = arguments.lr or tune(lambda lr, entry=entry: measure(entry, lr, True)["loss"], first_lr)
+        tuned, scale = entry, 1.0
+        if study == "pretrained":
+            tuned, scale = "sync_sgd", int(entry_options(entry).get("ranks", shared["ranks"])) / shared["ranks"]
+        first_lr = FIRST_LRS.get(tuned, FIRST_LRS[study])
+        lr = arguments.lr or scale * tune(lambda lr, tuned=tuned: measure(tuned, lr, True)["loss"], first_lr)
         if not arguments.only_tune:
             measure(entry, lr, False)
     with scratch, stored_runs(path) as runs:

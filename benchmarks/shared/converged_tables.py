@@ -28,6 +28,11 @@ TITLES = {
 }
 
 
+def entry_options(label: str) -> dict[str, str]:
+    """Returns the settings in a label such as `sync_sgd:batch_size=64`."""
+    return dict(option.split("=") for option in label.split(":")[1:])
+
+
 @dataclass(frozen=True)
 class Entry:
     """The full runs of one entry, such as `sync_sgd:batch_size=64`, with one run per seed."""
@@ -43,7 +48,7 @@ class Entry:
     @property
     def settings(self) -> dict[str, Any]:
         """The settings of the study, overridden by those in the label."""
-        return self.runs[0]["shared"] | dict(option.split("=") for option in self.label.split(":")[1:])
+        return self.runs[0]["shared"] | entry_options(self.label)
 
     @property
     def title(self) -> str:
