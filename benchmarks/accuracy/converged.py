@@ -61,7 +61,7 @@ ENTRIES = {
 LINKS = {"cifar10": (20.0, 5.0), "pretrained": (10_000.0, 0.1)}
 """The bandwidth in Mbit/s and the latency in ms. Ranks exceed the budget by about two rounds, so a short run needs a
 fast link for the entries to see equal numbers of samples."""
-FIRST_LRS = {"cifar10": 0.8, "pretrained": 0.04, "alone": 0.1, "plain_lasgd": 0.4, "ad_psgd": 0.4, "sgp": 0.4}
+FIRST_LRS = {"cifar10": 0.8, "pretrained": 0.04, "alone": 0.1, "plain_lasgd": 0.2, "ad_psgd": 0.2, "sgp": 0.4}
 """Where the search for a learning rate begins, by entry or else by study."""
 EVALUATIONS = {"cifar10": 16, "pretrained": 2}
 TUNING_FRACTION, MAX_TRIALS = 0.2, 10
