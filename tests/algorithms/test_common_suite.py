@@ -11,7 +11,8 @@ import torch
 from lasgd.algorithms import registry
 from lasgd.core.run_state import EndReason
 from lasgd.lab.cluster.network_model import NetworkModel
-from quadratics import Run, decaying
+from quadratics import Descent, Run, decaying
+from scripted_driver import Point
 
 NAMES = registry.names()
 AGREEING = [name for name in NAMES if registry.find(name).shares_run_state]
@@ -54,6 +55,27 @@ def test_every_algorithm_ends_at_the_optimum_of_the_mean_with_equal_replicas(nam
     assert ended.run_states[0].end is EndReason.SAMPLES
     assert all(torch.equal(ended.x(0), x) for x in ended.xs)
     torch.testing.assert_close(ended.x(0), OPTIMUM, rtol=0, atol=0.1)
+
+
+@pytest.mark.parametrize("name", AGREEING)
+@pytest.mark.parametrize(("round_s", "steps_per_round"), [(0.1, 1), (0.2, 0.4), (3.3, 1)])
+def test_buffers_follow_training_however_closely_the_means_follow_each_other(
+    name, round_s, steps_per_round, monkeypatch
+):
+    class Tracking(Point):
+        def __init__(self, values, dtype):
+            super().__init__(values, dtype)
+            self.register_buffer("running_mean", torch.zeros(1, dtype=dtype))
+
+    def gradient(work, original=Descent.gradient):
+        work.model.running_mean.lerp_(torch.ones_like(work.model.running_mean), 0.4)  # as BatchNorm does
+        original(work)
+
+    monkeypatch.setattr("quadratics.Point", Tracking)
+    monkeypatch.setattr(Descent, "gradient", gradient)
+    network = NetworkModel(4, 88 / round_s)
+    ended = run(name, steps=40, network=network, round_s=round_s, steps_per_round=steps_per_round)
+    assert ended.models[0].running_mean.item() == pytest.approx(1, abs=0.02)
 
 
 @pytest.mark.parametrize("wire", ["bf16", "int8"])

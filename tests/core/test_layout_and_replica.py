@@ -215,6 +215,7 @@ def test_buffers_replaced_by_the_model_itself_are_followed():
     models = [nn.BatchNorm1d(1), nn.BatchNorm1d(1)]
     ranks = averaged(models)
     models[0].running_mean = torch.tensor([8.0])
+    ranks.boundary()
     ranks.round()
     ranks.boundary()
     assert models[1].running_mean.item() == 4.0

@@ -58,6 +58,8 @@ class FragmentState:
     """The local step count when the latest snapshot was taken."""
     pending_since_step: int = 0
     """The local step count at the snapshot of the oldest correction that has not been applied yet."""
+    overwritten_step: int = -1
+    """The local step count when a mean last overwrote the model's buffers."""
     awaits_mean: bool = False
     """True while the rank is recovering and has not yet received the other ranks' mean of this fragment."""
     lacks_mean: bool = False
@@ -79,15 +81,18 @@ class FragmentState:
             self.pending_since_step = self.sent_step
         self.state = next_state
 
-    def read_sum(self, saved: SavedWeights) -> None:
-        """Writes parameters plus unapplied corrections into the send buffer. Model buffers use their newest value."""
+    def read_sum(self, saved: SavedWeights, step: int) -> None:
+        """Writes parameters plus unapplied corrections into the send buffer, after `step` local steps.
+
+        For model buffers it writes the pending mean, unless they have local updates that were not sent yet.
+        """
         views = self.views
         if self.state is WeightMergeMode.REPLACEMENT:
             views.sent.copy_(views.residual)
             return
         views.read_model(views.parameter_groups, saved)
         views.sent_parameters.add_(views.residual_parameters)
-        if self.state is WeightMergeMode.CORRECTION:
+        if self.state is WeightMergeMode.CORRECTION and step <= max(self.sent_step, self.overwritten_step):
             views.sent_buffers.copy_(views.residual_buffers)
         else:
             views.read_model(views.buffer_groups, saved)
@@ -132,10 +137,16 @@ class FragmentState:
         self.awaits_mean = False
 
     @torch.no_grad()
-    def apply(self, skips: Callable[[Tensor], bool] | None = None) -> None:
-        """Applies the pending correction or replacement in place. A correction omits tensors that `skips` selects."""
+    def apply(self, step: int, skips: Callable[[Tensor], bool] | None = None) -> None:
+        """Applies the pending correction or replacement in place, after `step` local steps.
+
+        A correction omits tensors that `skips` selects. It also omits the model's buffers until a snapshot has included
+        one of their local updates. Otherwise frequent means would keep BatchNorm statistics at their first values.
+        """
         replace = self.state is WeightMergeMode.REPLACEMENT
-        has_remainder = self.views.write_model(replace=replace, skips=None if replace else skips)
+        buffers = replace or not self.sent_step <= self.overwritten_step < step
+        has_remainder = self.views.write_model(replace=replace, buffers=buffers, skips=None if replace else skips)
+        self.overwritten_step = step if buffers else self.overwritten_step
         self.move("apply partially" if has_remainder else "apply")
 
     def continue_from(self, previous: Sequence[FragmentState]) -> None:

@@ -80,8 +80,8 @@ class FragmentViews:
                 _check_shapes(group)
                 raise
 
-    def write_model(self, *, replace: bool, skips: Callable[[Tensor], bool] | None = None) -> bool:
-        """Adds the pending update r to the parameters x in place, or overwrites them. Buffers are always overwritten.
+    def write_model(self, *, replace: bool, buffers: bool, skips: Callable[[Tensor], bool] | None = None) -> bool:
+        """Adds the pending update r to the parameters x in place, or overwrites them. Overwrites `buffers` if asked to.
 
         Low-precision parameters leave their rounding error in r:  x <- round(x + r) ; r <- (x + r) - round(x + r).
         Tensors that `skips` selects leave all of r. Returns whether r holds such a remainder. If not, r is not zeroed.
@@ -90,7 +90,7 @@ class FragmentViews:
         is_offloaded = self._device_residual is not self.residual
         if is_offloaded:
             self._device_residual.copy_(self.residual, non_blocking=True)
-        for group in self.groups:
+        for group in self.groups if buffers else self.parameter_groups:
             tensors, residuals = group.tensors(), group.device_residual
             if skipped:
                 is_free = [rows.slot not in skipped for rows in group.rows]

@@ -184,7 +184,7 @@ class Replica:
                 self.fences.before_reading()
                 is_empty = entry.state is WeightMergeMode.EMPTY
                 if not is_empty:
-                    entry.read_sum(self._saved_weights)
+                    entry.read_sum(self._saved_weights, self.counters.local_steps)
                     self.fences.after_residual_access()
                 entry.sent_step = self.counters.local_steps
             if is_empty:
@@ -344,8 +344,11 @@ class Replica:
 
     # Training thread
 
-    def merge(self) -> None:
-        """Applies all pending corrections to the model at a step boundary, without blocking or allocating."""
+    def merge(self, within_step: bool = False) -> None:
+        """Applies all pending corrections to the model, without blocking or allocating.
+
+        Call it at a step boundary or, with `within_step`, between the backward pass and the optimizer step.
+        """
         if not any(entry.is_pending for entry in self._states):
             return
         if not self.node_health.allows_merge(self.is_healthy):
@@ -362,7 +365,7 @@ class Replica:
                 if entry.is_pending:
                     self.on_apply(entry.views.fragment)
                     self.counters.staleness.add(self.counters.local_steps - entry.pending_since_step)
-                    entry.apply(self.is_in_use)
+                    entry.apply(self.counters.local_steps + within_step, self.is_in_use)
             self.fences.after_merge()
             self._health = Health.HEALTHY
         finally:
@@ -395,7 +398,7 @@ class Replica:
         with self._lock:
             for entry in self._states:
                 if entry.state is WeightMergeMode.REPLACEMENT:
-                    entry.apply()
+                    entry.apply(self.counters.local_steps)
             self.fences.after_merge()
             was_unhealthy, self._health = self._health is not Health.HEALTHY, Health.HEALTHY
         if was_unhealthy:

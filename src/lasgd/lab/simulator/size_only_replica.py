@@ -141,7 +141,7 @@ class SizeOnlyReplica:
         """Discards the pending corrections, which the final average supersedes."""
         self._pending.clear()
 
-    def merge(self) -> None:
+    def merge(self, within_step: bool = False) -> None:
         """Records the staleness of each pending correction at a step boundary, and marks it as applied."""
         pending = self._pending
         if not pending or self._is_frozen or self._fragments_to_recover:
