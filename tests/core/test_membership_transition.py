@@ -32,6 +32,12 @@ def test_a_rank_that_is_catching_up_is_the_source_only_if_no_other_is_left_and_t
     assert plan_transition([returning, MemberSyncState(1, "", 0)]).health == {0: Health.HEALTHY, 1: Health.JOINING}
 
 
+@pytest.mark.parametrize("finite", [MemberSyncState(1, "a", 7), MemberSyncState(1, "a", 8, Health.RETURNING)])
+def test_a_rank_with_nan_copies_the_model_of_a_rank_that_is_behind(finite):
+    transition = plan_transition([MemberSyncState(0, "a", 8, Health.NOT_FINITE), finite])
+    assert transition.source == 1 and transition.health[0] is Health.JOINING
+
+
 @pytest.mark.parametrize(
     ("steps", "health"), [(MAX_STEPS_ALONE, Health.RETURNING), (MAX_STEPS_ALONE + 1, Health.JOINING)]
 )

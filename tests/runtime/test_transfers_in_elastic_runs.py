@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import shutil
 import threading
 import time
@@ -15,7 +16,9 @@ from torch import nn
 
 import lasgd
 from helpers import LIMIT_S, train_step, values
+from lasgd.core.algorithm_requests import FailedResponse
 from lasgd.core.replica_health import Health
+from lasgd.core.run_state import SharedRunState
 from lasgd.errors import PeerError
 from lasgd.network.messenger import Contact
 from lasgd.network.secret import Secret
@@ -24,6 +27,7 @@ from lasgd.rendezvous.lighthouse_client import LighthouseRendezvous
 from lasgd.rendezvous.membership_service import MembershipService
 from lasgd.runtime.membership import broadcast
 from lasgd.runtime.membership.frozen_weights import _wait_responsive
+from lasgd.runtime.membership.manager import MembershipManager
 from lasgd.runtime.membership.mean_transfer import MeanTransfer
 from messengers import messengers
 from training_runs import wait_until
@@ -199,6 +203,39 @@ def test_a_rank_that_has_missed_a_round_receives_only_that_fragment_and_keeps_it
     }
     assert 3 <= max(counts) <= 4, "a third of nine pieces"
     assert fp32_rounds == []
+
+
+@pytest.mark.parametrize("wire", ["fp32", "int8", "sparse"])
+def test_a_returning_rank_restores_the_model_if_the_only_other_rank_gets_nan(monkeypatch, wire):
+    events, wait_mean, set_members = [], MembershipManager.wait_mean, SharedRunState.set_members
+
+    def failing(self, request, run_round):
+        mean = wait_mean(self, request, run_round)
+        if self._group.rank != 1 or self._run_state.round != 10 or events:
+            return mean
+        events.append("missed")
+        self._run_state.change_due = True
+        return FailedResponse(PeerError("the round has failed on this rank only"))
+
+    def poisoning(self, *arguments):
+        set_members(self, *arguments)
+        if events == ["missed"] and self is run.ranks[0].averaging.run_state:
+            events.append("nan")
+            for layer in run.ranks[0].model[::2]:
+                layer.weight.data.fill_(math.nan)
+                layer.bias.data.fill_(math.nan)
+
+    monkeypatch.setattr(MembershipManager, "wait_mean", failing)
+    monkeypatch.setattr(SharedRunState, "set_members", poisoning)
+    monkeypatch.setattr("lasgd.runtime.membership.manager.MAX_STEPS_ALONE", 10**9)
+    monkeypatch.setattr("lasgd.core.membership_transition.MAX_STEPS_ALONE", 10**9)
+    with elastic_run(monkeypatch, 2) as run:
+        for rank in run.start(0, 0, wire=wire):
+            rank.wait_training(30)
+        ranks = run.finish()
+    incidents = {(each.rank, each.health) for each in ranks[0].averaging.run_state.health_incidents}
+    assert {(0, Health.NOT_FINITE), (1, Health.RETURNING)} <= incidents
+    assert values(ranks[0].model).isfinite().all()
 
 
 @pytest.mark.parametrize("behind", [{2}, {0, 1}])

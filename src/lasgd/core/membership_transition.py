@@ -38,6 +38,11 @@ class MemberSyncState:
         """Whether the rank has received the run's model completely."""
         return bool(self.generation) and self.health != Health.JOINING
 
+    @property
+    def keeps_progress(self) -> bool:
+        """Whether the rank adds its local steps to the mean if it has missed rounds."""
+        return self.has_model and self.health != Health.NOT_FINITE and self.steps_alone <= MAX_STEPS_ALONE
+
 
 @dataclass(frozen=True)
 class MembershipTransition:
@@ -60,9 +65,9 @@ def plan_transition(members: Sequence[MemberSyncState], replays: bool = False) -
     """Decides which rank the members synchronize with, and how. Returns None if no member has the model.
 
     The source is a rank that knows that training has finished, if there is one. Otherwise it belongs to the largest
-    set of ranks with equal state, and is not catching up if that can be avoided. Ties go to the latest round, then to a
-    healthy rank, then to the first one listed. If the run `replays` missed rounds, which is cheap, the ranks of a
-    generation count as one set.
+    set of ranks with equal state, and has finite weights and is not catching up if that can be avoided. Ties go to the
+    latest round, then to a healthy rank, then to the first one listed. If the run `replays` missed rounds, which is
+    cheap, the ranks of a generation count as one set.
     """
     candidates = [member for member in members if member.has_model]
     if not candidates:
@@ -72,6 +77,7 @@ def plan_transition(members: Sequence[MemberSyncState], replays: bool = False) -
         candidates,
         key=lambda m: (
             not m.has_ended,
+            m.health == Health.NOT_FINITE,
             m.health >= Health.JOINING,
             -votes[m.generation, replays or m.round],
             -m.round,
@@ -79,11 +85,12 @@ def plan_transition(members: Sequence[MemberSyncState], replays: bool = False) -
         ),
     )
     rejoining = {
-        member.rank: Health.RETURNING if member.has_model and member.steps_alone <= MAX_STEPS_ALONE else Health.JOINING
+        member.rank: Health.RETURNING if member.keeps_progress else Health.JOINING
         for member in members
         if (member.generation, member.round) != (source.generation, source.round)
     }
     health = {member.rank: Health(member.health) for member in members if member.health >= Health.JOINING} | rejoining
     if source.rank in health and not source.has_ended:  # no other rank is left from which it could get the mean
+        health = {member.rank: Health.JOINING for member in members if member.health == Health.NOT_FINITE} | health
         health[source.rank] = Health.HEALTHY
     return MembershipTransition(source.rank, rejoining, health)

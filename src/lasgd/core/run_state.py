@@ -327,7 +327,9 @@ class SharedRunState:
         if self.end is None and not self.extension_due:  # the final average must include the new parameters
             self.end = self._reason_to_end(table)
             self.flush_cycles = self._plan_flush() if self.has_final_average else 0
-        self.change_due = self.end is None and _is_requested(table, RankRequestFlags.CHANGE)
+        # Without a mean, a membership change makes a returning rank the source for the others.
+        lacks_source = not table[:, RankStatusField.WEIGHT].any() and _has_health(table, Health.RETURNING)
+        self.change_due = self.end is None and (lacks_source or _is_requested(table, RankRequestFlags.CHANGE))
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the run's progress and schedule, JSON-serializable, for a joining rank that has missed rounds."""
@@ -515,10 +517,7 @@ class SharedRunState:
         self.has_joining_ranks = any(health.is_joining for health in unhealthy.values())
 
     def _reason_to_end(self, table: np.ndarray) -> EndReason | None:
-        if (
-            not table[:, RankStatusField.WEIGHT].any()
-            and not (table[:, RankStatusField.UNHEALTHY] == Health.DIVERGED).any()
-        ):
+        if not table[:, RankStatusField.WEIGHT].any() and not _has_health(table, Health.DIVERGED, Health.RETURNING):
             return EndReason.DIVERGED
         if _is_requested(table, RankRequestFlags.END):
             self.checkpoint += 1
@@ -534,6 +533,10 @@ class SharedRunState:
         if table[:, RankStatusField.LEFT].all() and not _is_requested(table, RankRequestFlags.NO_PAUSE):
             return EndReason.LEFT
         return None
+
+
+def _has_health(table: np.ndarray, *states: Health) -> bool:
+    return any(health in states for health in table[:, RankStatusField.UNHEALTHY].tolist())
 
 
 def _is_requested(table: np.ndarray, request: RankRequestFlags) -> bool:

@@ -188,6 +188,11 @@ def test_a_rank_that_becomes_nan_takes_the_others_mean():
     assert torch.isfinite(run.works[3].model.x).all()
 
 
+def test_a_returning_rank_restores_the_model_if_the_only_other_rank_becomes_nan():
+    run = Run("cut=0|1@10s:5s+nan=0@15.3s", initial_ranks=2, fragments=4).check()
+    assert torch.isfinite(run.works[0].model.x).all()
+
+
 def test_without_values_ranks_come_and_go_in_the_same_way():
     faults = parse_faults("kill=1@10s+join=@15s+hang=2@20s:5s")
     run = simulate(

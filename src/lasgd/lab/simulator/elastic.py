@@ -221,7 +221,7 @@ class ElasticCluster(SimulatedCluster):
         due = [fault for fault in self._round_faults if fault.at.is_due(self._run_state.round, 0.0)]
         self._round_faults = [fault for fault in self._round_faults if fault not in due]
         self._inject_due(due)
-        if self._entering and not self._has_lost_member and self._run_state.end is None:
+        if (self._entering or self._run_state.change_due) and not self._has_lost_member and self._run_state.end is None:
             self._start_generation()
 
     def _check_end(self, run_state: SharedRunState) -> None:
