@@ -16,7 +16,7 @@ train: .venv/installed-train  ## digits on 4 local ranks; pass options as ARGS="
 # Many tests wait for processes or the disk, so there are more workers than two cores. The tests start Python many times,
 # so bytecode caching is always enabled.
 test: install
-	@PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n 4 --dist worksteal
+	@PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n 3 --dist worksteal
 
 check: install
 	@$(BIN)/ruff check .

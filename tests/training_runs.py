@@ -7,7 +7,6 @@ import importlib
 import json
 import os
 import signal
-import socket
 import sys
 import time
 import uuid
@@ -16,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from lasgd.run_folder.records import RunRecord, read_run
+from ports import free_port
 from warm_python import Python
 
 LIMIT_S = 90.0
@@ -29,12 +29,6 @@ def wait_until(condition: Callable[[], Any], what: str, timeout_s: float = LIMIT
             raise TimeoutError(f"not within {timeout_s:g} s: {what}")
         time.sleep(0.02)
     return value
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
 
 
 def complete_checkpoint_numbers(out: Path, world_size: int) -> list[int]:

@@ -107,5 +107,5 @@ def test_nothing_stays_behind_when_the_first_torchrun_is_killed_or_the_link_is_c
         # Some twenty seconds on a quiet machine; the run would last for ten minutes.
         wait_until(lambda: not any(host.pids() for host in both.hosts), "all processes are gone", 120)
         message = "was killed; all ranks end" if lost == "torchrun" else "silent: rank 1"
-        assert message in output(both)
+        assert message in output(both).lower()  # a sentence may begin with it
     assert read_run(out).status == ("interrupted" if lost == "torchrun" else "failed")

@@ -20,7 +20,6 @@ import json
 import os
 import re
 import signal
-import socket
 import sys
 import time
 import traceback
@@ -243,10 +242,11 @@ def _fork(function: Callable[..., None], *arguments: Any) -> int:
 
 
 def _launch_all(each: Scenario, mode: str, folder: Path, deadline_s: float) -> None:
+    from ports import free_port
+
     folder.mkdir(parents=True)
     for launch, ranks in enumerate(each.launches):
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            port = listener.getsockname()[1]
+        port = free_port()
         earlier = [_outcomes(folder, number, ranks) for number in range(launch)]
         runs = [Run(mode, r, ranks, launch, folder, [each[r].get("values") for each in earlier]) for r in range(ranks)]
         lighthouse = (

@@ -19,7 +19,7 @@ from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.lighthouse import Lighthouse, LighthouseOptions
 from lasgd.network.secret import Secret
 from lasgd.network.sockets import parse_address
-from training_runs import free_port
+from ports import free_port
 
 SECRET = Secret("0123456789abcdef" * 4)
 TEXT = Invitation("127.0.0.1:9", SECRET).encode()

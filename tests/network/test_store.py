@@ -23,6 +23,7 @@ from lasgd.network import key_value_service as key_values
 from lasgd.network.secret import Secret
 from lasgd.network.store_client import SharedStore, StoreClient, StoreRequestError
 from lasgd.network.store_server import MAX_VALUE_BYTES, REQUEST_HEADER, StoreServer
+from ports import free_port
 
 SECRET = Secret("correct horse battery staple")
 SHORT_S = 0.15
@@ -164,8 +165,7 @@ def test_a_wrong_secret_is_rejected_and_diagnosed(server, store):
 
 
 def test_without_a_server_the_address_is_named():
-    with socket.create_server(("127.0.0.1", 0)) as found:
-        address = f"127.0.0.1:{found.getsockname()[1]}"
+    address = f"127.0.0.1:{free_port()}"
     client = StoreClient(address, SECRET)
     with pytest.raises(TimeoutError, match=f"no store can be reached at {address} .*refused"):
         client.request("count", timeout_s=SHORT_S)

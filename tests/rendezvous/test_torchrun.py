@@ -22,6 +22,7 @@ from lasgd.rendezvous import torchrun
 from lasgd.rendezvous.torchrun import _connect_bootstrap_store, _StoreDiscovery, wait_rendezvous
 from lasgd.transport import store_exchange
 from lasgd.transport.gloo_transport import GlooTransport
+from ports import free_port
 from training_runs import wait_until
 from warm_python import server
 
@@ -29,9 +30,7 @@ from warm_python import server
 @pytest.fixture
 def port(monkeypatch) -> int:
     """A free port, which the environment names as that of rank 0's store; of two ranks this process is rank 0."""
-    with socket.socket() as found:
-        found.bind(("127.0.0.1", 0))
-        port = found.getsockname()[1]
+    port = free_port()
     monkeypatch.delenv("TORCHELASTIC_USE_AGENT_STORE", raising=False)
     for name, value in {"RANK": 0, "WORLD_SIZE": 2, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}.items():
         monkeypatch.setenv(name, str(value))

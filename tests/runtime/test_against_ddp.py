@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 
 import pytest
 import torch
@@ -13,6 +12,7 @@ from torch import nn
 import lasgd
 from lasgd.core.status_header import HEADER_COLUMNS
 from lasgd.errors import LasgdError
+from ports import free_port
 from warm_python import server
 
 STEPS = 7
@@ -82,10 +82,7 @@ def rank_main(rank: int, port: int, results) -> None:
 @pytest.mark.processes
 def test_synchronous_sgd_gives_the_replicas_of_distributed_data_parallel_bit_for_bit():
     # Two ranks: a sum of two is the same in either order, and halving it before or after adding rounds nothing.
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
-    results = server.Queue()
+    port, results = free_port(), server.Queue()
     ranks = [server.Process(target=rank_main, args=(rank, port, results), daemon=True) for rank in range(2)]
     for process in ranks:
         process.start()

@@ -16,7 +16,7 @@ import pytest
 from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
 from lasgd.rendezvous.membership_service import MembershipService
-from training_runs import free_port
+from ports import free_port
 from warm_python import Python
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]

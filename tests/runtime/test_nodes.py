@@ -17,7 +17,7 @@ from lasgd.core.status_header import HEADER_COLUMNS
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.membership.intra_node_sync import NodeSyncIntervalTuner
 from lasgd.runtime.membership.multi_gpu_node import _check_equal_sizes, _local_shards
-from training_runs import free_port
+from ports import free_port
 from warm_python import server
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from training_runs import Command, free_port, running
+from ports import free_port
+from training_runs import Command, running
 
 SCRIPT = str(Path(__file__).with_name("rank_script.py"))
 
