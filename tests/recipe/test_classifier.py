@@ -133,6 +133,14 @@ def test_a_diverged_model_predicts_nothing(copy, data, capsys):
     assert all("not finite" in row["error"] for row in run_json(capsys, "predict", copy, data / "val", code=1))
 
 
+def test_linked_folders_are_searched_but_not_in_circles(run, data, tmp_path, capsys):
+    (folder := tmp_path / "pictures").mkdir()
+    shutil.copytree(data / "val" / "red", tmp_path / "red")
+    for link, target in {folder / "red": "red", tmp_path / "red" / "back": "pictures", folder / "up": ""}.items():
+        link.symlink_to(tmp_path / target)
+    assert len(run_json(capsys, "predict", run, folder)) == 10
+
+
 def test_a_class_name_cannot_add_a_row_to_the_table(copy, data, capsys):
     edit(copy / "classifier.json", classes=[f"{name}\nother.jpg" for name in CLASSES])
     assert main(["predict", str(copy), str(data / "val" / "red")]) == 0

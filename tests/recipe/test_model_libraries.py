@@ -112,6 +112,10 @@ def test_code_that_a_configuration_names_is_not_executed(tmp_path, data, capsys)
     for model_type in ("foreign", "detr"):  # the configuration of a detector may download that of its backbone
         (run / "config.json").write_text(json.dumps(config | {"model_type": model_type}))
         assert "no image classifier of the type" in refused(capsys, "evaluate", run)
+    wrapper = {"model_type": "timm_wrapper", "architecture": "resnet18", "model_args": {"checkpoint_path": "a.pth"}}
+    for changes in (wrapper, {"model_type": "shieldgemma2", "vision_config": wrapper}):
+        (run / "config.json").write_text(json.dumps(config | changes))
+        assert "could name further files to load" in refused(capsys, "evaluate", run)
     assert not (tmp_path / "executed").exists()
 
 

@@ -34,6 +34,12 @@ class TransformersModel:
         if config["model_type"] not in auto.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING_NAMES:
             problem = f"Transformers has no image classifier of the type {config['model_type']!r}"
             raise ConfigurationError(f"model {source!r} cannot be loaded: {problem}.")
+        for name in _model_types(config):
+            if name == "timm_wrapper" or not name.startswith(config["model_type"]):
+                raise ConfigurationError(
+                    f"model {source!r} is not supported: it contains a model of the type {name!r}, whose configuration "
+                    "could name further files to load or download. Pass a model of timm as timm:NAME."
+                )
 
     def _configure(self, classes: Sequence[str]) -> Any:
         labels = {"id2label": dict(enumerate(classes)), "label2id": {name: i for i, name in enumerate(classes)}}
@@ -90,6 +96,15 @@ class TransformersModel:
         }
         config = json.loads(self._configure(classes).to_json_string())
         return {"config.json": config, "preprocessor_config.json": processor}
+
+
+def _model_types(config: dict[str, Any]) -> Iterator[str]:
+    """Yields the model types of a Transformers configuration and of those nested in it."""
+    for key, value in config.items():
+        if isinstance(value, dict):
+            yield from _model_types(value)
+        elif key == "model_type" and value:
+            yield value
 
 
 def _logits(model: nn.Module, inputs: object, output: Any) -> Tensor:

@@ -220,18 +220,21 @@ def describe_error(error: Exception) -> str:
 def list_images(folder: bytes) -> list[bytes]:
     """Returns the sorted relative paths of the images under a folder.
 
-    Hidden files and folders are skipped, and symbolic links to folders are not followed.
+    Hidden files and folders are skipped. Symbolic links are followed, unless they lead back to an enclosing folder.
     """
     paths: list[bytes] = []
-    pending = [b""]
+    pending: list[tuple[bytes, list[bytes]]] = [(b"", [])]
     while pending:
-        subfolder = pending.pop()
+        subfolder, enclosing = pending.pop()
+        resolved = os.path.join(os.path.realpath(os.path.join(folder, subfolder)), b"")
+        if any(other.startswith(resolved) for other in enclosing):
+            continue
         with os.scandir(os.path.join(folder, subfolder)) as entries:
             for entry in entries:
                 if entry.name.startswith(b"."):
                     continue
-                if entry.is_dir(follow_symlinks=False):
-                    pending.append(os.path.join(subfolder, entry.name))
+                if entry.is_dir():
+                    pending.append((os.path.join(subfolder, entry.name), [*enclosing, resolved]))
                 elif entry.name.lower().endswith(EXTENSIONS) and entry.is_file():
                     paths.append(os.path.join(subfolder, entry.name))
     return sorted(paths)
