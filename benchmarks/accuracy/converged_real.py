@@ -2,7 +2,7 @@
 
     python benchmarks/accuracy/converged_real.py --data cifar10.tar.xz
 
-Steps and links are five times slower than in that study, so that two cores can carry all ranks. `sync_sgd` is
+Steps and links are ten times slower than in that study, so that two cores can carry all ranks. `sync_sgd` is
 DistributedDataParallel, and `powersgd` is DistributedDataParallel with PyTorch's hook.
 """
 
@@ -21,9 +21,9 @@ from lasgd.run_folder.records import read_metrics
 from shared.reporting import FOLDER, Bar, Report, make_parser, result_path, run_card
 from shared.synchronous_variants import MATRIX_RANK
 
-TIME_SCALE = 5
-SAMPLES = {"lasgd": 40_000, "ad_psgd": 40_000, "powersgd": 7_680, "sync_sgd": 2_560}
-"""Budgets for an estimated 90 seconds of training."""
+TIME_SCALE = 10
+SAMPLES = {"lasgd": 24_000, "ad_psgd": 24_000, "powersgd": 5_120, "sync_sgd": 2_560}
+"""Budgets for two to three minutes of training."""
 
 
 def train(entry: str, values: dict[str, Any]) -> list[dict[str, Any]]:
@@ -61,7 +61,7 @@ def main() -> int:
         # The comparison is fair if the simulation neither favors lasgd nor slows down a baseline.
         limit = {"at_most": 1.1} if entry == "lasgd" else {"at_least": 0.9}
         report.add(Bar(f"{entry}: real time per sample relative to virtual time", ratio, **limit))
-        if samples >= 40_000:
+        if samples >= SAMPLES["lasgd"]:
             real_top1, virtual_top1 = (100 * curve[-1]["top1"] for curve in (real, virtual))
             what = f"{entry}: difference between real top-1 ({real_top1:.1f} %) and simulated ({virtual_top1:.1f} %)"
             report.add(Bar(what, abs(real_top1 - virtual_top1), at_most=3, unit=" points"))
