@@ -15,6 +15,8 @@ from shared.reporting import Result
 Run = dict[str, Any]
 
 STEP_MS_PER_SAMPLE, SLOWDOWN = 3.0, 4
+SEED_SPREAD = 0.5
+"""The difference in final accuracy between two seeds of synchronous SGD, in points."""
 SYNCHRONOUS, GOSSIP = ("sync_sgd", "powersgd", "muon"), ("ad_psgd", "sgp")
 TITLES = {
     "lasgd": "lasgd",
@@ -76,8 +78,14 @@ class Entry:
         ]
 
     def seconds_to(self, top1: float, is_balanced: bool = False) -> float:
-        """Returns the mean time to reach `top1` percent, which is infinite if any seed does not."""
-        times = [first_crossing(self.curve(run, is_balanced), top1, "seconds") for run in self.runs]
+        """Returns the mean time to reach `top1` percent, which is infinite if any seed does not.
+
+        A baseline that ends at most `SEED_SPREAD` below `top1` counts as reaching it at the end of its run.
+        """
+        times = []
+        for curve in (self.curve(run, is_balanced) for run in self.runs):
+            is_near = self.name != "lasgd" and curve and curve[-1]["top1"] >= top1 - SEED_SPREAD
+            times.append(first_crossing(curve, top1, "seconds") or (curve[-1]["seconds"] if is_near else None))
         return fmean(math.inf if seconds is None else seconds for seconds in times)
 
 
