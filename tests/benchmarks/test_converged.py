@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from accuracy.converged import bars, tune
-from shared.converged_tables import headline
+from shared.converged_tables import Entry, headline
 from shared.synchronous_variants import MATRIX_RANK, MUON_LR_RATIO, SharedMuon, add_powersgd
 
 
@@ -33,6 +33,13 @@ def test_the_headline_compares_with_the_fastest_synchronous_entry_that_reaches_t
     text = " ".join(headline({"converged_cifar10": {"figures": {"runs": runs}}}).split())
     assert "3.0 times as fast" in text and "Muon" in text
     assert "times as fast" not in headline({"converged_cifar10": {"figures": {"runs": runs[:2]}}})
+
+
+@pytest.mark.parametrize(
+    ("entry", "top1", "seconds"), [("powersgd", 0.797, 5), ("powersgd", 0.794, math.inf), ("lasgd", 0.797, math.inf)]
+)
+def test_only_a_baseline_that_ends_just_below_the_target_counts_as_reaching_it(entry, top1, seconds):
+    assert Entry(entry, [run(entry, top1, 5)]).seconds_to(80) == seconds
 
 
 def test_lasgd_is_compared_with_the_most_accurate_and_with_the_fastest_synchronous_entry():
