@@ -32,6 +32,7 @@ from lasgd.rendezvous.base import StaticRendezvous
 from lasgd.rendezvous.group import RankGroup
 from lasgd.rendezvous.lighthouse_client import LighthouseRendezvous
 from lasgd.rendezvous.torchrun import wait_transport
+from lasgd.run_folder.records import has_checkpoint
 from lasgd.runtime.argument_validation import (
     check_algorithm,
     check_arguments,
@@ -179,9 +180,9 @@ def attach(
         settings["run"] = "checkpoints" if saves else run is not None
         batch_sizes, must_resume = dict.fromkeys(group.members, batch_size), False
         if not is_follower:
-            shards = Path(str(run)).glob("checkpoints/*/rank-*-of-*.pt") if saves and (not node or node.weights) else ()
+            has_shard = bool(saves and (not node or node.weights)) and has_checkpoint(Path(str(run)))
             batch_sizes, must_resume = wait_initial_sync(
-                group, settings, batch_size, averaged, layout, config.start_timeout_s, has_checkpoint=any(shards)
+                group, settings, batch_size, averaged, layout, config.start_timeout_s, has_checkpoint=has_shard
             )
         if node is not None:
             node.wait_members(group)  # a lost rank may have changed the members

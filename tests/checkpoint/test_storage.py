@@ -180,6 +180,31 @@ def test_old_new_and_unfinished_shards_of_one_rank_are_removed_and_the_others_st
     assert [path.exists() for path in unfinished] == [False, True]
 
 
+@pytest.mark.parametrize(
+    "finds_the_newer_one",
+    [
+        lambda storage: [file.number for file in list_shards(storage.folder)] == [2],
+        lambda storage: has_checkpoint(storage.folder.parent),
+        lambda storage: storage.prune(keep=range(3, 99)) or not storage.path(2).exists(),
+    ],
+    ids=["list_shards", "has_checkpoint", "prune"],
+)
+def test_another_rank_may_delete_a_checkpoint_during_a_search(tmp_path, monkeypatch, finds_the_newer_one):
+    storage, scandir = ShardStorage(tmp_path / "checkpoints", 0, 1), os.scandir
+    storage.save(2, {"attempt": "", "averaging": {"agreed_samples": 0}})
+    older = storage.path(1).parent
+    older.mkdir()
+
+    def delete_and_scan(path):
+        if Path(path).parent == storage.folder and older.exists():
+            older.rmdir()
+            return scandir(older)
+        return scandir(path)
+
+    monkeypatch.setattr(os, "scandir", delete_and_scan)
+    assert finds_the_newer_one(storage)
+
+
 def test_a_copy_of_a_checkpoint_under_another_name_is_left_alone(tmp_path):
     storage = ShardStorage(tmp_path / "checkpoints", 0, 1)
     for number in (1, 2, 3):

@@ -20,7 +20,7 @@ from lasgd.checkpoint.stateful import RngState, as_stateful, cpu_bytes, plain_st
 from lasgd.checkpoint.storage import ShardStorage, list_shards, load_shard
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.run_folder.file_utils import BackgroundWriter
+from lasgd.run_folder.file_utils import BackgroundWriter, find_paths
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.checkpoint_resharding import is_healthy
 from lasgd.runtime.data.local_loader import estimate_states
@@ -99,7 +99,7 @@ class Checkpointer:
         self._initial_lrs = [str(group.get("lr")) for _, each in self._optimizers() for group in each.param_groups]
         self._attempt = "new"  # tells the shards of this launch from those of another one with the same numbers
         self._samples_on_disk = 0  # of a checkpoint that is ahead of the run that this rank has joined
-        self._must_resume = not averaging.has_joined and any(self._folder.glob("*/rank-*-of-*.pt"))
+        self._must_resume = not averaging.has_joined and any(find_paths(self._folder, "*/rank-*-of-*.pt"))
         averaging.on_last_batch(self.save_if_due)  # so that a stopped run resumes within the interrupted epoch
 
     def __enter__(self) -> Checkpointer:

@@ -16,7 +16,7 @@ from typing import Any, BinaryIO, NamedTuple
 import torch
 
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.run_folder.file_utils import atomic_write
+from lasgd.run_folder.file_utils import atomic_write, find_paths
 
 FORMAT_VERSION = 5
 MAX_CREATE_ATTEMPTS = 100
@@ -76,7 +76,7 @@ class ShardStorage:
         Files from a run with more ranks are assigned to the current shards modulo `num_shards`. Folders whose name is
         not a number, such as a user's backup copy, are ignored.
         """
-        for path in [*self.folder.glob("*/rank-*-of-*.pt"), *self.folder.glob("*/.rank-*-of-*.pt.*.tmp")]:
+        for path in find_paths(self.folder, "*/rank-*-of-*.pt") + find_paths(self.folder, "*/.rank-*-of-*.pt.*.tmp"):
             number, index = path.parent.name, path.name.split("-")[1]
             is_assigned = number.isdigit() and index.isdigit() and int(index) % self.num_shards == self.index
             if is_assigned and int(number) not in keep:
@@ -103,7 +103,7 @@ class ShardFile(NamedTuple):
 def list_shards(folder: Path) -> list[ShardFile]:
     """Describes all shards in `folder`, without reading their tensors."""
     files = []
-    for path in sorted(folder.glob("*/rank-*-of-*.pt")):
+    for path in find_paths(folder, "*/rank-*-of-*.pt"):
         if match := re.fullmatch(r"(\d{6,})/rank-(\d+)-of-(\d+)\.pt", f"{path.parent.name}/{path.name}"):
             file = ShardFile(int(match[1]), int(match[3]), int(match[2]))
             try:

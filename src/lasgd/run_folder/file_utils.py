@@ -1,4 +1,4 @@
-"""Atomic and background file writes. Imports neither torch nor pydantic."""
+"""Atomic and background file writes, and searches in shared folders. Imports neither torch nor pydantic."""
 
 from __future__ import annotations
 
@@ -45,6 +45,17 @@ def _sync_folder(path: Path) -> None:
             raise
     finally:
         os.close(folder)
+
+
+def find_paths(folder: Path, pattern: str, attempts: int = 100) -> list[Path]:
+    """Returns the sorted matches of `pattern` in `folder`, while other ranks may delete its subfolders.
+
+    In Python 3.11, `Path.glob` raises if a subfolder disappears during the search, so the search is repeated.
+    """
+    for _ in range(attempts - 1):
+        with contextlib.suppress(FileNotFoundError):
+            return sorted(folder.glob(pattern))
+    return sorted(folder.glob(pattern))
 
 
 class BackgroundWriter:

@@ -28,7 +28,7 @@ from typing import Annotated, Any, Literal, TypeVar
 from pydantic import BaseModel, BeforeValidator, ConfigDict, ValidationError
 
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.run_folder.file_utils import atomic_write
+from lasgd.run_folder.file_utils import atomic_write, find_paths
 
 RecordT = TypeVar("RecordT", bound=BaseModel)
 Status = Literal["finished", "failed", "interrupted"]
@@ -163,7 +163,7 @@ class RunRecord(_JsonRecord):
 
 def has_checkpoint(out: Path) -> bool:
     """Returns whether the run folder contains a shard of a checkpoint, which is enough to resume from."""
-    return any(out.glob("checkpoints/*/rank-*-of-*.pt"))
+    return any(find_paths(out, "checkpoints/*/rank-*-of-*.pt"))
 
 
 def is_safe_to_overwrite(out: Path) -> bool:
