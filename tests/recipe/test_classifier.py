@@ -123,7 +123,7 @@ def test_pictures_that_would_start_a_program_or_turn_black_are_refused(run, tmp_
     Image.fromarray(np.full((8, 8), 200, np.int32)).save(tmp_path / "2.tif")
     picture("red", 0).save(tmp_path / "3.gif")
     rows = run_json(capsys, "predict", run, tmp_path, code=1)
-    assert rows[0]["error"] == "is not an image that Pillow can read" and "class" in rows[3]
+    assert rows[0]["error"] == "is not an image in a supported format, such as JPEG or PNG" and "class" in rows[3]
     assert all("32-bit pixels" in row["error"] for row in rows[1:3])
 
 
@@ -131,6 +131,15 @@ def test_a_diverged_model_predicts_nothing(copy, data, capsys):
     weights = safetensors.torch.load((copy / "model.safetensors").read_bytes())
     safetensors.torch.save_file(weights | {"0.weight": weights["0.weight"] * torch.nan}, copy / "model.safetensors")
     assert all("not finite" in row["error"] for row in run_json(capsys, "predict", copy, data / "val", code=1))
+
+
+def test_a_photo_in_an_unsupported_format_is_named_and_other_files_are_ignored(run, tmp_path, capsys):
+    (folder := tmp_path / "phone").mkdir()
+    Image.new("RGB", (8, 8)).save(folder / "a.jpg")
+    (folder / "b.HEIC").write_bytes(b"\0\0\0\x18ftypheic")
+    (folder / "b.xmp").write_text("metadata")
+    rows = run_json(capsys, "predict", run, folder, code=1)
+    assert {row["image"]: "error" in row for row in rows} == {f"{folder}/a.jpg": False, f"{folder}/b.HEIC": True}
 
 
 def test_linked_folders_are_searched_but_not_in_circles(run, data, tmp_path, capsys):
@@ -154,7 +163,7 @@ def test_damaged_pictures_are_named_and_the_others_are_classified(run, data, tmp
     rows = run_json(capsys, "predict", run, folder, tmp_path / "absent.jpg", code=1)
     errors = [row["error"] for row in rows if "class" not in row]
     assert len(rows) == 11 and "truncated" in errors[0]
-    assert errors[1:] == ["is not an image that Pillow can read", "No such file or directory"]
+    assert errors[1:] == ["is not an image in a supported format, such as JPEG or PNG", "No such file or directory"]
     result = run_json(capsys, "evaluate", run, "--data", tmp_path, "--workers", 0)
     assert (result["images"], len(result["skipped_images"])) == (8, 2)
 

@@ -379,8 +379,8 @@ def damage(path: Path, how: str) -> None:
     ("how", "reason"),
     [
         ("truncated", "truncated"),
-        ("empty", "is not an image that Pillow can read"),
-        ("text", "is not an image that Pillow can read"),
+        ("empty", "is not an image in a supported format, such as JPEG or PNG"),
+        ("text", "is not an image in a supported format, such as JPEG or PNG"),
         ("missing", "No such file or directory"),
     ],
 )

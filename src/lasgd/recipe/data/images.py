@@ -23,6 +23,8 @@ from lasgd.errors import DataError
 from lasgd.recipe.data.preprocessing import Preprocessing
 
 EXTENSIONS = tuple(b".jpg .jpeg .jfif .png .bmp .gif .webp .avif .ppm .pgm .tif .tiff".split())
+LISTED_EXTENSIONS = (*EXTENSIONS, b".heic", b".heif", b".jxl", b".jp2")
+"""Photos in these unsupported formats are listed too, so that they are reported as unreadable instead of ignored."""
 
 MAX_BYTES = 2**30  # per file, because files are read whole
 
@@ -211,7 +213,7 @@ Images = InMemoryImageDataset | ImageFileDataset
 def describe_error(error: Exception) -> str:
     """Returns why an image file could not be decoded, as text to follow the file's name."""
     if isinstance(error, UnidentifiedImageError):  # its own message shows a memory address
-        return "is not an image that Pillow can read"
+        return "is not an image in a supported format, such as JPEG or PNG"
     if isinstance(error, OSError) and error.errno is not None:
         return os.strerror(error.errno)
     return str(error) or type(error).__name__
@@ -235,7 +237,7 @@ def list_images(folder: bytes) -> list[bytes]:
                     continue
                 if entry.is_dir():
                     pending.append((os.path.join(subfolder, entry.name), [*enclosing, resolved]))
-                elif entry.name.lower().endswith(EXTENSIONS) and entry.is_file():
+                elif entry.name.lower().endswith(LISTED_EXTENSIONS) and entry.is_file():
                     paths.append(os.path.join(subfolder, entry.name))
     return sorted(paths)
 
