@@ -130,8 +130,9 @@ def cifar10_rows(results: Mapping[str, Result]) -> Iterator[Sequence[str]]:
     yield ("method", "final top-1", "total time", f"time to {target:.1f} %", "with balanced batches")
     for entry in entries.values():
         total_s = fmean(run["curve"][-1]["virtual_s"] if run["curve"] else math.inf for run in entry.runs)
-        balanced = _seconds(entry.seconds_to(target, True)) if entry.name in SYNCHRONOUS else ""
-        yield (entry.title, _accuracy(entry), _seconds(total_s), _seconds(entry.seconds_to(target)), balanced)
+        note = " (ends just below)" if entry.top1 < target and math.isfinite(entry.seconds_to(target)) else ""
+        balanced = _seconds(entry.seconds_to(target, True)) + note if entry.name in SYNCHRONOUS else ""
+        yield (entry.title, _accuracy(entry), _seconds(total_s), _seconds(entry.seconds_to(target)) + note, balanced)
 
 
 def pretrained_rows(results: Mapping[str, Result]) -> Iterator[Sequence[str]]:
