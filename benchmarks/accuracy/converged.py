@@ -6,7 +6,7 @@
 
 An entry is an algorithm, `powersgd`, `muon` or `alone`, followed by settings, as in `sync_sgd:batch_size=64`. Its
 learning rate is doubled or halved on shorter runs with seed 0 until both neighbors have a higher validation loss. With
-the pretrained model, all entries use the learning rate of `sync_sgd`, scaled with the number of ranks.
+the pretrained model, entries without an `lr` setting use that of `sync_sgd`, scaled with the number of ranks.
 
 Every run is stored when it ends and is never repeated, so the command can be interrupted, and several may run at once
 with other entries. Delete the stored result after a change to the code.
@@ -53,10 +53,10 @@ STUDIES: dict[str, dict[str, Any]] = {
     "pretrained": {"model": "microsoft/resnet-50", "pretrained": True, "image_size": 64, "ranks": 8, "batch_size": 16}
     | {"epochs": 2.0},
 }
-LARGER_BATCHES = ("sync_sgd:batch_size=64", "powersgd:batch_size=64", "muon:batch_size=128")
+LARGER_BATCHES = ("sync_sgd:batch_size=64", "powersgd:batch_size=64", "muon:batch_size=128", "muon:batch_size=256")
 ENTRIES = {
     "cifar10": ["lasgd", "plain_lasgd", *GOSSIP, *SYNCHRONOUS, *LARGER_BATCHES, "alone"],
-    "pretrained": ["lasgd", "lasgd:boost=0", "sync_sgd", "lasgd:ranks=4", "sync_sgd:ranks=4"],
+    "pretrained": ["lasgd", "lasgd:boost=0", "lasgd:lr=0.02", "sync_sgd", "lasgd:ranks=4", "sync_sgd:ranks=4"],
 }
 LINKS = {"cifar10": (20.0, 5.0), "pretrained": (10_000.0, 0.1)}
 """The bandwidth in Mbit/s and the latency in ms. Ranks exceed the budget by about two rounds, so a short run needs a
@@ -202,7 +202,8 @@ def main() -> int:
         if study == "pretrained":
             tuned, scale = "sync_sgd", int(entry_options(entry).get("ranks", shared["ranks"])) / shared["ranks"]
         first_lr = FIRST_LRS.get(tuned, FIRST_LRS[study])
-        lr = arguments.lr or scale * tune(lambda lr, tuned=tuned: measure(tuned, lr, True)["loss"], first_lr)
+        lr = float(entry_options(entry).get("lr", arguments.lr or 0))
+        lr = lr or scale * tune(lambda lr, tuned=tuned: measure(tuned, lr, True)["loss"], first_lr)
         if not arguments.only_tune:
             measure(entry, lr, False)
     with scratch, stored_runs(path) as runs:
