@@ -141,7 +141,11 @@ def pretrained_rows(results: Mapping[str, Result]) -> Iterator[Sequence[str]]:
     entries = group_entries(results["converged_pretrained"]["figures"]["runs"])
     for entry in sorted(entries.values(), key=lambda entry: int(entry.settings["ranks"])):
         run, loss = entry.runs[0], fmean(run["loss"] for run in entry.runs)
-        cells = (entry.title.replace(", ranks 4", ""), str(entry.settings["ranks"]), f"{run['lr']:g}")
+        cells = (
+            entry.title.replace(", ranks 4", "").partition(", lr")[0],
+            str(entry.settings["ranks"]),
+            f"{run['lr']:g}",
+        )
         yield (*cells, f"{run['curve'][-1]['samples']:,}", _accuracy(entry), f"{loss:.3f}")
 
 
