@@ -32,7 +32,7 @@ from lasgd.rendezvous.base import StaticRendezvous
 from lasgd.rendezvous.group import RankGroup
 from lasgd.rendezvous.lighthouse_client import LighthouseRendezvous
 from lasgd.rendezvous.torchrun import wait_transport
-from lasgd.run_folder.records import has_checkpoint
+from lasgd.run_folder.file_utils import find_paths
 from lasgd.runtime.argument_validation import (
     check_algorithm,
     check_arguments,
@@ -180,9 +180,10 @@ def attach(
         settings["run"] = "checkpoints" if saves else run is not None
         batch_sizes, must_resume = dict.fromkeys(group.members, batch_size), False
         if not is_follower:
-            has_shard = bool(saves and (not node or node.weights)) and has_checkpoint(Path(str(run)))
+            uses_shards = saves and (not node or node.weights)
+            shards = find_paths(Path(str(run)), "checkpoints/*/rank-*-of-*.pt") if uses_shards else ()
             batch_sizes, must_resume = wait_initial_sync(
-                group, settings, batch_size, averaged, layout, config.start_timeout_s, has_checkpoint=has_shard
+                group, settings, batch_size, averaged, layout, config.start_timeout_s, has_checkpoint=any(shards)
             )
         if node is not None:
             node.wait_members(group)  # a lost rank may have changed the members
