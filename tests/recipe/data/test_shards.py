@@ -126,6 +126,15 @@ def test_a_split_is_known_by_the_beginning_of_a_word_and_an_image_by_its_own_nam
     assert data.train[4][0].shape == (16, 16, 3)
 
 
+def test_an_unsupported_format_is_reported_unless_the_sample_also_has_a_supported_one(folder):
+    extra = {"008.jxl": b"a copy", "099.jxl": b"the only image", "099.cls": b"1"}
+    pack(folder / "set-train-1.tar", {"010.jxl": b"a copy"} | examples(8) | extra)
+    train = open_image(folder).train
+    assert len(train) == 17 and all(train[index][0].shape == (16, 16, 3) for index in range(16))
+    with pytest.raises(DataError, match=r"099\.jxl: is not an image in a supported format"):
+        train[16]
+
+
 def test_damage_in_the_middle_of_a_shard_is_not_taken_for_its_end(folder):
     shard = folder / "set-train-1.tar"
     content = bytearray(shard.read_bytes())

@@ -19,7 +19,7 @@ import numpy as np
 
 from lasgd.errors import DataError, LasgdError
 from lasgd.recipe.data.archive import StrictTarInfo
-from lasgd.recipe.data.images import LISTED_EXTENSIONS, ImageFiles, format_names
+from lasgd.recipe.data.images import EXTENSIONS, LISTED_EXTENSIONS, ImageFiles, format_names
 from lasgd.run_folder.file_utils import atomic_write
 
 SPLITS = ("train", "val")
@@ -125,7 +125,8 @@ def _scan_shard(path: Path) -> Iterator[tuple[bytes, int, int, int]]:
                     labels[key] = _parse_label(
                         os.pread(file.fileno(), min(member.size, 32), member.offset_data), member.name
                     )
-                elif os.fsencode(f".{suffix.lower()}") in LISTED_EXTENSIONS:  # excludes files such as KEY.mask.png
+                # This excludes files such as KEY.mask.png. An unsupported format never replaces another image.
+                elif os.fsencode(f".{suffix.lower()}") in (EXTENSIONS if key in images else LISTED_EXTENSIONS):
                     images[key] = os.fsencode(member.name), member.offset_data, member.size
     except tarfile.TarError as error:
         raise DataError(
