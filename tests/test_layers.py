@@ -17,8 +17,8 @@ from lasgd.algorithms import registry
 ROOT = Path(lasgd.__file__).parent
 
 LIBRARY = (
-    *("errors", "extras", "core", "algorithms", "processes", "network", "transport", "rendezvous", "config"),
-    *("runtime", "run_folder", "recording", "checkpoint", "launcher", "api", "integrations"),
+    *("errors", "extras", "protocol", "core", "algorithms", "processes", "network", "transport", "rendezvous"),
+    *("config", "runtime", "run_folder", "recording", "checkpoint", "launcher", "api", "integrations"),
 )
 LAYERS = (
     *LIBRARY,

@@ -1,4 +1,4 @@
-"""`pip install lasgd` brings torch, numpy and pyzmq; whatever needs more says in one line what to install."""
+"""`pip install lasgd` brings torch, msgspec, numpy and pyzmq; whatever needs more says in one line what to install."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from lasgd.extras import EXTRAS, require
 
 SOURCES = Path(lasgd.__file__).parent
 PROJECT = tomllib.loads((SOURCES.parent.parent / "pyproject.toml").read_text())["project"]
-CORE = {"torch", "numpy", "zmq"}
+CORE = {"torch", "msgspec", "numpy", "zmq"}
 IN_EXTRAS = {package for packages in EXTRAS.values() for package in packages}
 
 ALONE = f"""

@@ -27,6 +27,7 @@ from lasgd.core.run_state import SharedRunState
 from lasgd.errors import PeerError
 from lasgd.network.secret import Secret
 from lasgd.processes.rank_process import STATE_FILE
+from lasgd.protocol import PROTOCOL_VERSION, Amount, decode
 from lasgd.recording.trackers import Tracker, TrackerSink, check_trackers
 from lasgd.rendezvous.base import StaticRendezvous
 from lasgd.rendezvous.group import RankGroup
@@ -161,7 +162,8 @@ def attach(
         # A joining rank would derive other values, from another world size or from a later point of a schedule.
         derived = json.dumps(asdict(spec.settings) if adapts else {}).encode()
         if (initial := group.rendezvous.share_startup_value("outer", derived)) and adapts:
-            spec = registry.find(spec.name, {**json.loads(initial), **(config.algorithm_settings or {})})
+            agreed = decode(initial, "the lighthouse", "the outer momentum", schema=dict[str, Amount | Literal["auto"]])
+            spec = registry.find(spec.name, {**agreed, **(config.algorithm_settings or {})})
         if node is not None and adapts:
             spec = registry.find(spec.name, node.wait_gathered("momentum", asdict(spec.settings))[0])
         replica = (GradientSyncedReplica if config.ddp else Replica)(
@@ -295,7 +297,7 @@ def _resolve_momentum(
 def _shared_settings(spec: Algorithm, config: AveragingConfig, adapt_steps: bool) -> dict[str, Any]:
     """Returns the settings, apart from the schedule, that must be equal on all ranks."""
     return {
-        "the version of lasgd": lasgd.__version__,
+        "the version of the lasgd protocol": PROTOCOL_VERSION,
         "algorithm": spec.name,
         "fragments": config.fragments,
         "ddp": config.ddp,

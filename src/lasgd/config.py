@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any, Literal
 
 from lasgd.core.codecs import check_wire
+from lasgd.core.communication_controller import FRAGMENT_LIMIT
 from lasgd.errors import ConfigurationError, format_count
 from lasgd.network.sockets import parse_address
 from lasgd.rendezvous.membership_policy import MembershipPolicy
@@ -67,8 +68,12 @@ class AveragingConfig:
         check_range(0, MAX_TIMEOUT_S, checkpoint_every_s=self.checkpoint_every_s)
         check_range(1e-3, MAX_TIMEOUT_S, start_timeout_s=self.start_timeout_s)
         check_wire(self.wire)
-        is_count = type(self.fragments) is int and self.fragments >= 1
-        self._check("fragments", is_count or self.fragments == "auto", "'auto' or an integer of at least 1")
+        is_count = type(self.fragments) is int and 1 <= self.fragments <= FRAGMENT_LIMIT
+        self._check(
+            "fragments",
+            is_count or self.fragments == "auto",
+            f"'auto' or an integer from 1 to {FRAGMENT_LIMIT:,}",
+        )
         self._check("averages_on", self.averages_on in ("device", "host"), "'device' or 'host'")
         is_known = callable(self.transport) or self.transport in TRANSPORTS
         self._check("transport", is_known, "'auto', 'gloo', 'zeromq' or a function that creates a transport")

@@ -5,6 +5,7 @@
     │   └── DataError           a dataset that cannot be used
     ├── DivergenceError         every rank holds NaN or Inf
     ├── PeerError               another rank was lost, timed out, or has a different configuration
+    │   └── MalformedMessageError   another process has sent something that lasgd never sends
     └── InternalError           a bug in lasgd
 
 Each message states what happened, where (rank and round), what was expected, and what to do.
@@ -13,7 +14,10 @@ Each message states what happened, where (rank and round), what was expected, an
 from __future__ import annotations
 
 import difflib
+import re
 from collections.abc import Iterable, Sequence
+
+_CONTROL_CHARACTERS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 
 
 class LasgdError(Exception):
@@ -37,6 +41,10 @@ class PeerError(LasgdError):
 
     unreachable_ranks: tuple[int, ...] = ()
     """The ranks that could not be connected to, if that caused the error."""
+
+
+class MalformedMessageError(PeerError):
+    """Another process has sent something that this version of lasgd never sends. Repeating the request cannot help."""
 
 
 class InternalError(LasgdError):
@@ -69,3 +77,11 @@ def format_ranks(ranks: Sequence[int]) -> str:
     if not ranks:
         return "no ranks"
     return ("rank " if len(ranks) == 1 else "ranks ") + ", ".join(map(str, ranks))
+
+
+def escape_controls(text: str) -> str:
+    """Replaces control characters, except newlines and tabs, with backslash escapes that are safe to print.
+
+    Bidirectional overrides and the surrogates of undecodable file names are escaped too.
+    """
+    return _CONTROL_CHARACTERS.sub(lambda match: match[0].encode("unicode_escape").decode(), text)

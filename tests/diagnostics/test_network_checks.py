@@ -56,7 +56,9 @@ def test_versions_and_clocks_that_differ_are_named(monkeypatch):
     class FakeClient:
         """A host whose clock is ten seconds late."""
 
-        def request(self, verb, *arguments, timeout_s):
+        def request(self, *_, timeout_s): ...
+
+        def request_values(self, count, verb, *arguments, timeout_s):
             late = json.dumps({"results": [], "time_s": time.time() - 10}).encode()
             return [late if verb == "get" else b"1"]
 

@@ -9,6 +9,7 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 from lasgd.errors import ConfigurationError
+from lasgd.integrations.lightning_checkpoints import _move_paths
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # Lightning's own, of which there are many
 
@@ -129,3 +130,14 @@ def test_a_loader_without_a_batch_size_gets_an_error_that_says_what_to_do(fit):
 def test_an_epoch_that_drops_its_last_samples_repeats_none(fit):
     seen = fit(max_epochs=3, data=DataLoader(loader().dataset, 24, drop_last=True)).seen
     assert [len(set(seen[first : first + 48])) for first in range(0, len(seen), 48)] == [48] * 3
+
+
+@pytest.mark.parametrize("origin", [{"dirpath": "/theirs"}, {}])
+def test_the_files_that_a_received_model_checkpoint_may_delete_are_in_its_own_folder(origin, tmp_path):
+    paths = ["/theirs/../../etc/passwd", "/home/user/thesis.tex", "../x", "/theirs/loss:0.5.ckpt"]
+    state = origin | {"best_k_models": dict.fromkeys(paths, 0.0), "last_model_path": paths[1], "best_model_path": ""}
+    _move_paths(state, str(tmp_path))
+    for path in (*state["best_k_models"], state["last_model_path"]):
+        assert tmp_path in (tmp_path / path).resolve().parents
+    assert state["best_model_path"] == "" and state["dirpath"] == str(tmp_path)
+    assert not origin or str(tmp_path / "loss:0.5.ckpt") in state["best_k_models"]

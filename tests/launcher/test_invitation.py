@@ -11,7 +11,6 @@ from types import SimpleNamespace
 
 import pytest
 
-import lasgd
 from lasgd.cli.app import main
 from lasgd.cli.run import build_parser
 from lasgd.errors import ConfigurationError, PeerError
@@ -19,6 +18,7 @@ from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.lighthouse import Lighthouse, LighthouseOptions
 from lasgd.network.secret import Secret
 from lasgd.network.sockets import parse_address
+from lasgd.protocol import PROTOCOL_VERSION
 from ports import free_port
 
 SECRET = Secret("0123456789abcdef" * 4)
@@ -74,7 +74,10 @@ def test_every_truncation_and_every_changed_character_is_noticed():
     [
         (f"run --join {TEXT[:-5]} train.py", "incomplete or mistyped"),
         (f"train --join {TEXT[:-5]}", "incomplete or mistyped"),
-        (f"run --join {TEXT.replace(lasgd.__version__, '9.9')} train.py", "is from lasgd 9.9, but this machine has"),
+        (
+            f"run --join {TEXT.replace(str(PROTOCOL_VERSION), '0.1.0', 1)} train.py",
+            "version 0.1.0 of the lasgd protocol",
+        ),
         (f"run --join {TEXT} train.py", "no lighthouse can be reached at 127.0.0.1:9 (Connection refused)"),
         (f"run train.py --join {TEXT}", "belongs before the script"),
         (f"run {TEXT} train.py", "belongs before the script"),
@@ -123,10 +126,10 @@ def test_a_port_on_which_nothing_answers_is_no_lighthouse():
 
 
 def test_the_version_of_the_running_lighthouse_counts_even_if_the_invitation_has_ours(capsys, monkeypatch):
-    monkeypatch.setattr("lasgd.rendezvous.membership_service.lasgd", type("Other", (), {"__version__": "9.9"}))
+    monkeypatch.setattr("lasgd.rendezvous.membership_service.PROTOCOL_VERSION", 999)
     with host() as lighthouse:
         monkeypatch.setenv("LASGD_INVITATION", lighthouse.local.encode())
-        assert "runs lasgd 9.9, but this machine has" in refusal(capsys, "run", "train.py")
+        assert "has version 999 of the lasgd protocol, but this machine has" in refusal(capsys, "run", "train.py")
 
 
 def forward(listener: socket.socket, port: int, delay_s: float) -> None:

@@ -89,7 +89,7 @@ def test_a_value_that_never_comes_ends_in_a_timeout_and_is_forgotten(store, serv
     assert not store.check(["never"])  # it is connected
     with pytest.raises(TimeoutError, match=r"wait: the store at 127.0.0.1:\d+ did not answer within 0.05 s"):
         store.wait(["never"], timedelta(seconds=0.05))
-    keys = server._services[0]
+    keys = server._dispatcher._services[0]
     keys.tick(time.monotonic() + 1)
     assert (keys._waiters, keys._waiters_by_key) == ({}, {})
 

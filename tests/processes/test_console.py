@@ -10,9 +10,9 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from lasgd.errors import escape_controls
 from lasgd.processes.escaping_console import EscapingConsole
 from lasgd.processes.rank_process import ERROR_FILE, read_error, record_error
-from lasgd.processes.safe_output import escape_controls
 
 CLEARS = "cat\x1b[2J\x9b2J\r\x07.jpg"
 SHOWN = r"cat\x1b[2J\x9b2J\r\x07.jpg"

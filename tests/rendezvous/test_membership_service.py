@@ -7,7 +7,8 @@ from itertools import pairwise
 
 import pytest
 
-import lasgd
+from lasgd.network.key_value_service import RequestRejected
+from lasgd.protocol import PROTOCOL_VERSION
 from lasgd.rendezvous.membership_service import (
     HEARTBEAT_TIMEOUT_S,
     INITIAL_MEMBERS_TIMEOUT_S,
@@ -20,7 +21,7 @@ from lasgd.rendezvous.membership_service import (
 )
 
 SAME = "the generation that it is in"
-CONTACTS = [[f"process {rank}"] for rank in range(3)]
+CONTACTS = [[f"{rank:016x}"] for rank in range(3)]
 
 
 class Server:
@@ -33,7 +34,7 @@ class Server:
         self.ranks: list[Rank] = []
 
     def rank(self, rank: int = -1) -> Rank:
-        self.ranks.append(Rank(self, f"process {len(self.ranks)}", rank))
+        self.ranks.append(Rank(self, f"{len(self.ranks):016x}", rank))
         return self.ranks[-1]
 
     def pass_s(self, seconds: float) -> None:
@@ -331,7 +332,7 @@ def test_a_server_that_is_started_again_gives_no_number_before_it_knows_the_memb
     server.service.handle_request("allocate_rank", [], given.extend)
     assert not given
     server.pass_s(HEARTBEAT_TIMEOUT_S + 0.1)
-    assert json.loads(given[0]) == {"has_ended": False, "rank": 3, "version": lasgd.__version__}
+    assert json.loads(given[0]) == {"has_ended": False, "rank": 3, "protocol": PROTOCOL_VERSION}
 
 
 def test_nobody_joins_a_run_that_has_ended_and_members_may_still_change():
@@ -519,9 +520,23 @@ def test_one_that_leaves_is_not_waited_for():
 @pytest.mark.parametrize("word", [b"", b"[]", b"{}", b'{"name": 1}', b"\xff"])
 def test_words_without_sense_change_nothing(word):
     server = running()
-    with pytest.raises((ValueError, KeyError, TypeError)):
+    with pytest.raises(RequestRejected, match="malformed"):
         server.service.handle_request("next_generation", [word], lambda _: None)
     assert server.ranks[0].beat() == {"is_change_requested": False, "has_failed": False}
+
+
+def test_a_rank_with_another_protocol_version_learns_the_right_one_and_does_not_join():
+    server = running()
+    newer = server.rank()
+    newer.ask("next_generation", protocol=PROTOCOL_VERSION + 1, rank="in another format")
+    assert newer.told == {"protocol": PROTOCOL_VERSION}
+    assert not server.ranks[0].beat()["is_change_requested"]
+
+
+@pytest.mark.parametrize("fields", [{"machine": "a/b"}, {"usual_timeout_s": 1e9}, {"contact": ["x", "", ""]}])
+def test_a_status_that_would_block_the_service_or_its_clients_is_rejected(fields):
+    with pytest.raises(RequestRejected, match="malformed"):
+        Server().rank().ask("next_generation", **fields)
 
 
 def stay_silent(server: Server, seconds: float, each_tick=lambda: None) -> tuple[int, ...]:
@@ -546,7 +561,7 @@ def test_data_that_arrives_anywhere_is_a_sign_of_life(witness):
 
     def report() -> None:
         if witness == "relay":
-            server.service.handle_request("alive", [b"process 2"], lambda _: None)
+            server.service.handle_request("alive", [b"%016x" % 2], lambda _: None)
         else:
             server.ranks[0].ask("heartbeat", heard=[2])
 
@@ -556,6 +571,6 @@ def test_data_that_arrives_anywhere_is_a_sign_of_life(witness):
 def test_closed_connections_evict_at_once_even_if_a_peer_has_just_heard_the_rank():
     server = running()
     server.ranks[2].ask("heartbeat", timeout_s=30.0)
-    server.service.handle_request("disconnected", [b"process 2"], lambda _: None)
+    server.service.handle_request("disconnected", [b"%016x" % 2], lambda _: None)
     assert stay_silent(server, 0.1, lambda: server.ranks[0].ask("heartbeat", heard=[2])) == (0, 1)
     assert server.ranks[0].beat()["has_failed"]

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from lasgd.errors import InternalError, LasgdError
+from lasgd.errors import LasgdError, MalformedMessageError
 from lasgd.run_folder.timeline import Timeline, write_chrome_trace
 
 
@@ -73,7 +73,7 @@ def test_many_intervals_travel_in_few_bytes():
 
 def test_bytes_of_something_else_are_refused():
     for data in (b"", b"nothing", Timeline(0).to_bytes()[:-3]):
-        with pytest.raises(InternalError, match="not a serialized timeline"):
+        with pytest.raises(MalformedMessageError, match="its timeline"):
             Timeline.from_bytes(data)
 
 

@@ -34,7 +34,7 @@ def attach_all(models, **options):
         ("samples", 1.5, "samples .* got 1.5"),
         ("samples", True, "samples .* got True"),
         ("batch_size", -1, "batch_size .* got -1"),
-        ("fragments", 0, "fragments should be 'auto' or an integer of at least 1, got 0"),
+        ("fragments", 0, "fragments should be 'auto' or an integer from 1 to 4,096, got 0"),
         ("fragments", "many", "got 'many'"),
         ("fragments", 2.0, "got 2.0"),
         ("fragments", True, "got True"),

@@ -254,6 +254,15 @@ def test_values_that_do_not_fit_the_model_are_averaged_with_nothing():
         worker.wait_receive(Receive(1))
 
 
+@pytest.mark.parametrize("values", [None, torch.ones(1, dtype=torch.uint8)])
+def test_a_message_without_the_model_is_an_error_where_the_model_is_expected(values):
+    network = ScriptedNetwork(2)
+    worker, _ = make_worker(network)
+    network.group(1).wait_p2p(LIMIT_S).send(0, MessageChannel.COMPUTE, values, 1.0, 4)
+    with pytest.raises(PeerError, match="rank 1 has sent 0 values"):
+        worker.wait_receive(Receive(1))
+
+
 def test_who_is_being_closed_waits_for_no_message():
     worker, _ = make_worker(ScriptedNetwork(2), is_over=lambda: True)
     assert isinstance(worker.wait_receive(Receive(1)), StopResponse)

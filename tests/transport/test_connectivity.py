@@ -9,6 +9,7 @@ import threading
 import pytest
 
 from helpers import raise_any, wait_all
+from lasgd.protocol import encode
 from lasgd.transport import connectivity
 from lasgd.transport.connectivity import wait_unreachable_pairs
 
@@ -19,7 +20,7 @@ def probe():
 
     def ask(size, unreachable=()):
         with socket.create_server(("127.0.0.1", 0)) as closed:
-            wrong = f"127.0.0.1 {closed.getsockname()[1]}".encode()
+            wrong = encode(f"127.0.0.1:{closed.getsockname()[1]}")
         values, barrier = {}, threading.Barrier(size, timeout=20.0)
 
         def exchange(rank, topic, value):

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from group_contract import GroupContract
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.errors import ConfigurationError, PeerError
+from lasgd.protocol import PROTOCOL_VERSION
 from lasgd.rendezvous.torchrun import wait_transport
 from lasgd.transport import gloo_process_group as gloo
 from lasgd.transport.base import TransportOptions
@@ -106,7 +107,7 @@ def test_a_place_that_is_taken_is_refused_and_those_who_are_there_never_hear_of_
 @pytest.mark.parametrize("first, other", [(2, 3), (3, 2)])
 def test_world_sizes_that_differ_are_named_on_the_rank_that_finds_out_and_told_to_the_others(first, other):
     store = dist.HashStore()
-    store.set("run/world_size", f"{first} 0")  # rank 0 is the first to come
+    store.set("run/world_size", f"[{PROTOCOL_VERSION}, {first}, 0]")  # rank 0 is the first to come
     sizes = (first, other)
     begin_s = time.monotonic()
     errors = wait_all(
@@ -116,6 +117,13 @@ def test_world_sizes_that_differ_are_named_on_the_rank_that_finds_out_and_told_t
     words = f"ranks disagree on WORLD_SIZE: rank 0 has {first}, rank 1 has {other}"
     assert isinstance(errors[1], ConfigurationError) and words in str(errors[1])
     assert isinstance(errors[0], PeerError) and f"Rank 1 left: {words}" in str(errors[0])
+
+
+def test_a_rank_with_another_protocol_version_is_named_before_any_connection_is_made():
+    store = dist.HashStore()
+    store.set("world_size", "[999, 2, 0]")
+    with pytest.raises(ConfigurationError, match="rank 0 has version 999 of the lasgd protocol"):
+        GlooTransport(store, 1, 2, LIMIT_S)
 
 
 @pytest.mark.parametrize(

@@ -113,7 +113,8 @@ def test_successive_status_headers_arrive_bit_for_bit_although_only_their_change
 def test_a_static_run_is_encrypted_unless_it_is_in_a_cluster(
     monkeypatch, caplog, names, hosts, max_round_trip_s, expected
 ):
-    monkeypatch.setattr("lasgd.network.messenger.loopback_id", iter(hosts).__next__)
+    machine_ids = iter(hosts)
+    monkeypatch.setattr("lasgd.network.messenger.machine_id", lambda address: next(machine_ids))
     monkeypatch.setattr(selection, "MAX_CLUSTER_ROUND_TRIP_S", max_round_trip_s)
     monkeypatch.setattr(selection, "_logged", set())
     store = dist.HashStore()

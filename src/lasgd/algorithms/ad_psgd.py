@@ -85,7 +85,7 @@ def _initiate(replica: Replica, run_state: SharedRunState, partners: tuple[int, 
     while not isinstance((yield WaitNextGossip(run_state.round_interval_s)), StopResponse):
         peer = rng.choice(partners)
         yield Send(peer, MessageChannel.EXCHANGE, tag=GossipHandshakeTag.REQUEST)
-        if isinstance((yield Receive(peer)), StopResponse):
+        if isinstance((yield Receive(peer, has_model=False)), StopResponse):
             return
         yield from _average_with(peer, replica)
     for peer in partners:
@@ -94,7 +94,7 @@ def _initiate(replica: Replica, run_state: SharedRunState, partners: tuple[int, 
 
 def _respond(replica: Replica, active_peers: set[int]) -> Requests:
     while active_peers:
-        request = yield Receive()
+        request = yield Receive(has_model=False)
         if isinstance(request, StopResponse):
             return
         if request.tag == GossipHandshakeTag.DONE:

@@ -77,7 +77,7 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
             yield Send(peer, MessageChannel.COMPUTE, d, x.weight)
         messages = []
         for peer in ranks:  # in the same order on all ranks, so that they compute the same bits
-            messages.append((yield Receive(peer)))
+            messages.append((yield Receive(peer, has_model=False)))
             if isinstance(messages[-1], StopResponse):
                 return
         run_state.agree((yield AllReduceMean(replica.empty_contribution())))
@@ -118,7 +118,7 @@ class TopKCodec:
         """Subtracts `alpha` times the mean of the ranks' entries from `theta`, and sets its buffers to their mean."""
         if isinstance(theta, Tensor):
             for rank, message in messages.items():
-                if message is None or message.shape != (self.nbytes,):
+                if message is None or message.dtype != torch.uint8 or message.shape != (self.nbytes,):
                     raise PeerError(f"sparseloco: the message of rank {rank} does not have {self.nbytes:,} bytes")
             buffers = [self._add(theta, message, -alpha / len(messages)) for message in messages.values()]
             theta[self._size :] = sum(buffers) / len(buffers)

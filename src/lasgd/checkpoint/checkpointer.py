@@ -20,6 +20,7 @@ from lasgd.checkpoint.stateful import RngState, as_stateful, cpu_bytes, plain_st
 from lasgd.checkpoint.storage import ShardStorage, list_shards, load_shard
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, LasgdError
+from lasgd.protocol import RandomId
 from lasgd.run_folder.file_utils import BackgroundWriter, find_paths
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.checkpoint_resharding import is_healthy
@@ -253,7 +254,7 @@ class Checkpointer:
     def _wait_selected(self, folder: Path, warnings: list[str]) -> dict[str, Any]:
         """Returns this rank's shard of the checkpoint that all ranks agree on, or an empty dict. Adds to `warnings`."""
         timeout_s = self._averaging.config.start_timeout_s
-        self._attempt = self._group.wait_gather("attempt", os.urandom(8).hex(), timeout_s)[0]
+        self._attempt = self._group.wait_gather("attempt", os.urandom(8).hex(), timeout_s, schema=RandomId)[0]
         selector = CheckpointSelector(folder, self._folder, self._group, self._averaging, self._objects)
         if (selected := selector.wait_selected()) is None:
             return {}

@@ -8,7 +8,9 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
+
+from msgspec import Meta
 
 from lasgd.checkpoint.storage import ShardFile, list_shards, load_shard
 from lasgd.checkpoint.transfer import wait_newest
@@ -17,6 +19,8 @@ from lasgd.rendezvous.group import RankGroup
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.checkpoint_resharding import is_healthy
 from lasgd.runtime.data.local_loader import estimate_states
+
+_ShardFiles = Annotated[list[ShardFile], Meta(max_length=2**16)]
 
 
 @dataclass
@@ -68,8 +72,7 @@ class CheckpointSelector:
         return self._group.wait_retrying(select, self._timeout_s)
 
     def _wait_listed(self) -> bool:
-        gathered = self._group.wait_gather("shards", list_shards(self._folder), self._timeout_s)
-        self._files = [[ShardFile(*fields) for fields in files] for files in gathered]
+        self._files = self._group.wait_gather("shards", list_shards(self._folder), self._timeout_s, schema=_ShardFiles)
         self._index, self.warnings = self._group.members.index(self._group.rank), []
         return any(self._files)
 
@@ -79,7 +82,7 @@ class CheckpointSelector:
         for candidate in self._candidates():
             number, (shard, local_problems) = candidate.number, self._wait_loaded(candidate)
             report = [bool(shard), not local_problems or not self._is_exact(candidate), local_problems]
-            reports = self._group.wait_gather("shards", report, self._timeout_s)
+            reports = self._group.wait_gather("shards", report, self._timeout_s, schema=tuple[bool, bool, list[str]])
             readable, healthy, by_rank = zip(*reports, strict=True)
             problems = "; ".join(dict.fromkeys(problem for entries in by_rank for problem in entries))
             if not problems:
@@ -138,6 +141,8 @@ class CheckpointSelector:
             return {}, [f"checkpoints of {kind} cannot be resharded, so they need all shards and as many ranks"]
         problems: list[str] = []
         paths = self._wait_paths(candidate)
+        if not paths:
+            return {}, [f"rank {self._index}: no rank has sent the shard that it needs"]
         try:
             if is_exact:
                 return next(self._read(paths, problems)), problems

@@ -122,6 +122,8 @@ def load_shard(path: Path, lazily: bool = False) -> dict[str, Any]:
     """
     try:
         with zipfile.ZipFile(path) as archive:  # torch.save stores a CRC-32 per record, which torch.load ignores
+            if any(record.compress_type != zipfile.ZIP_STORED for record in archive.infolist()):
+                raise ValueError("it is compressed, and could expand to any size")  # torch.save never compresses
             if not lazily and (record := archive.testzip()):
                 raise ValueError(f"damaged: the checksum of record {record} does not match")
         shard = torch.load(path, map_location="cpu", weights_only=True, mmap=lazily)

@@ -8,23 +8,37 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+import re
+import shutil
 import struct
+import unicodedata
 import zipfile
 from collections.abc import Sequence
 from pathlib import Path, PurePosixPath
-from typing import Any
+from typing import Annotated, Any
 
 import numpy as np
 import torch
+from msgspec import Meta
 from torch import Tensor, nn
 
 from lasgd.core.flat_layout import local_tensor
-from lasgd.errors import ConfigurationError, PeerError
+from lasgd.errors import ConfigurationError
+from lasgd.protocol import Label, PositiveCount, require
 from lasgd.rendezvous.group import RankGroup
 from lasgd.runtime.membership.broadcast import MAX_CHUNK_BYTES, Pieces, digest, wait_copied
 
 MIN_TENSOR_BYTES = 1024
 """Smaller tensors are not looked up, because their digests would cost too much in comparison."""
+MAX_FILES, MAX_PARTS, MAX_FOLDER_DEPTH, MAX_NAME_BYTES = 10_000, 2**20, 16, 255
+MAX_SHARE_OF_DISK = 0.9
+"""A received checkpoint may take this share of the free space."""
+
+Listing = Annotated[list[tuple[str, list[PositiveCount]]], Meta(max_length=MAX_FILES)]
+"""The files of a checkpoint: each one's relative path with forward slashes, and the sizes of its parts in bytes."""
+
+_SPECIAL_CHARACTERS = re.compile(r'[<>:"/\\|?*]|[. ]\Z')  # Windows ignores a final dot or space
+_DEVICE_NAME = re.compile(r"(CON|PRN|AUX|NUL|CONIN\$|CONOUT\$|(COM|LPT)[0-9¹²³]) *(\..*)?", re.IGNORECASE)
 
 
 def wait_newest(
@@ -50,7 +64,7 @@ def wait_newest(
         ConfigurationError: If a file cannot be read or stored.
         PeerError: If another rank fails.
     """
-    all_samples = group.wait_gather("checkpoint", offer[0] if offer else -1, timeout_s)
+    all_samples = group.wait_gather("checkpoint", offer[0] if offer else -1, timeout_s, schema=int)
     if (newest := max(all_samples)) < 0:
         return None
     path, source = offer and Path(offer[1]), group.members[all_samples.index(newest)]
@@ -61,16 +75,17 @@ def wait_newest(
         own = [part for name, sizes in files for part in _map(path.parent / name, sizes, "c")] if path else []
         pieces = Pieces(own)
         summary = digest(json.dumps([files, pieces.summary]).encode()).hex() if offer and offer[0] == newest else ""
-        replies = group.wait_gather("checkpoint", [summary, is_wanted], timeout_s)
+        replies = group.wait_gather("checkpoint", [summary, is_wanted], timeout_s, schema=tuple[Label, bool])
         wanted = replies[group.members.index(source)][0]
         if any(wants and each != wanted for each, wants in replies):
-            files = group.wait_gather("checkpoint", files * (group.rank == source), timeout_s)[
-                all_samples.index(newest)
-            ]
+            offered = [(portable_path(name), sizes) for name, sizes in files if group.rank == source]
+            listing = group.wait_gather("checkpoint", offered, timeout_s, schema=Listing)[all_samples.index(newest)]
             if is_wanted and summary != wanted:
-                folder = Path(scratch) / f".received-{group.rank}-{wanted[8:24]}"
-                path = folder / PurePosixPath(files[0][0]).parts[0]
-                pieces = Pieces(part for name, sizes in files for part in _create(folder, name, sizes))
+                # The name is computed here, so no character of it comes from another rank.
+                key = digest(json.dumps([listing, wanted]).encode())[4:12].hex()
+                folder = Path(scratch) / f".received-{group.rank}-{key}"
+                path, parts = create_files(folder, listing, f"rank {source}")
+                pieces = Pieces(parts)
             elif group.rank != source:
                 pieces = Pieces([])
             state = [value for model in models for value in model.state_dict().values()]
@@ -79,6 +94,48 @@ def wait_newest(
     except OSError as error:
         raise ConfigurationError(f"rank {group.rank}: the checkpoint could not be transferred: {error}") from error
     return path if is_wanted else None
+
+
+def portable_path(name: str) -> str:
+    """Returns a relative path that stays below its folder on every operating system. It is `name` if that does."""
+    parts = []
+    for part in name.split("/"):
+        part = "".join(character if character.isprintable() else "_" for character in part)
+        part = _SPECIAL_CHARACTERS.sub("_", part)
+        parts.append(f"_{part}" if not part or _DEVICE_NAME.fullmatch(part) else part)
+    return "/".join(parts)
+
+
+def create_files(folder: Path, listing: Listing, sender: str) -> tuple[Path, list[Tensor]]:
+    """Creates the files that `sender` has listed below `folder`. Returns the checkpoint's path and the mapped parts.
+
+    Raises MalformedMessageError before creating anything if the listing is invalid, and OSError if it does not fit.
+    """
+    _check_listing(listing, sender)
+    missing_bytes, root = 0, folder.parent.resolve() / folder.name
+    for name, sizes in listing:
+        path = root / name
+        if path.resolve() != path:
+            raise OSError(f"{folder / name} is or lies below a symbolic link")
+        missing_bytes += sum(sizes) - (path.stat().st_size if path.exists() else 0)
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    if missing_bytes > MAX_SHARE_OF_DISK * (free_bytes := shutil.disk_usage(folder.parent).free):
+        raise OSError(f"that of {sender} needs {missing_bytes:,} bytes, and {folder.parent} has {free_bytes:,} free")
+    parts = [part for name, sizes in listing for part in _create(folder / name, sizes)]
+    return folder / PurePosixPath(listing[0][0]).parts[0], parts
+
+
+def _check_listing(listing: Listing, sender: str) -> None:
+    what, names = "the files of a checkpoint", [name for name, _ in listing]
+    for name in names:
+        parts = name.split("/")
+        is_valid = name == portable_path(name) and len(parts) <= MAX_FOLDER_DEPTH
+        is_valid = is_valid and all(len(part.encode()) <= MAX_NAME_BYTES for part in parts)
+        require(is_valid, sender, what, f"the file name {name!r} is invalid")
+    require(len({name.partition("/")[0] for name in names}) == 1, sender, what, "they are not one file or folder")
+    distinct = {unicodedata.normalize("NFC", name).casefold() for name in names}  # as macOS and Windows compare them
+    require(len(distinct) == len(names), sender, what, "a file is listed twice")
+    require(sum(len(sizes) for _, sizes in listing) <= MAX_PARTS, sender, what, "they have too many parts")
 
 
 def _list_files(path: Path) -> list[tuple[str, list[int]]]:
@@ -110,11 +167,9 @@ def _map(path: Path, sizes: list[int], mode: Any) -> Sequence[Tensor]:
     return torch.from_numpy(np.memmap(path, mode=mode)).split(sizes) if sizes else ()
 
 
-def _create(folder: Path, name: str, sizes: list[int]) -> Sequence[Tensor]:
+def _create(path: Path, sizes: list[int]) -> Sequence[Tensor]:
     """Maps a file for writing. It is filled with zeros first, because a full disk would crash a write to the map."""
-    if PurePosixPath(name).is_absolute() or ".." in PurePosixPath(name).parts:
-        raise PeerError(f"another rank offers a checkpoint with the invalid file name {name!r}")
-    (path := folder / name).parent.mkdir(parents=True, exist_ok=True)
+    path.parent.mkdir(parents=True, exist_ok=True)
     with open(path, "ab") as file:
         for begin in range(file.tell(), total := sum(sizes), MAX_CHUNK_BYTES):
             file.write(bytes(min(MAX_CHUNK_BYTES, total - begin)))

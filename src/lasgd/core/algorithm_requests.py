@@ -119,6 +119,8 @@ class Receive:
     peer: int | None = None
     until_end: bool = False
     """If True, the response is StopResponse once the run has ended, unless a message has already arrived."""
+    has_model: bool = True
+    """If True, a message without one value for each element of the model is an error."""
 
 
 @dataclass(frozen=True)

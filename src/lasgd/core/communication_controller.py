@@ -24,12 +24,18 @@ from __future__ import annotations
 
 import math
 import statistics
-from typing import Any, Literal
+from collections.abc import Mapping
+from typing import Annotated, Any, Literal, TypedDict
+
+from msgspec import Meta
 
 from lasgd.core.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, Codec, find_codec
+from lasgd.protocol import Amount, Count
 
 MAX_FRAGMENTS = 20
 """The largest fragment count that `fragments="auto"` chooses."""
+FRAGMENT_LIMIT = 2**12
+"""The largest fragment count that a user may choose."""
 SPARSE_FRAGMENTS = 4
 """The fragment count of sparse rounds. Fewer need larger buffers, and spend more bits on each index."""
 
@@ -68,6 +74,51 @@ MAX_LATENCY_RATIO = 2.0
 """A larger change in the duration of rounds is attributed to bandwidth. The change of load shows if that is wrong."""
 CHANGED_RATIO = 3.0
 """If rounds differ from the expected duration by this factor, the link has changed and earlier ones are ignored."""
+
+
+FragmentCount = Annotated[int, Meta(ge=1, le=FRAGMENT_LIMIT)]
+IndexBits = Annotated[int, Meta(ge=MIN_INDEX_BITS, le=MAX_INDEX_BITS)]
+
+
+class _TimesState(TypedDict):
+    latency: Amount
+    transfer: Amount
+    load: Amount
+    rounds: Count
+    fit: Annotated[list[Amount], Meta(max_length=2)]
+    _recent: Annotated[list[Amount], Meta(max_length=2 * FRAGMENT_LIMIT)]
+    _earlier: Annotated[list[Amount], Meta(max_length=3)]
+
+
+class ControllerState(TypedDict):
+    """What a controller has measured and chosen. It leaves out the settings, which every rank has from its script."""
+
+    wire: Literal["fp32", "bf16", "int8", "sparse"]
+    index_bits: IndexBits
+    fragments: FragmentCount
+    needs_codec: bool
+    is_probing: bool
+    burst_bytes: Amount
+    _trial_interval: Annotated[int, Meta(ge=1, le=MAX_TRIAL_INTERVAL)]
+    _rounds_to_trial: int
+    _decision: Literal["fp32", "int8", "trial"]
+    times: _TimesState
+
+
+def find_controller_defect(state: ControllerState) -> str | None:
+    """Returns why no controller can have this `state`, or None."""
+    times = state["times"]
+    fit, earlier = times["fit"], times["_earlier"]
+    if len(fit) == 1 or len(earlier) == 1:
+        return "an estimate of the round time is incomplete"
+    divisors = [*times["_recent"], *earlier[:2]]
+    if fit:
+        divisors.append(sum(fit))
+    if times["_recent"]:
+        divisors.append(times["load"])
+    if times["latency"] or times["transfer"]:
+        divisors.append(times["latency"] + times["transfer"])
+    return "a round has no duration or no load" if min(divisors, default=1.0) < 1e-20 else None
 
 
 class RoundTimeModel:
@@ -247,12 +298,15 @@ class CommunicationController:
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the state in a JSON-serializable form, for a joining rank."""
-        return vars(self) | {"times": vars(self.times)}
+        state = {name: getattr(self, name) for name in ControllerState.__annotations__}
+        return state | {"times": {name: getattr(self.times, name) for name in _TimesState.__annotations__}}
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restores another rank's `state_dict`."""
-        vars(self.times).update(state["times"])
-        vars(self).update(state | {"times": self.times})
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restores another rank's `state_dict`, which has been decoded as a `ControllerState`."""
+        for name in ControllerState.__annotations__.keys() - {"times"}:
+            setattr(self, name, state[name])
+        for name in _TimesState.__annotations__:
+            setattr(self.times, name, state["times"][name])
 
 
 def _ratio(a: float, b: float) -> float:

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from lasgd.core.replica_health import Health
+from lasgd.protocol import Count, Label, Rank
 
 MAX_STEPS_ALONE = 300
 """A rank that took more local steps while disconnected discards them. Progress this stale is of little use, and after
@@ -22,13 +23,13 @@ a thousand steps it harms the model (docs/experiments.md)."""
 class MemberSyncState:
     """The state that a rank reports to the other ranks after a membership change."""
 
-    rank: int
-    generation: str
+    rank: Rank
+    generation: Label
     """The generation in which the rank completed its latest round. It is empty for a new rank."""
-    round: int
+    round: Count
     """The number of completed rounds. Ranks with equal generation and round have the same run state."""
     health: Health = Health.HEALTHY
-    steps_alone: int = 0
+    steps_alone: Count = 0
     """The number of local steps since the rank's latest round."""
     has_ended: bool = False
     """Whether the rank knows that training has finished."""

@@ -16,19 +16,25 @@ import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass
 from enum import Enum
-from typing import Any, Literal
+from typing import Annotated, Any, Literal, TypedDict
 
 import numpy as np
 import torch
+from msgspec import Meta
 from torch import Tensor
 
 from lasgd.core.algorithm_requests import AllReduceResult, FailedResponse
 from lasgd.core.codecs import Codec
-from lasgd.core.communication_controller import QUANTIZE_STEPS, CommunicationController
+from lasgd.core.communication_controller import (
+    QUANTIZE_STEPS,
+    CommunicationController,
+    ControllerState,
+    find_controller_defect,
+)
 from lasgd.core.ranges import count
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica_health import Health
-from lasgd.core.sample_schedule import SamplerReport, SampleSchedule, check_datasets
+from lasgd.core.sample_schedule import SamplerReport, SampleSchedule, ScheduleState, check_datasets
 from lasgd.core.shard_weighting import ShardWeighting
 from lasgd.core.status_header import (
     HEADER_COLUMNS,
@@ -38,8 +44,9 @@ from lasgd.core.status_header import (
     RankStatusField,
     full_row,
 )
-from lasgd.core.upload_shares import UploadShares
+from lasgd.core.upload_shares import MAX_PERIOD, UploadShares
 from lasgd.errors import ConfigurationError
+from lasgd.protocol import Amount, Count, Rank, Seconds, require
 
 
 class EndReason(Enum):
@@ -91,24 +98,49 @@ final average does not fit, the time is spent on up to that many more sparse cyc
 BUFFER_SHARE = 0.2
 """Sparse rounds spend this share of their payload on the model's buffers, which are not compressed."""
 
-_SHARED_ATTRIBUTES = (
-    "round",
-    "elapsed_s",
-    "due_s",
-    "round_interval_s",
-    "checkpoint",
-    "durable_checkpoint",
-    "evaluation",
-    "samples",
-    "is_aborted",
-    "allows_parts",
-    "_passed_checkpoints",
-    "_checkpoint_due_s",
-    "buffer_debt_bytes",
-    "sends_buffers",
-    "_is_local",
-)
-"""The attributes of SharedRunState that a joining rank copies unchanged from a member."""
+_SampleCount = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]  # see the SAMPLES column of the status header
+
+
+class _SharedAttributes(TypedDict):
+    """The attributes of SharedRunState that a joining rank copies unchanged from a member."""
+
+    round: Count
+    elapsed_s: Seconds
+    due_s: Amount
+    round_interval_s: Amount
+    checkpoint: Count
+    durable_checkpoint: Count
+    evaluation: Count
+    samples: _SampleCount
+    is_aborted: bool
+    allows_parts: bool
+    _passed_checkpoints: Count
+    _checkpoint_due_s: Annotated[float, Meta(ge=0)]  # infinite without time-based checkpoints
+    buffer_debt_bytes: Amount
+    sends_buffers: bool
+    _is_local: bool
+
+
+class RunStateDict(_SharedAttributes):
+    """The result of `SharedRunState.state_dict`. One from another rank must also pass `check_run_state`."""
+
+    members: list[Rank]
+    counted: list[tuple[Rank, _SampleCount]]
+    changes: list[tuple[Count, list[Rank], list[Rank]]]
+    controller: ControllerState
+    shares: list[tuple[Rank, Annotated[int, Meta(ge=1, le=MAX_PERIOD)], Seconds]]
+    unhealthy: list[Rank]
+    sample_schedule: ScheduleState | None
+    end: str | None
+
+
+def check_run_state(state: RunStateDict, sender: str) -> None:
+    """Raises MalformedMessageError unless the fields of the `state` from `sender` are consistent."""
+    require(state["end"] is None or state["end"] in EndReason.__members__, sender, "the run state", "an unknown end")
+    defect = find_controller_defect(state["controller"])
+    if defect is None and state["sample_schedule"] is not None:
+        defect = SampleSchedule.from_state_dict(state["sample_schedule"]).find_defect()
+    require(defect is None, sender, "the run state", str(defect))
 
 
 class SharedRunState:
@@ -333,7 +365,7 @@ class SharedRunState:
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the run's progress and schedule, JSON-serializable, for a joining rank that has missed rounds."""
-        return {name: getattr(self, name) for name in _SHARED_ATTRIBUTES} | {
+        return {name: getattr(self, name) for name in _SharedAttributes.__annotations__} | {
             "members": list(self.members),
             "counted": list(self.samples_by_rank.items()),
             "changes": [astuple(change) for change in self.changes],
@@ -346,7 +378,7 @@ class SharedRunState:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads another member's `state_dict` on a joining rank. Call it before `set_members`."""
-        for name in _SHARED_ATTRIBUTES:
+        for name in _SharedAttributes.__annotations__:
             setattr(self, name, state[name])
         counts = self._departed = dict(map(tuple, state["counted"]))
         self.members = tuple(state["members"])

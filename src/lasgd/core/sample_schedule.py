@@ -21,16 +21,37 @@ import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple, TypedDict
+
+from msgspec import Meta
 
 from lasgd.core.ranges import Ranges, count, split, subtract, union
-from lasgd.errors import DataError
+from lasgd.errors import DataError, PeerError
+from lasgd.protocol import MAX_SECONDS, Count, PositiveCount, Rank
 
 LOW_WATERMARK = 3
 """A rank gets more samples when it has no more than this multiple of its reservation left in an epoch."""
 
 MAX_PAUSE_S = 10.0
 """At the end of the run, a rank that has paused for this long also loses the samples that it has reserved."""
+
+MAX_WINDOWS_AHEAD = 2**13
+"""How many epochs or windows may be divided at once. More would take minutes, and only false reports call for them."""
+
+_Ranges = list[tuple[Count, Count]]
+
+
+class ScheduleState(TypedDict):
+    """The form in which a `SampleSchedule` is sent to other ranks."""
+
+    dataset: tuple[Count, int]
+    epoch: tuple[PositiveCount, PositiveCount]
+    limit: Count | None
+    speeds: list[tuple[Rank, tuple[PositiveCount, Annotated[float, Meta(ge=1e-12, le=MAX_SECONDS)]]]]
+    queues: list[tuple[Rank, _Ranges]]
+    unassigned: _Ranges
+    frontier: Count
+    window: Count
 
 
 class SamplerReport(NamedTuple):
@@ -113,8 +134,13 @@ class SampleSchedule:
 
     def extended(self, rank: int, samples: int) -> SampleSchedule:
         """Returns the schedule with as many more epochs divided as it takes to give `rank` a queue of `samples`."""
-        schedule = self
+        schedule, windows = self, 0
         while rank in self.speeds and not schedule.is_exhausted and count(schedule.queue(rank)) < samples:
+            if (windows := windows + 1) > MAX_WINDOWS_AHEAD:
+                raise PeerError(
+                    f"rank {rank} needs {samples:,} samples, which {MAX_WINDOWS_AHEAD:,} more epochs or windows do not "
+                    f"provide. A rank has reported a false speed or position. Batch sizes and step times: {self.speeds}"
+                )
             begin, end = schedule.frontier, schedule._window_end(schedule.frontier)
             schedule = replace(schedule, unassigned=((begin, end),), frontier=end)
             schedule = schedule._balanced(begin, end, sorted(self.speeds), {})
@@ -196,6 +222,17 @@ class SampleSchedule:
             share = sorted(within[rank] + taken, key=lambda each: self._window_end(each[0]))
             queues[rank] = (*before[rank], *share, *after[rank])
         return replace(self, queues=queues, unassigned=tuple(each for each in self.unassigned if each[0] >= end))
+
+    def find_defect(self) -> str | None:
+        """Returns why a schedule from another rank is inconsistent, or None."""
+        if self.limit is not None and self.frontier > self.limit:
+            return "it has divided more samples than the run has"
+        ranges = [*self.unassigned, *(each for queue in self.queues.values() for each in queue)]
+        if not all(begin < end <= min(self.frontier, self._window_end(begin)) for begin, end in ranges):
+            return "a range of samples is empty or too long"
+        if count(union(ranges)) != count(ranges):
+            return "a sample is assigned twice"
+        return None
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the schedule in a JSON-serializable form, for a joining rank."""

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
 from enum import IntEnum, IntFlag
+from typing import NamedTuple
 
+import numpy as np
+
+from lasgd.core.communication_controller import FRAGMENT_LIMIT
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.replica_health import Health
 from lasgd.core.sample_schedule import SamplerReport
+from lasgd.protocol import MAX_SECONDS, malformed
 
 
 class RankStatusField(IntEnum):
@@ -61,6 +68,54 @@ UPLOAD_COLUMN = SAMPLER_COLUMN + len(NO_SAMPLER)
 
 HEADER_COLUMNS = UPLOAD_COLUMN + 1
 """The number of header columns that real ranks send, including the monitoring columns."""
+
+
+class _Range(NamedTuple):
+    lowest: float
+    highest: float
+    smallest: float = 0.0  # the smallest positive value, because some columns are divisors
+
+
+_COUNT, _SIGNED_COUNT = _Range(0, 2**53, smallest=1), _Range(-(2**53), 2**53)
+_SECONDS, _STEP_SECONDS = _Range(-MAX_SECONDS, MAX_SECONDS), _Range(0, MAX_SECONDS, smallest=1e-12)
+_ANY = _Range(-math.inf, math.inf)  # which includes NaN
+_RANGES = {
+    "SAMPLES": _SIGNED_COUNT,  # it may be negative while a first step is being corrected for a short batch
+    "LOCAL_STEPS": _COUNT,
+    "STEP_S": _STEP_SECONDS,
+    "ROUND_S": _SECONDS,  # it is negative if a round ends before it was due
+    "FRAGMENTS": _Range(0, FRAGMENT_LIMIT),
+    "WEIGHT": _Range(0, 2**53),
+    "UNHEALTHY": _Range(min(Health), max(Health), smallest=1),
+    "LEFT": _Range(0, 1),
+    "REQUESTS": _COUNT,
+    "SAVED": _COUNT,
+    "ELAPSED_S": _SECONDS,
+    "STALENESS_STEPS": _SIGNED_COUNT,
+    "WAITED_S": _SECONDS,
+    "LOSS": _ANY,
+    "FIRST_BATCH": _COUNT,
+    "CHECKSUM": _COUNT,
+    "SCALAR_KEY": _SIGNED_COUNT,
+    "SCALAR_VALUE": _ANY,
+    "DATASET_SIZE": _COUNT,
+    "DATASET_HASH": _COUNT,
+    **dict.fromkeys(SamplerReport._fields, _COUNT) | {"step_s": _STEP_SECONDS, "paused_s": _Range(0, MAX_SECONDS)},
+    "UPLOAD_S": _Range(0, 1e40),
+}
+"""The valid values of each column, in their order."""
+_LOWEST, _HIGHEST, _SMALLEST = np.array(list(_RANGES.values()), dtype=np.float64).T
+_IS_UNCHECKED = np.isinf(_HIGHEST)
+
+
+def check_header(table: np.ndarray, members: Sequence[int]) -> None:
+    """Raises MalformedMessageError, which names the rank, if the summed `table` (members, columns) is out of range."""
+    is_in_range = (table >= _LOWEST) & (table <= _HIGHEST)
+    is_too_small = (table > 0) & (table < _SMALLEST)
+    is_valid = (is_in_range & ~is_too_small) | _IS_UNCHECKED
+    if not is_valid.all():
+        row, column = np.argwhere(~is_valid)[0].tolist()
+        raise malformed(f"rank {members[row]}", "its status header", f"{list(_RANGES)[column]} is {table[row, column]}")
 
 
 def header_row(

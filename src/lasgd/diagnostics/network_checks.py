@@ -27,13 +27,13 @@ from lasgd.diagnostics.host_checks import (
     package_versions,
     resolve_hostname,
 )
-from lasgd.errors import PeerError
 from lasgd.network.interfaces import configured_interface, local_address
 from lasgd.network.key_value_service import INT64
 from lasgd.network.secret import Secret
 from lasgd.network.sockets import parse_address
 from lasgd.network.store_client import StoreClient
 from lasgd.network.store_server import StoreServer
+from lasgd.protocol import Address, Seconds, decode
 
 REQUEST_TIMEOUT_S = 4.0
 PROBE_SIZES = (2**16, 2**18, 2**20, 2**22)  # bytes
@@ -47,18 +47,19 @@ class HostInfo:
     """The name, probe address and package versions that two hosts exchange during a network check."""
 
     name: str
-    address: str  # HOST:PORT of a store on an ephemeral port
+    address: Address  # of a store on an ephemeral port
     versions: dict[str, str]
 
     @staticmethod
     def parse(payload: bytes) -> HostInfo:
         """Parses the JSON description of a host. Raises PeerError if it comes from an incompatible lasgd version."""
-        try:
-            return HostInfo(**json.loads(payload))
-        except (ValueError, TypeError) as error:
-            raise PeerError(
-                f"the other host sent {payload[:80]!r}; install the same version of lasgd on both"
-            ) from error
+        return decode(payload, "the other host", "its description", schema=HostInfo)
+
+
+@dataclass(frozen=True)
+class _ServerReport:
+    results: list[DiagnosticResult]
+    time_s: Seconds
 
 
 def _encode_host_info(address: str) -> bytes:
@@ -90,7 +91,7 @@ class NetworkCheckServer:
         self._num_clients += 1
         peer = HostInfo.parse(payload)
         results = _check_peer(peer, self._secret)
-        report = {"results": [asdict(result) for result in results], "time_s": time.time()}
+        report = asdict(_ServerReport(results, time.time()))
         self._client.request(
             "set", b"results/%d" % self._num_clients, json.dumps(report).encode(), timeout_s=REQUEST_TIMEOUT_S
         )
@@ -101,7 +102,7 @@ def check_network(address: str, secret: Secret) -> Iterator[DiagnosticResult]:
     """Checks the network in both directions between this host and the server at `address`, and yields the results."""
     with closing(StoreClient(address, secret)) as client:
         try:
-            [payload] = client.request("get", b"1000", b"host", timeout_s=REQUEST_TIMEOUT_S)
+            [payload] = client.request_values(1, "get", b"1000", b"host", timeout_s=REQUEST_TIMEOUT_S)
         except TimeoutError as error:
             yield _connection_failure(address, error)
             return
@@ -152,7 +153,8 @@ def _check_bandwidth(client: StoreClient, peer: HostInfo) -> DiagnosticResult:
 def _check_versions(peer: HostInfo) -> DiagnosticResult:
     local = package_versions()
     # Build tags such as +cpu may differ.
-    differing = [name for name in ("lasgd", "torch") if local[name].split("+")[0] != peer.versions[name].split("+")[0]]
+    remote = {name: version.split("+")[0] for name, version in peer.versions.items()}
+    differing = [name for name in ("lasgd", "torch") if local[name].split("+")[0] != remote.get(name)]
     if not differing:
         return DiagnosticResult("versions", f"same as on {peer.name}")
     detail = ", ".join(f"{name} {local[name]} here and {peer.versions.get(name)} on {peer.name}" for name in differing)
@@ -164,19 +166,21 @@ def _check_reverse_connection(
 ) -> Iterator[DiagnosticResult]:
     """Requests the server to connect back to this host, and yields its results and any clock skew."""
     with StoreServer(local_address(parse_address(address)[0], configured_interface()), 0, secret) as store:
-        [number] = client.request("add", b"clients", INT64.pack(1), timeout_s=REQUEST_TIMEOUT_S)
+        [number] = client.request_values(1, "add", b"clients", INT64.pack(1), timeout_s=REQUEST_TIMEOUT_S)
         client.request("set", b"client/" + number, _encode_host_info(store.address), timeout_s=REQUEST_TIMEOUT_S)
         timeout_s = 3 * REQUEST_TIMEOUT_S  # the server may be busy with other clients
         try:
-            [payload] = client.request("get", b"%d" % int(1000 * timeout_s), b"results/" + number, timeout_s=timeout_s)
+            [payload] = client.request_values(
+                1, "get", b"%d" % int(1000 * timeout_s), b"results/" + number, timeout_s=timeout_s
+            )
         except TimeoutError as error:
             yield failure(
                 "reverse connection", _timeout_reason(error), f"Start `lasgd doctor --listen` on {peer.name} again."
             )
             return
-    report = json.loads(payload)
-    yield from (DiagnosticResult(**result) for result in report["results"])
-    skew_s = abs(time.time() - report["time_s"])
+    report = decode(payload, "the other host", "its results", schema=_ServerReport)
+    yield from report.results
+    skew_s = abs(time.time() - report.time_s)
     if skew_s > MAX_CLOCK_SKEW_S:
         yield failure("clocks", f"{skew_s:,.0f} s apart", "Start a time service, such as chrony, on both hosts.")
 
@@ -210,7 +214,7 @@ def _check_hostname(peer: HostInfo) -> Iterator[DiagnosticResult]:
         return
     try:
         addresses = resolve_hostname(peer.name)
-    except OSError:
+    except (OSError, ValueError):  # ValueError: it is not even a host name
         addresses = []
     address = parse_address(peer.address)[0]
     detail = f"on {external_hostname()}, {peer.name!r} resolves to {', '.join(addresses) or 'no address'}"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Iterator
 from contextlib import closing
@@ -10,9 +9,10 @@ from contextlib import closing
 from lasgd.diagnostics.host_checks import DiagnosticResult, failure
 from lasgd.errors import PeerError, format_count
 from lasgd.network.message_stream import Priority
-from lasgd.network.messenger import DISCARDED_CHANNEL, Contact, Messenger
+from lasgd.network.messenger import DISCARDED_CHANNEL, Messenger
 from lasgd.network.secret import Secret
 from lasgd.network.store_client import StoreClient
+from lasgd.rendezvous.membership_messages import ContactList
 from lasgd.transport.selection import create_messenger
 
 TIMEOUT_S, DIRECT_TIMEOUT_S = 20.0, 3.0
@@ -27,7 +27,7 @@ def check_run(address: str, secret: Secret) -> Iterator[DiagnosticResult]:
         try:
             client.request("contacts", timeout_s=TIMEOUT_S)  # includes the handshake
             begin_s = time.monotonic()
-            contacts = json.loads(client.request("contacts", timeout_s=TIMEOUT_S)[0])
+            contacts = client.request_json("contacts", timeout_s=TIMEOUT_S, schema=ContactList)
         except (TimeoutError, PeerError) as error:
             yield failure("lighthouse", str(error), "Check that the first machine's command is still running.")
             return
@@ -35,7 +35,7 @@ def check_run(address: str, secret: Secret) -> Iterator[DiagnosticResult]:
     yield DiagnosticResult("lighthouse", f"{round_trip}; {format_count(len(contacts), 'rank')} registered")
     with closing(create_messenger(address, secret)) as messenger:
         for _, contact in contacts:
-            messenger.add(Contact(*contact))
+            messenger.add(contact)
         begin_s = time.monotonic()
         for rank, (name, *_) in contacts:
             yield _check_link(messenger, name, f"rank {rank}" if rank >= 0 else "a new rank", begin_s)

@@ -20,6 +20,7 @@ from lasgd.core.flat_layout import memory_key
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, DataError
 from lasgd.integrations.ranks import Ranks
+from lasgd.protocol import PositiveCount
 from lasgd.runtime.data.shared_loader import SharedLoader
 
 
@@ -111,7 +112,8 @@ def wait_plan(
         )
     budget = min(filter(None, limits))
     plan = TrainingPlan(step_samples, size or budget, budget, saved["seed"] if saved else torch.initial_seed() % 2**32)
-    agreed = TrainingPlan(*ranks.wait_agreed("plan", astuple(plan)))
+    fields = ranks.wait_agreed("plan", astuple(plan), schema=tuple[PositiveCount, PositiveCount, PositiveCount, int])
+    agreed = TrainingPlan(*fields)
     if not ranks.is_joining and len({*ranks.wait_gather(plan.samples)}) > 1:
         raise ConfigurationError(
             f"the ranks disagree on the length of the training, which is {plan.steps:,} steps on rank {ranks.index}. "

@@ -14,6 +14,7 @@ from lightning.fabric.utilities.cloud_io import _is_local_file_protocol as is_lo
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.trainer.connectors.checkpoint_connector import _CheckpointConnector
 
+from lasgd.checkpoint.transfer import portable_path
 from lasgd.errors import ConfigurationError
 from lasgd.integrations.ranks import Ranks
 
@@ -82,6 +83,8 @@ class CheckpointConnector(_CheckpointConnector):
                 own = saver.state_dict() if self._is_writer(saver.dirpath) else {}
                 states, latest = zip(*self._ranks.wait_gather([own, str(saver._last_checkpoint_saved)]), strict=True)
                 state = own or next((each for each in states if each.get("dirpath") == saver.dirpath), None)
+                if state and not own:
+                    _move_paths(state, saver.dirpath)
                 saver.load_state_dict(state or saver.state_dict())
                 saver._last_checkpoint_saved = saver._last_checkpoint_saved or max(latest)  # or it would save alone
 
@@ -143,7 +146,21 @@ class CheckpointConnector(_CheckpointConnector):
 
 
 def _move_paths(state: dict[str, Any], folder: str) -> None:
-    """Changes the state of a ModelCheckpoint that another machine has saved, so that it refers to `folder`."""
-    if origin := state.get("dirpath"):
-        state["best_k_models"] = {path.replace(origin, folder): score for path, score in state["best_k_models"].items()}
-        state |= {key: value.replace(origin, folder) for key, value in state.items() if key.endswith("path")}
+    """Changes the state of a ModelCheckpoint that another rank has saved, so that it refers only to `folder`.
+
+    The callback deletes the files that its state names, so no path may lead anywhere else.
+    """
+    origin = f"{state.get('dirpath')}/"
+
+    def moved(path: str) -> str:
+        if not path:
+            return path
+        name = path.removeprefix(origin)
+        is_inside = Path(os.path.abspath(folder)) in Path(os.path.abspath(os.path.join(folder, name))).parents
+        return os.path.join(folder, name if is_inside else portable_path(name))
+
+    if "best_k_models" in state:
+        state["best_k_models"] = {moved(path): score for path, score in state["best_k_models"].items()}
+    state |= {key: moved(path) for key, path in state.items() if key.endswith("_path")}
+    if state:
+        state["dirpath"] = folder

@@ -20,12 +20,15 @@ import torch
 from lasgd.api import connect
 from lasgd.checkpoint.transfer import wait_newest
 from lasgd.config import AveragingConfig, attach_arguments
-from lasgd.errors import ConfigurationError
+from lasgd.errors import ConfigurationError, format_error
+from lasgd.protocol import Count, PositiveCount, decode, malformed, require
 from lasgd.rendezvous.group import RankGroup
 
 COLLECTIVE_TIMEOUT_S = 1800.0
 """How long a rank waits for live ranks outside of training, for example while they prepare data. It is torch's too."""
 WRITER_FILE = ".lasgd-writer"
+MAX_GATHERED_BYTES = 2**32
+"""The limit of the values of all ranks in one `wait_gather`, each padded to the size of the largest."""
 
 
 class Ranks:
@@ -45,7 +48,8 @@ class Ranks:
         self.group: RankGroup = group if isinstance(group, RankGroup) else RankGroup.from_transport(group)
         self._has_trained = False
         self._lock_files: dict[Path, IO[bytes]] = {}
-        world_size, self._lock_offset = self.wait_agreed("ranks", [self.group.world_size, int(os.urandom(3).hex(), 16)])
+        proposal = [self.group.world_size, int(os.urandom(3).hex(), 16)]
+        world_size, self._lock_offset = self.wait_agreed("ranks", proposal, schema=tuple[PositiveCount, Count])
         self.world_size: int = world_size
         """The number of initial members, also on a rank that has joined later."""
         atexit.register(self._leave, os.getpid())
@@ -80,12 +84,12 @@ class Ranks:
         """Whether this rank is about to join a training in progress, and so must not load a checkpoint."""
         return self.group.is_joining and not self.group.rendezvous.generation
 
-    def wait_agreed(self, topic: str, value: Any) -> Any:
+    def wait_agreed(self, topic: str, value: Any, *, schema: Any) -> Any:
         """Returns the main rank's JSON-serializable `value`, also on a joining rank if `topic` is in STARTUP_TOPICS."""
         payload, group, timeout_s = json.dumps(value).encode(), self.group, self.config.start_timeout_s
         agreed = group.wait_retrying(lambda: group.wait_exchange(topic, payload, timeout_s), timeout_s)[0]
         group.rendezvous.share_startup_value(topic, agreed)  # this rank may be the main one when another joins
-        return json.loads(agreed)
+        return decode(agreed, "the main rank", topic, schema=schema)
 
     def wait_gather(self, value: Any) -> list[Any]:
         """Returns the values of all ranks, with tensors on the CPU. Raises ConfigurationError for arbitrary objects."""
@@ -103,8 +107,12 @@ class Ranks:
             if self.is_joining:
                 return [value]
             sizes = all_gather(torch.tensor([file.tell()], device="cpu")).view(-1).tolist()
+            senders = [f"rank {rank}" for rank in group.members]
+            for sender, size in zip(senders, sizes, strict=True):
+                require(0 < size * len(sizes) <= MAX_GATHERED_BYTES, sender, "a value", f"it has {size:,} bytes")
             rows = all_gather(torch.frombuffer(bytearray(file.getvalue().ljust(max(sizes))), dtype=torch.uint8))
-            return [_decode(row[:size].numpy().tobytes()) for row, size in zip(rows, sizes, strict=True)]
+            payloads = [row[:size].numpy().tobytes() for row, size in zip(rows, sizes, strict=True)]
+            return list(map(_decode, payloads, senders))
 
         return group.wait_retrying(gather, self.config.start_timeout_s)
 
@@ -168,7 +176,7 @@ class Ranks:
             self.group.leave(None if error is None else f"{type(error).__name__}: {error}")
 
 
-def _decode(payload: bytes) -> Any:
+def _decode(payload: bytes, sender: str) -> Any:
     """Reads what another rank has saved, without running code from it."""
     numpy_types = [np.ndarray, np.dtype, *(type(np.dtype(code)) for code in "?bhilBHILefdU")]
     numpy_functions: list[Any] = [np.zeros(1).__reduce__()[0], np.float32(0).__reduce__()[0]]
@@ -180,3 +188,5 @@ def _decode(payload: bytes) -> Any:
             "lasgd sends only tensors, arrays, numbers, strings, paths and lists, tuples and dicts of them between "
             "ranks, because receiving other objects could run code. Convert the value, for example with vars()"
         ) from error
+    except Exception as error:  # a damaged archive can raise any exception type
+        raise malformed(sender, "a value", format_error(error)) from error

@@ -1,4 +1,4 @@
-"""The invitation, one word that holds the version of lasgd, the address of a run's lighthouse and the run's secret.
+"""The invitation, one word that holds the protocol version, the address of a run's lighthouse and the run's secret.
 
 An invitation is as confidential as the secret, so no error message quotes one.
 """
@@ -14,12 +14,12 @@ import time
 import zlib
 from typing import NamedTuple
 
-import lasgd
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.network.secret import Secret
 from lasgd.network.sockets import parse_address
+from lasgd.protocol import ADDRESS, PROTOCOL_VERSION, check_protocol
 
-INVITATION = re.compile(r"lasgd-(\d[\w.+]*)-([A-Z2-7]{20,})")
+INVITATION = re.compile(r"lasgd-(\d[\w.+]{0,30})-([A-Z2-7]{20,})", re.ASCII)
 MAX_FILE_BYTES = 2**14
 STARTUP_RETRIES = 3  # the first machine may have been started at the same time
 PROBE_TIMEOUT_S = 8.0
@@ -31,7 +31,7 @@ class Invitation(NamedTuple):
 
     address: str
     secret: Secret
-    version: str = lasgd.__version__
+    version: str = str(PROTOCOL_VERSION)
 
     def encode(self) -> str:
         """Returns the text for `--join`, in which no character is special to a shell."""
@@ -48,7 +48,7 @@ class Invitation(NamedTuple):
                     text, source = file.read(MAX_FILE_BYTES), f"{source}: {text}"
             except OSError as error:
                 raise ConfigurationError(f"{source}: cannot read {text}: {error.strerror}") from error
-        elif re.fullmatch(r"[\w.:\[\]-]+:\d{1,5}", text):
+        elif ADDRESS.fullmatch(text):
             if (secret := Secret.from_environment()) is None:
                 raise ConfigurationError(f"{source} {text}: give the run's invitation instead, or set LASGD_SECRET")
             return Invitation(text, secret)
@@ -57,10 +57,11 @@ class Invitation(NamedTuple):
                 data = base64.b32decode(match[2] + "=" * (-len(match[2]) % 8))
                 if data[:4] == zlib.crc32(data[4:]).to_bytes(4):
                     address, secret_text = data[4:].decode().split(" ", 1)
-                    return Invitation(address, Secret(secret_text), match[1])
+                    if ADDRESS.fullmatch(address) and "\0" not in secret_text:  # both go into environment variables
+                        return Invitation(address, Secret(secret_text), match[1])
         raise ConfigurationError(
             f"{source}: the invitation is incomplete or mistyped, or its file does not exist. Copy all of it from the "
-            f"first machine; it looks like lasgd-{lasgd.__version__}-ABC..."
+            f"first machine; it looks like lasgd-{PROTOCOL_VERSION}-ABC..."
         )
 
     @staticmethod
@@ -83,7 +84,7 @@ class Invitation(NamedTuple):
 
         from lasgd.network.authentication import configure_client
 
-        check_version(self.version, "the invitation is from")
+        check_protocol(self.version, "the invitation")
         problem = f"no lighthouse can be reached at {self.address}"
         try:
             with _wait_connected(self.address, timeout_s) as probe:
@@ -116,12 +117,3 @@ def _wait_connected(address: str, timeout_s: float) -> socket.socket:
             return socket.create_connection(parse_address(address), timeout_s)
         time.sleep(1.0)
     return socket.create_connection(parse_address(address), timeout_s)
-
-
-def check_version(version: str, subject: str) -> None:
-    """Raises ConfigurationError, with a message that starts with `subject`, unless `version` is installed here."""
-    if version != lasgd.__version__:
-        raise ConfigurationError(
-            f"{subject} lasgd {version}, but this machine has lasgd {lasgd.__version__}. Install the same version "
-            "on all machines"
-        )

@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from lasgd.errors import LasgdError
-from lasgd.launcher.invitation import Invitation, check_version
+from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.lighthouse import Lighthouse
 from lasgd.network.store_client import StoreClient
 from lasgd.processes.cpu_cores import usable_cores
@@ -134,8 +134,7 @@ class RankLauncher:
         """Reserves the ranks of the node that begins with the local rank `first`, and returns their commands."""
         commands, shared = {}, self._environment | torchrun_environment(self._node_size)
         for index in range(self._node_size):
-            rank, version = allocate_rank(self._store, should_retry)
-            check_version(version, f"the lighthouse at {self._store.address} runs")
+            rank = allocate_rank(self._store, should_retry)
             self.local_ranks[rank], command = first + index, self._command(rank, first + index)
             own = {"RANK": index, "LOCAL_RANK": index, "LASGD_RANK": rank, STATE_FILE: self._folder / str(rank)}
             environment = shared | {name: str(value) for name, value in own.items()} | command.environment

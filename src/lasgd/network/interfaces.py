@@ -40,8 +40,8 @@ def local_address(remote_host: str, interface: str | None = None) -> str:
     last_error = OSError("no route to host")
     try:
         candidates = socket.getaddrinfo(remote_host or _EXTERNAL_ADDRESS, _PROBE_PORT, type=socket.SOCK_DGRAM)
-    except OSError as error:
-        candidates, last_error = [], error
+    except (OSError, ValueError) as error:  # ValueError: it is not even a host name
+        candidates, last_error = [], error if isinstance(error, OSError) else last_error
     for family, kind, protocol, _, target in sorted(candidates, key=lambda candidate: candidate[0] != socket.AF_INET):
         try:
             with socket.socket(family, kind, protocol) as probe:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import re
 import struct
 import time
 from collections.abc import Callable, Collection
@@ -13,10 +15,26 @@ MAX_TOTAL_BYTES = 2**28
 """Maximum total size of all keys and values."""
 MAX_WAITERS = 2**16
 """Maximum number of requests that are blocked on missing keys."""
+MAX_WAITER_BYTES, KEY_OVERHEAD_BYTES = 2**28, 2**8
+"""Maximum memory for the keys of those requests, and the memory that one key needs besides its bytes."""
 
 MAX_WAIT_S = 86_400.0
 
 INT64 = struct.Struct("<q")
+
+_ARGUMENT_COUNTS = {
+    "set": (0, math.inf),
+    "get": (1, math.inf),
+    "wait": (1, math.inf),
+    "check": (0, math.inf),
+    "add": (2, 2),
+    "append": (2, 2),
+    "compare_set": (3, 3),
+    "delete": (1, 1),
+    "delete_all": (1, 1),
+    "count": (0, 0),
+}
+"""The minimum and the maximum number of arguments of each operation."""
 
 ReplyCallback = Callable[[list[bytes]], None]
 """A callback that sends the results of a request to the client."""
@@ -29,6 +47,7 @@ class RequestRejected(Exception):
 @dataclass
 class _KeyWaiter:
     missing: set[bytes]
+    memory_bytes: int
     deadline_s: float
     reply: Callable[[], None]
 
@@ -36,28 +55,20 @@ class _KeyWaiter:
 class KeyValueService:
     """An in-memory key-value store. Every operation is atomic, because all of them run on the server thread."""
 
-    operations: Collection[str] = (
-        "set",
-        "get",
-        "wait",
-        "check",
-        "add",
-        "append",
-        "compare_set",
-        "delete",
-        "delete_all",
-        "count",
-    )
+    operations: Collection[str] = tuple(_ARGUMENT_COUNTS)
 
     def __init__(self) -> None:
         self._values: dict[bytes, bytes] = {}
-        self._total_bytes = 0
+        self._total_bytes = self._waiter_bytes = 0
         self._waiters: dict[int, _KeyWaiter] = {}
         self._waiters_by_key: dict[bytes, set[int]] = {}
         self._last_waiter_id = 0
 
     def handle_request(self, operation: str, arguments: list[bytes], reply: ReplyCallback) -> None:
-        """Executes one store operation. Raises `RequestRejected`, ValueError or struct.error for invalid arguments."""
+        """Executes one store operation. Raises `RequestRejected` for invalid arguments."""
+        minimum, maximum = _ARGUMENT_COUNTS[operation]
+        if not minimum <= len(arguments) <= maximum:
+            raise RequestRejected(f"{operation} does not take {len(arguments)} arguments")
         getattr(self, f"_{operation}")(reply, *arguments)
 
     def tick(self, now_s: float) -> None:
@@ -75,6 +86,8 @@ class KeyValueService:
 
     def _get(self, reply: ReplyCallback, timeout_ms: bytes, *keys: bytes) -> None:
         """Replies with the values of `keys` as soon as all of them exist."""
+        if len(set(keys)) < len(keys):  # a short request could otherwise ask for terabytes
+            raise RequestRejected("a key is requested twice")
         self._reply_when_present(keys, timeout_ms, lambda: reply([self._values.get(key, b"") for key in keys]))
 
     def _wait(self, reply: ReplyCallback, timeout_ms: bytes, *keys: bytes) -> None:
@@ -85,7 +98,9 @@ class KeyValueService:
 
     def _add(self, reply: ReplyCallback, key: bytes, amount: bytes) -> None:
         """Increments a counter and replies with the new value. Counters are decimal strings, as in torch's stores."""
-        total = b"%d" % (int(self._values.get(key, b"0")) + INT64.unpack(amount)[0])
+        if len(amount) != INT64.size:
+            raise RequestRejected(f"an amount has {len(amount)} bytes instead of {INT64.size}")
+        total = b"%d" % (_integer(self._values.get(key, b"0")) + INT64.unpack(amount)[0])
         self._put(key, total)
         reply([total])
 
@@ -129,7 +144,7 @@ class KeyValueService:
             waiter = self._waiters[waiter_id]
             waiter.missing.discard(key)
             if not waiter.missing:
-                del self._waiters[waiter_id]
+                self._remove_waiter(waiter_id)
                 waiter.reply()
 
     def _reply_when_present(self, keys: tuple[bytes, ...], timeout_ms: bytes, reply: Callable[[], None]) -> None:
@@ -137,17 +152,27 @@ class KeyValueService:
         if not missing:
             reply()
             return
-        if len(self._waiters) >= MAX_WAITERS:
+        memory_bytes = sum(len(key) + KEY_OVERHEAD_BYTES for key in keys)
+        if len(self._waiters) >= MAX_WAITERS or self._waiter_bytes + memory_bytes > MAX_WAITER_BYTES:
             raise RequestRejected(f"{len(self._waiters):,} requests are already waiting for keys")
-        deadline_s = time.monotonic() + min(int(timeout_ms) / 1000, MAX_WAIT_S)
+        deadline_s = time.monotonic() + min(_integer(timeout_ms) / 1000, MAX_WAIT_S)
         self._last_waiter_id += 1
-        self._waiters[self._last_waiter_id] = _KeyWaiter(missing, deadline_s, reply)
+        self._waiters[self._last_waiter_id] = _KeyWaiter(missing, memory_bytes, deadline_s, reply)
+        self._waiter_bytes += memory_bytes
         for key in missing:
             self._waiters_by_key.setdefault(key, set()).add(self._last_waiter_id)
 
     def _remove_waiter(self, waiter_id: int) -> None:
-        for key in self._waiters.pop(waiter_id).missing:
+        waiter = self._waiters.pop(waiter_id)
+        self._waiter_bytes -= waiter.memory_bytes
+        for key in waiter.missing:
             waiter_ids = self._waiters_by_key[key]
             waiter_ids.discard(waiter_id)
             if not waiter_ids:
                 del self._waiters_by_key[key]
+
+
+def _integer(text: bytes) -> int:
+    if not re.fullmatch(rb"-?[0-9]{1,20}", text):
+        raise RequestRejected(f"{text[:40]!r} is not an integer")
+    return int(text)

@@ -8,6 +8,7 @@ acknowledgement waits for the next packet in its direction, unless the sender as
 
 from __future__ import annotations
 
+import re
 import struct
 import threading
 import time
@@ -20,6 +21,10 @@ from typing import Any, NamedTuple
 from lasgd.network.congestion import CongestionWindow, RateMeter
 
 MIN_CHUNK_BYTES, MAX_CHUNK_BYTES = 2**11, 2**20
+MAX_ROUND_TRIP_S = 30.0
+"""Timeouts grow with the round trip, which the peer helps to measure. This limit keeps it from disabling them."""
+MESSAGE_OVERHEAD_BYTES = 2**10
+"""An upper bound on the memory that a received message needs besides its content, its channel and its key."""
 
 
 class Priority(IntEnum):
@@ -45,7 +50,8 @@ class _Header(NamedTuple):
 _HEADER = struct.Struct("<qHIiie3B")
 _HAS_ONE_WAY, _IS_RECEIVING, _WANTS_REPLY = 1, 2, 4  # the second: data has recently arrived from any peer
 _CHUNK = struct.Struct("<BH")  # priority; length of the text "SIZE CHANNEL KEY", which only a first chunk has
-_TICK_S = 1e-5
+_DESCRIPTION = re.compile(rb"([0-9a-f]{1,12})\0([^\0]{0,1024})\0([^\0]{0,1024})")
+_TICK_S, _MAX_RATE_ROOT = 1e-5, 6e4
 
 
 def _wrap(ticks: int) -> int:
@@ -65,6 +71,11 @@ class Message:
 
     def __bytes__(self) -> bytes:
         return b"".join(self.parts)
+
+    @property
+    def memory_bytes(self) -> int:
+        """The memory that the complete message occupies."""
+        return self.size + len(self.channel) + len(self.key) + MESSAGE_OVERHEAD_BYTES
 
     def copy_to(self, buffer: Any) -> None:
         """Copies the content to the start of the writable byte `buffer`."""
@@ -114,6 +125,11 @@ class MessageStream:
         return not (self._in_flight or self._to_repeat or any(self.queues))
 
     @property
+    def incomplete_bytes(self) -> int:
+        """The bytes that have arrived of messages that are not complete yet."""
+        return sum(message.size - missing for message, missing in self._incomplete.values())
+
+    @property
     def _is_limited(self) -> bool:
         return any(self.queues) or self._in_flight_bytes > self.window.size_bytes / 2
 
@@ -145,7 +161,7 @@ class MessageStream:
                 (_wrap(round(now_s / _TICK_S)), self._one_way or 0),
             )
             header = _HEADER.pack(
-                *numbers, *times, min(6e4, self.arrivals.bytes_per_s**0.5), self._attempt, self._gap, flags
+                *numbers, *times, min(_MAX_RATE_ROOT, self.arrivals.bytes_per_s**0.5), self._attempt, self._gap, flags
             )
             description, content = chunk or (b"", b"")
             is_probe = self._owes_reply = False
@@ -172,12 +188,19 @@ class MessageStream:
             self.queues[priority].popleft().is_copied.set()
         return _CHUNK.pack(priority, len(text)) + text, content
 
-    def receive(self, packet: bytes, parts: Sequence[Any], now_s: float) -> Message | None:
-        """Processes a packet, which continues in `parts`. Returns the message that it completes, if any."""
+    def receive(self, packet: bytes, parts: Sequence[Any], now_s: float, has_room: bool = True) -> Message | None:
+        """Processes a packet, which continues in `parts`. Returns the message that it completes, if any.
+
+        Malformed packets and messages are dropped. Unless the receiver `has_room`, it treats a chunk as lost.
+        """
+        if len(packet) != _HEADER.size and len(packet) < _HEADER.size + _CHUNK.size:
+            return None
         header = _Header(*_HEADER.unpack_from(packet))
+        if not 0 <= header.rate_root <= _MAX_RATE_ROOT:  # also if it is NaN
+            return None
         self._one_way = _wrap(round(now_s / _TICK_S) - header.sent)
         if header.flags & _HAS_ONE_WAY:  # the offsets between the clocks cancel
-            round_trip_s = max(1, _wrap(self._one_way + header.one_way)) * _TICK_S
+            round_trip_s = min(MAX_ROUND_TRIP_S, max(1, _wrap(self._one_way + header.one_way)) * _TICK_S)
             self.window.add_delays(round_trip_s, header.one_way * _TICK_S, now_s)
         if header.flags & _IS_RECEIVING:
             self.progress_s = now_s
@@ -187,25 +210,34 @@ class MessageStream:
             self._expected, self._incomplete = header.oldest, {}
         self._gap = header.attempt if number > self._expected else self._gap
         self._owes_reply |= number > self._expected or bool(header.flags & _WANTS_REPLY)
-        if len(packet) == _HEADER.size or number != self._expected:
+        if len(packet) == _HEADER.size or number != self._expected or not has_room:
             self.arrivals.add(0, self._one_way * _TICK_S, now_s)
             return None
         self._expected, self.progress_s, self.received_s = self._expected + 1, now_s, now_s
         (priority, length), begin = _CHUNK.unpack_from(packet, _HEADER.size), _HEADER.size + _CHUNK.size
-        parts = [packet[begin + length :], *parts]
+        parts = [part for part in (packet[begin + length :], *parts) if len(part)]
         n_bytes = sum(map(len, parts))
         is_data = priority == Priority.NORMAL or n_bytes >= MIN_CHUNK_BYTES  # on a thin uplink, all data is short
         self.arrivals.add(n_bytes * is_data, self._one_way * _TICK_S, now_s)
-        if length:
-            size, channel, key = packet[begin : begin + length].decode().split("\0", 2)
-            self._incomplete[priority] = Message(self.peer, channel, key, int(size, 16)), int(size, 16)
-        if priority not in self._incomplete:
+        return self._assemble(priority, packet[begin : begin + length], parts, n_bytes)
+
+    def _assemble(self, priority: int, description: bytes, parts: list[Any], n_bytes: int) -> Message | None:
+        """Adds a chunk to the message of its priority, or begins a new one if the chunk has a `description`."""
+        message, missing = self._incomplete.pop(priority, (None, 0))
+        if description:
+            if (fields := _DESCRIPTION.fullmatch(description)) is None:
+                return None
+            channel, key = fields[2].decode(errors="replace"), fields[3].decode(errors="replace")
+            missing = int(fields[1], 16)
+            message = Message(self.peer, channel, key, missing)
+        if message is None or priority > Priority.BACKGROUND or n_bytes > missing:
             return None
-        message, missing = self._incomplete.pop(priority)
         message.parts += parts
-        if (missing := missing - n_bytes) > 0:
-            self._incomplete[priority] = message, missing
-        return None if missing else message
+        if n_bytes == missing:
+            return message
+        if n_bytes >= MIN_CHUNK_BYTES:  # only a last chunk may be shorter
+            self._incomplete[priority] = message, missing - n_bytes
+        return None
 
     def _acknowledge(self, header: _Header, now_s: float) -> None:
         count, n_bytes = (header.expected - self._oldest) % 2**32, 0

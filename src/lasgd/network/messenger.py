@@ -8,7 +8,6 @@ encryption (CURVE). See docs/design/0027-encrypted-transport.md.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import logging
 import math
 import os
@@ -17,7 +16,6 @@ import threading
 import time
 from collections import deque
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 import zmq
@@ -27,10 +25,12 @@ from lasgd.network import interfaces, sockets
 from lasgd.network.authentication import CurveAuthenticator, send_routed
 from lasgd.network.congestion import MAX_WINDOW_BYTES
 from lasgd.network.connection import ClientConnection
+from lasgd.network.machine_id import machine_id
 from lasgd.network.message_stream import MAX_CHUNK_BYTES, Message, MessageStream, OutgoingMessage, Priority
 from lasgd.network.relay import DATA, ENVELOPE, HELLO, NO_NAME, PROBE_AFTER_S, UNREACHABLE
 from lasgd.network.secret import Secret
 from lasgd.network.store_server import MAX_FRAME_BYTES
+from lasgd.protocol import ADDRESS, Label, OptionalAddress, RandomId
 
 KEEPALIVE_S, MAX_KEEPALIVE_S, THIN_BYTES_PER_S = 1.0, 6.0, 100e3
 """A peer that is silent for this long is asked for a reply. Below that rate, the time grows in inverse proportion."""
@@ -46,6 +46,10 @@ MAX_RELAYED_WINDOW_BYTES = 2**23
 """The maximum bytes in flight from one process to another through the relay, which bounds the relay's memory."""
 TICK_MS, IDLE_TICK_MS = 50, 250
 MAX_CLOSED_CHANNELS = 256
+MAX_PEERS = 512
+"""With this many peers, a messenger ignores names that it has not been given, because each may cost a socket."""
+DEFAULT_MEMORY_BYTES = 2**34
+"""The size of the machine's memory if the operating system does not report it."""
 DISCARDED_CHANNEL = "discard"
 """Its messages are acknowledged but never delivered, which allows measuring a link."""
 
@@ -55,11 +59,11 @@ _RELAY, _OUTGOING = b"relay", b"outgoing"  # any other route is ZeroMQ's ID of a
 class Contact(NamedTuple):
     """What other processes need to reach a messenger."""
 
-    name: str
-    address: str = ""
+    name: RandomId
+    address: OptionalAddress = ""
     """The `host:port` for direct connections, which may be unreachable."""
-    host: str = ""
-    """An ID that is equal for processes that share a loopback interface."""
+    host: Label = ""
+    """Its `machine_id`, which is equal for processes that share a loopback interface."""
 
 
 class LinkStatus(NamedTuple):
@@ -110,7 +114,7 @@ class Messenger:
             address, reason = sockets.format_address(host, port), error.strerror or error
             raise ConfigurationError(f"cannot listen at {address} for the other ranks: {reason}") from error
         address = announced or sockets.format_address(*listener.getsockname()[:2])
-        self.contact = Contact(os.urandom(8).hex(), address, loopback_id())
+        self.contact = Contact(os.urandom(8).hex(), address, machine_id(listener.getsockname()[0]))
         self._secret, self._context = secret, zmq.Context(io_threads=1)
         self._listener = self._context.socket(zmq.ROUTER)
         self.max_keepalive_s = KEEPALIVE_S if interfaces.is_loopback(host) else MAX_KEEPALIVE_S
@@ -122,6 +126,7 @@ class Messenger:
         self._peers: dict[str, _Peer] = {}
         self._addresses: dict[str, str] = {}
         self._inbox: dict[tuple[str, str], deque[Message]] = {}
+        self._inbox_bytes, self._max_unread_bytes = 0, _max_unread_bytes()
         self._closed_channels: deque[str] = deque(maxlen=MAX_CLOSED_CHANNELS)
         self._is_closed = self._is_awake = False
         self._relay_sent_s = self._maintenance_s = 0.0
@@ -162,6 +167,7 @@ class Messenger:
             if (message := find()) is not None:
                 queue = self._inbox[channel, key]
                 del queue[next(index for index, each in enumerate(queue) if each is message)]
+                self._inbox_bytes -= message.memory_bytes
                 if not queue:
                     del self._inbox[channel, key]
             return message
@@ -171,6 +177,7 @@ class Messenger:
         with self._changed:
             self._closed_channels.append(channel)
             self._inbox = {address: queue for address, queue in self._inbox.items() if address[0] != channel}
+            self._inbox_bytes = sum(message.memory_bytes for queue in self._inbox.values() for message in queue)
             for peer in self._peers.values():
                 peer.stream.cancel(channel)
 
@@ -232,6 +239,7 @@ class Messenger:
             and message.channel not in self._closed_channels
         ):
             self._inbox.setdefault((message.channel, message.key), deque()).append(message)
+            self._inbox_bytes += message.memory_bytes
             self._changed.notify_all()
 
     # Called on the background thread
@@ -251,7 +259,7 @@ class Messenger:
                     for source in ready:
                         self._receive_packets(source)
                     self._send_packets(time.monotonic())
-            except Exception:  # a malformed packet must not cut this process off
+            except Exception:  # without this thread, the process would be cut off
                 if not has_logged:
                     logging.getLogger("lasgd").exception("the messenger's thread continues after an error")
                 has_logged = True
@@ -262,32 +270,39 @@ class Messenger:
         self._context.term()
 
     def _receive_packets(self, source: zmq.Socket) -> None:
+        unread_bytes = self._inbox_bytes + sum(peer.stream.incomplete_bytes for peer in self._peers.values())
         for _ in range(256):  # so that one fast sender cannot delay the acknowledgements
             if not int(source.get(zmq.EVENTS)) & zmq.POLLIN:
                 return
             frames = [frame.buffer for frame in source.recv_multipart(zmq.NOBLOCK, copy=False)]
             route = _RELAY if self._relay and source is self._relay.socket else _OUTGOING
             route = bytes(frames.pop(0)) if source is self._listener else route
-            packet, now_s = bytes(frames[0]), time.monotonic()
-            if route != _RELAY and packet.startswith(DATA):
-                peer, kind, packet = self._find_peer(route, source), DATA, packet[len(DATA) :]
-            else:
-                kind, name, destination = ENVELOPE.unpack_from(packet.ljust(ENVELOPE.size))
-                peer = self._peer(name.hex()) if destination.hex() == self.contact.name else None
-                packet = packet[ENVELOPE.size :]
-            if peer is None:
-                continue  # a probe of the relay, a new connection, or a private address that exists twice
-            if kind == UNREACHABLE:
-                peer.heard_by_route.pop(_RELAY, None)
-                continue
-            if route not in peer.heard_by_route and route != peer.route:
-                peer.sent_by_route[route] = self._maintenance_s = 0.0  # a new route is confirmed at once
-            peer.heard_s, peer.heard_by_route[route], peer.has_answered = now_s, now_s, True
-            if kind == HELLO:
-                address, _, packet = packet.partition(b"\0")
-                self._addresses[peer.stream.peer] = address.decode()
-            if packet and (message := peer.stream.receive(packet, frames[1:], now_s)) is not None:
-                self._deliver(message)
+            self._receive_packet(source, route, frames, has_room=unread_bytes < self._max_unread_bytes)
+
+    def _receive_packet(self, source: zmq.Socket, route: bytes, frames: list[Any], has_room: bool) -> None:
+        """Processes the `frames` of one packet, or drops it if it is malformed or not for this process."""
+        packet, now_s = bytes(frames[0]), time.monotonic()
+        if route != _RELAY and packet.startswith(DATA):
+            peer, kind, packet = self._find_peer(route, source), DATA, packet[len(DATA) :]
+        else:
+            kind, name, destination = ENVELOPE.unpack_from(packet.ljust(ENVELOPE.size))
+            is_admitted = name.hex() in self._peers or len(self._peers) < MAX_PEERS
+            peer = self._peer(name.hex()) if is_admitted and destination.hex() == self.contact.name else None
+            packet = packet[ENVELOPE.size :]
+        if peer is None:
+            return  # a probe of the relay, a new connection, or a private address that exists twice
+        if kind == UNREACHABLE:
+            peer.heard_by_route.pop(_RELAY, None)
+            return
+        if route not in peer.heard_by_route and route != peer.route:
+            peer.sent_by_route[route] = self._maintenance_s = 0.0  # a new route is confirmed at once
+        peer.heard_s, peer.heard_by_route[route], peer.has_answered = now_s, now_s, True
+        if kind == HELLO:
+            address, _, packet = packet.partition(b"\0")
+            if match := ADDRESS.fullmatch(address.decode(errors="replace")):
+                self._addresses[peer.stream.peer] = match[0]
+        if packet and (message := peer.stream.receive(packet, frames[1:], now_s, has_room)) is not None:
+            self._deliver(message)
 
     def _find_peer(self, route: bytes, source: zmq.Socket) -> _Peer | None:
         peers = (peer for peer in self._peers.values() if route in peer.heard_by_route)
@@ -366,14 +381,14 @@ class Messenger:
 
     def _forget(self, name: str, peer: _Peer) -> None:
         del self._peers[name]
+        self._addresses.pop(name, None)
         if peer.connection is not None:
             self._poller.unregister(peer.connection.socket)
             peer.connection.socket.close()
 
 
-def loopback_id() -> str:
-    """Returns an ID of this machine and network namespace. IP addresses cannot serve, because NAT repeats them."""
-    parts = [socket.gethostname()]
-    with contextlib.suppress(OSError):
-        parts += [Path("/proc/sys/kernel/random/boot_id").read_text(), os.readlink("/proc/self/ns/net")]
-    return hashlib.blake2b(" ".join(parts).encode(), digest_size=8).hexdigest()
+def _max_unread_bytes() -> int:
+    """Returns how much memory unread messages may take. It is much, because one may hold a whole model."""
+    if not hasattr(os, "sysconf"):
+        return DEFAULT_MEMORY_BYTES // 2
+    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2

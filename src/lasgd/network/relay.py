@@ -20,7 +20,7 @@ DATA, HELLO, UNREACHABLE = b"d", b"h", b"u"
 PROBE_AFTER_S, SLOW_PROBE_AFTER_S = 0.3, 30.0
 """A connection that has been silent for this long is tested, to find out if it is closed. The first applies just after
 some connection has closed, because ZeroMQ does not report which."""
-MAX_CONNECTIONS_PER_NAME = 8
+MAX_CONNECTIONS_PER_NAME, MAX_NAMES = 8, 2**15
 
 
 @dataclass
@@ -45,7 +45,9 @@ class Relay:
 
     def observe(self, route: bytes, name: bytes, now_s: float) -> _Client:
         """Records that a message of the process `name` has arrived over the connection `route`."""
-        client = self._clients.setdefault(name, _Client()) if name != NO_NAME else _Client()
+        client = self._clients.get(name) or _Client()
+        if name != NO_NAME and len(self._clients) < MAX_NAMES:
+            self._clients[name] = client
         client.seen_s, client.is_reported = now_s, False
         client.routes = [route, *(other for other in client.routes if other != route)][:MAX_CONNECTIONS_PER_NAME]
         return client

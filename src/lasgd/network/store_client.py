@@ -23,6 +23,7 @@ from lasgd.network.relay import NO_NAME
 from lasgd.network.secret import Secret
 from lasgd.network.sockets import parse_address
 from lasgd.network.store_server import MAX_FRAME_BYTES, MAX_VALUE_BYTES, OK, REQUEST_HEADER, join_frames, split_frames
+from lasgd.protocol import decode, decode_text, require
 
 RESEND_INTERVAL_S = 1.0
 """The time after which a request without a reply is sent again, in case its connection was lost. It then doubles."""
@@ -72,14 +73,25 @@ class StoreClient:
             )
         connection = self._acquire_connection()
         try:
-            status, *results = self._wait_reply(connection, operation, arguments, timeout_s)
+            fields = self._wait_reply(connection, operation, arguments, timeout_s)
         finally:
             self._release_connection(connection)
-        if status != OK:
-            raise StoreRequestError(
-                f"the store at {self.address} rejected {operation!r}: {results[0].decode(errors='replace')}"
-            )
+        if fields[:1] != [OK]:
+            reason = decode_text(b"".join(fields[1:2]))
+            raise StoreRequestError(f"the store at {self.address} rejected {operation!r}: {reason}")
+        return fields[1:]
+
+    def request_values(self, count: int, operation: str, *arguments: bytes, timeout_s: float) -> list[bytes]:
+        """Like `request`, but raises MalformedMessageError unless there are `count` results."""
+        results = self.request(operation, *arguments, timeout_s=timeout_s)
+        problem = f"it has {len(results)} values instead of {count}"
+        require(len(results) == count, f"the server at {self.address}", operation, problem)
         return results
+
+    def request_json(self, operation: str, *arguments: bytes, timeout_s: float, schema: Any) -> Any:
+        """Like `request`, but decodes a single JSON result of the type `schema`. Raises MalformedMessageError."""
+        [payload] = self.request_values(1, operation, *arguments, timeout_s=timeout_s)
+        return decode(payload, f"the server at {self.address}", operation, schema=schema)
 
     def close(self) -> None:
         """Closes all connections. Requests in flight raise TimeoutError. Calling it again has no effect."""
@@ -173,7 +185,10 @@ class SharedStore(dist.Store):
 
     def multi_get(self, keys: list[str]) -> list[bytes]:
         """Waits until all `keys` exist and returns their values."""
-        return self._wait_for_keys("get", keys, self.timeout.total_seconds())
+        unique = list(dict.fromkeys(keys))
+        values = self._wait_for_keys("get", unique, self.timeout.total_seconds(), count=len(unique))
+        by_key = dict(zip(unique, values, strict=True))
+        return [by_key[key] for key in keys]
 
     def multi_set(self, keys: list[str], values: Sequence[str | bytes]) -> None:
         """Sets the values of several keys in one request."""
@@ -182,7 +197,7 @@ class SharedStore(dist.Store):
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
         """Returns as soon as all keys exist. Raises TimeoutError."""
-        self._wait_for_keys("wait", keys, (self.timeout if timeout is None else timeout).total_seconds())
+        self._wait_for_keys("wait", keys, (self.timeout if timeout is None else timeout).total_seconds(), count=0)
 
     def check(self, keys: list[str]) -> bool:
         """Returns whether all `keys` exist, without waiting for them."""
@@ -190,7 +205,7 @@ class SharedStore(dist.Store):
 
     def add(self, key: str, value: int) -> int:
         """Adds `value` to the counter at `key`, which starts at zero, and returns the sum."""
-        return int(self._request("add", key.encode(), INT64.pack(value))[0])
+        return self._request_integer("add", key.encode(), INT64.pack(value))
 
     def append(self, key: str, value: str | bytes) -> None:
         """Adds bytes to the end of the key's value."""
@@ -201,7 +216,8 @@ class SharedStore(dist.Store):
 
         An empty `expected_value` also matches a missing key.
         """
-        return self._request("compare_set", key.encode(), _to_bytes(expected_value), _to_bytes(desired_value))[0]
+        arguments = key.encode(), _to_bytes(expected_value), _to_bytes(desired_value)
+        return self.client.request_values(1, "compare_set", *arguments, timeout_s=self.timeout.total_seconds())[0]
 
     def delete_key(self, key: str) -> bool:
         """Deletes `key` and returns whether it existed."""
@@ -209,7 +225,7 @@ class SharedStore(dist.Store):
 
     def num_keys(self) -> int:
         """Returns the number of keys in the store."""
-        return int(self._request("count")[0])
+        return self._request_integer("count")
 
     def clone(self) -> SharedStore:
         """Returns this store itself. It is thread-safe, so no copy is needed."""
@@ -224,9 +240,12 @@ class SharedStore(dist.Store):
     def _request(self, operation: str, *arguments: bytes) -> list[bytes]:
         return self.client.request(operation, *arguments, timeout_s=self.timeout.total_seconds())
 
-    def _wait_for_keys(self, operation: str, keys: list[str], timeout_s: float) -> list[bytes]:
+    def _request_integer(self, operation: str, *arguments: bytes) -> int:
+        return self.client.request_json(operation, *arguments, timeout_s=self.timeout.total_seconds(), schema=int)
+
+    def _wait_for_keys(self, operation: str, keys: list[str], timeout_s: float, count: int) -> list[bytes]:
         timeout_ms = b"%d" % int(1000 * timeout_s)
-        return self.client.request(operation, timeout_ms, *map(str.encode, keys), timeout_s=timeout_s)
+        return self.client.request_values(count, operation, timeout_ms, *map(str.encode, keys), timeout_s=timeout_s)
 
 
 def _destroy_context(context: Any, idle: list[Any]) -> None:

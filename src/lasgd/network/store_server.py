@@ -85,101 +85,19 @@ class _PendingRequest:
     deadline_s: float
 
 
-class StoreServer:
-    """Serves the key-value store and additional services to authenticated clients, on a background thread."""
+class RequestDispatcher:
+    """Passes the messages of clients to the services and the relay, and sends the replies. It performs no I/O."""
 
-    def __init__(
-        self,
-        host: str,
-        port: int,
-        secret: Secret,
-        services: Sequence[StoreService] = (),
-        listener: socket.socket | None = None,
-    ):
-        """Starts the server on the address `host` only. Port 0 selects a free port.
-
-        If `listener` is given, the server takes ownership of that socket instead of creating one. Raises
-        ConfigurationError if the address cannot be used.
-        """
-        try:
-            listener = listener or sockets.listen(host, port)
-        except OSError as error:
-            address, reason = sockets.format_address(host, port), error.strerror or error
-            raise ConfigurationError(f"the store cannot listen at {address}: {reason}") from error
-        self.address = sockets.format_address(*listener.getsockname()[:2])
-        """The `host:port` that clients connect to."""
+    def __init__(self, services: Sequence[StoreService], send_frames: Callable[[Sequence[bytes]], bool]):
+        """Hosts the key-value store and `services`. `send_frames` returns False if the connection has closed."""
         self._services: list[StoreService] = [KeyValueService(), *services]
         self._handlers = {operation.encode(): service for service in self._services for operation in service.operations}
-        self._tick_ms = TICK_MS if services else SLOW_TICK_MS
+        self._send_frames, self._relay = send_frames, Relay(send_frames, self._report)
         self._pending: dict[bytes, _PendingRequest] = {}
         self._reply_cache: OrderedDict[bytes, tuple[bytes, list[bytes] | None]] = OrderedDict()  # route, small reply
-        self._error_count = 0
-        self._context = zmq.Context(io_threads=1)
-        self._authenticator = CurveAuthenticator(self._context, secret)
-        self._router = self._context.socket(zmq.ROUTER)
-        self._router.setsockopt(zmq.RCVHWM, 100)
-        self._authenticator.bind(self._router, listener, MAX_FRAME_BYTES)
-        self._relay = Relay(functools.partial(send_routed, self._router), self._report)
-        self._authenticator.start()
-        self._wakeup_reader, self._wakeup_writer = socket.socketpair()
-        self._thread = threading.Thread(target=self._serve, name="lasgd-store", daemon=True)
-        self._close_lock = threading.Lock()
-        self._thread.start()
 
-    def close(self) -> None:
-        """Stops the server and joins its thread. Calling it again has no effect."""
-        with self._close_lock:
-            self._wakeup_writer.close()
-            self._thread.join()
-
-    def __enter__(self) -> StoreServer:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def _serve(self) -> None:
-        poller = zmq.Poller()
-        for source in (self._router, self._wakeup_reader):
-            poller.register(source, zmq.POLLIN)
-        last_tick_s = time.monotonic()
-        while True:
-            ready = dict(poller.poll(self._tick_ms))
-            if self._wakeup_reader.fileno() in ready:
-                break
-            if self._router in ready:
-                self._call_guarded(self._handle_request)
-            now_s = time.monotonic()
-            if now_s - last_tick_s >= self._tick_ms / 2000:
-                last_tick_s = now_s
-                self._tick(now_s)
-        self._wakeup_reader.close()
-        self._router.close(linger=200)
-        self._context.term()
-
-    def _report(self, event: str, name: bytes) -> None:
-        """Passes an observation of the relay to the service that handles it, as if it were a request."""
-        if service := self._handlers.get(event.encode()):
-            service.handle_request(event, [name.hex().encode()], lambda _: None)
-
-    def _tick(self, now_s: float) -> None:
-        self._call_guarded(lambda: self._relay.tick(now_s, self._authenticator.has_disconnected))
-        for service in self._services:
-            self._call_guarded(lambda service=service: service.tick(now_s))
-        for request_id in [request_id for request_id, request in self._pending.items() if request.deadline_s < now_s]:
-            del self._pending[request_id]
-
-    def _call_guarded(self, action: Callable[[], None]) -> None:
-        """Calls `action` and suppresses exceptions to keep the server running. The first ten are printed."""
-        try:
-            action()
-        except Exception:
-            self._error_count += 1
-            if self._error_count <= 10:
-                print(f"lasgd: the store server continues after an error:\n{traceback.format_exc()}", file=sys.stderr)
-
-    def _handle_request(self) -> None:
-        route, *frames = self._router.recv_multipart(zmq.NOBLOCK)
+    def handle(self, route: bytes, *frames: bytes) -> None:
+        """Processes the `frames` of one message, which has arrived over the connection `route`."""
         if ENVELOPE.size <= len(frames[0]) != REQUEST_HEADER.size and frames[0][:1] in (DATA, HELLO):
             self._relay.forward(route, frames, time.monotonic())
             return
@@ -212,8 +130,21 @@ class StoreServer:
             )
         except RequestRejected as error:
             self._reply(request_id, [REJECTED, str(error).encode()])
-        except Exception as error:  # a malformed request must not stop the server
+        except Exception as error:  # a bug in a service, of which the client should learn
             self._reply(request_id, [REJECTED, f"{type(error).__name__}: {error}".encode()[:1000]])
+
+    def tick(self, now_s: float, has_disconnected: bool) -> None:
+        """Expires requests and does the periodic work of the relay and the services."""
+        for request_id in [request_id for request_id, request in self._pending.items() if request.deadline_s < now_s]:
+            del self._pending[request_id]
+        self._relay.tick(now_s, has_disconnected)
+        for service in self._services:
+            service.tick(now_s)
+
+    def _report(self, event: str, name: bytes) -> None:
+        """Passes an observation of the relay to the service that handles it, as if it were a request."""
+        if service := self._handlers.get(event.encode()):
+            service.handle_request(event, [name.hex().encode()], lambda _: None)
 
     def _reply(self, request_id: bytes, fields: list[bytes]) -> None:
         """Sends and caches the reply to a request, unless the request has expired or already has a reply."""
@@ -228,4 +159,84 @@ class StoreServer:
 
     def _send(self, route: bytes, request_id: bytes, fields: list[bytes]) -> None:
         """Sends a reply to a client. ZeroMQ drops it if the client has disconnected or reads too slowly."""
-        send_routed(self._router, split_frames([route, request_id, *fields]))
+        self._send_frames(split_frames([route, request_id, *fields]))
+
+
+class StoreServer:
+    """Serves the key-value store and additional services to authenticated clients, on a background thread."""
+
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        secret: Secret,
+        services: Sequence[StoreService] = (),
+        listener: socket.socket | None = None,
+    ):
+        """Starts the server on the address `host` only. Port 0 selects a free port.
+
+        If `listener` is given, the server takes ownership of that socket instead of creating one. Raises
+        ConfigurationError if the address cannot be used.
+        """
+        try:
+            listener = listener or sockets.listen(host, port)
+        except OSError as error:
+            address, reason = sockets.format_address(host, port), error.strerror or error
+            raise ConfigurationError(f"the store cannot listen at {address}: {reason}") from error
+        self.address = sockets.format_address(*listener.getsockname()[:2])
+        """The `host:port` that clients connect to."""
+        self._tick_ms = TICK_MS if services else SLOW_TICK_MS
+        self._error_count = 0
+        self._context = zmq.Context(io_threads=1)
+        self._authenticator = CurveAuthenticator(self._context, secret)
+        self._router = self._context.socket(zmq.ROUTER)
+        self._router.setsockopt(zmq.RCVHWM, 100)
+        self._authenticator.bind(self._router, listener, MAX_FRAME_BYTES)
+        self._dispatcher = RequestDispatcher(services, functools.partial(send_routed, self._router))
+        self._authenticator.start()
+        self._wakeup_reader, self._wakeup_writer = socket.socketpair()
+        self._thread = threading.Thread(target=self._serve, name="lasgd-store", daemon=True)
+        self._close_lock = threading.Lock()
+        self._thread.start()
+
+    def close(self) -> None:
+        """Stops the server and joins its thread. Calling it again has no effect."""
+        with self._close_lock:
+            self._wakeup_writer.close()
+            self._thread.join()
+
+    def __enter__(self) -> StoreServer:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _serve(self) -> None:
+        poller = zmq.Poller()
+        for source in (self._router, self._wakeup_reader):
+            poller.register(source, zmq.POLLIN)
+        last_tick_s = time.monotonic()
+        while True:
+            ready = dict(poller.poll(self._tick_ms))
+            if self._wakeup_reader.fileno() in ready:
+                break
+            if self._router in ready:
+                self._call_guarded(lambda: self._dispatcher.handle(*self._router.recv_multipart(zmq.NOBLOCK)))
+            now_s = time.monotonic()
+            if now_s - last_tick_s >= self._tick_ms / 2000:
+                last_tick_s = now_s
+                self._call_guarded(
+                    functools.partial(self._dispatcher.tick, now_s, self._authenticator.has_disconnected)
+                )
+        self._wakeup_reader.close()
+        self._router.close(linger=200)
+        self._context.term()
+
+    def _call_guarded(self, action: Callable[[], None]) -> None:
+        """Calls `action` and suppresses exceptions to keep the server running. The first ten are printed."""
+        try:
+            action()
+        except Exception:
+            self._error_count += 1
+            if self._error_count <= 10:
+                print(f"lasgd: the store server continues after an error:\n{traceback.format_exc()}", file=sys.stderr)

@@ -8,7 +8,7 @@ from typing import Any
 from rich.console import Console
 from rich.segment import Segment
 
-from lasgd.processes.safe_output import escape_controls
+from lasgd.errors import escape_controls
 
 
 class EscapingConsole(Console):

@@ -20,7 +20,7 @@ import traceback
 from dataclasses import dataclass
 from pathlib import Path
 
-from lasgd.processes.safe_output import escape_controls
+from lasgd.errors import escape_controls
 
 SUPERVISOR_PID_VARIABLE = "LASGD_SUPERVISOR_PID"
 ERROR_FILE = "TORCHELASTIC_ERROR_FILE"

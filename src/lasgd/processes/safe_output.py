@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import sys
 from collections.abc import Iterator
 from typing import Any, TextIO
 
-from lasgd.errors import LasgdError
-
-_CONTROL_CHARACTERS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+from lasgd.errors import LasgdError, escape_controls
 
 
 class FailSafeStream:
@@ -86,11 +83,3 @@ def print_line(line: str) -> None:
 def print_error(line: str) -> None:
     """Prints a line to standard error, with control characters escaped."""
     print(escape_controls(line), file=sys.stderr)
-
-
-def escape_controls(text: str) -> str:
-    """Replaces control characters, except newlines and tabs, with backslash escapes that are safe to print.
-
-    Bidirectional overrides and the surrogates of undecodable file names are escaped too.
-    """
-    return _CONTROL_CHARACTERS.sub(lambda match: match[0].encode("unicode_escape").decode(), text)

@@ -7,14 +7,15 @@ different things, and training fails silently.
 from __future__ import annotations
 
 import hashlib
-import json
 from collections.abc import Sequence
 from itertools import zip_longest
+from typing import Any
 
 import numpy as np
 
 from lasgd import RankGroup
 from lasgd.errors import ConfigurationError, format_count
+from lasgd.protocol import Label, decode_all, encode
 from lasgd.recipe.data.dataset import ImageSplits
 from lasgd.recipe.data.images import ImageFiles, Images, InMemoryImageDataset
 
@@ -22,11 +23,14 @@ NUM_SIZE_PROBES, NUM_CONTENT_PROBES = 1000, 50
 """How many evenly spaced files are compared by size and by content. Each probe may be a request to a file server."""
 MAX_CONTENT_BYTES = 2**16  # per probed file
 
+_SectionDigests = tuple[Label, Label, Label, Label, Label]
+
 
 def wait_same_data(group: RankGroup, name: str, data: ImageSplits, timeout_s: float) -> None:
     """Raises ConfigurationError on all ranks if their datasets differ. `name` is this rank's path. Collective."""
     sections = describe_dataset(data)
-    reports = _wait_all_gather(group, "data", [name, [_digest("\n".join(lines)) for lines in sections]], timeout_s)
+    report = [name, [_digest("\n".join(lines)) for lines in sections]]
+    reports = _wait_all_gather(group, "data", report, timeout_s, schema=tuple[str, _SectionDigests])
     names, digests = zip(*reports, strict=True)
     for lines, by_rank in zip(sections, zip(*digests, strict=True), strict=True):
         if len(set(by_rank)) > 1:
@@ -43,10 +47,14 @@ def _wait_raise_mismatch(
             f"the images of --data {names[1]} differ from those that the run has: {lines[0]} and what follows. Copy "
             "the same images to every host, with the same names"
         )
-    line_digests = _wait_all_gather(group, "data digests", [_digest(line)[:8] for line in lines], timeout_s)
+    line_digests = _wait_all_gather(
+        group, "data digests", [_digest(line)[:8] for line in lines], timeout_s, schema=list[Label]
+    )
     ours, theirs = line_digests[0], line_digests[other]
     index = next((n for n, (a, b) in enumerate(zip_longest(ours, theirs)) if a != b), len(ours))
-    differing = _wait_all_gather(group, "data line", lines[index] if index < len(lines) else "nothing more", timeout_s)
+    differing = _wait_all_gather(
+        group, "data line", lines[index] if index < len(lines) else "nothing more", timeout_s, schema=str
+    )
     paths = " and ".join(dict.fromkeys([names[0], names[other]]))
     raise ConfigurationError(
         f"ranks disagree on the images of --data {paths}: rank {group.members[0]} has {differing[0]}, where rank "
@@ -54,8 +62,9 @@ def _wait_raise_mismatch(
     )
 
 
-def _wait_all_gather(group: RankGroup, topic: str, value: object, timeout_s: float) -> list:
-    return [json.loads(text) for text in group.wait_exchange(topic, json.dumps(value).encode(), timeout_s)]
+def _wait_all_gather(group: RankGroup, topic: str, value: object, timeout_s: float, *, schema: Any) -> list:
+    payloads = group.wait_exchange(topic, encode(value), timeout_s)
+    return decode_all(payloads, group.members, topic, schema=schema)
 
 
 def describe_dataset(data: ImageSplits) -> list[list[str]]:

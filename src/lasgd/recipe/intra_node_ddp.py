@@ -15,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from lasgd import RankGroup
 from lasgd.errors import ConfigurationError, format_count
 from lasgd.network.interfaces import interface_of
+from lasgd.protocol import Count, Label, PositiveCount, decode_all, encode
 from lasgd.recipe.settings import TrainSettings
 from lasgd.rendezvous.torchrun import wait_rendezvous
 
@@ -25,22 +26,21 @@ def wait_agreed_nodes(group: RankGroup, settings: TrainSettings) -> int | None:
     Automatically chosen nodes are dropped if hosts differ. Raises ConfigurationError on all ranks if explicit node
     counts differ, or if a node would span several hosts.
     """
-    host_size = os.environ.get("LOCAL_WORLD_SIZE") or group.world_size
-    payload = f"{settings.nodes or 0} {host_size} {settings.within_node}"
-    payloads = group.wait_exchange("nodes", payload.encode(), settings.start_timeout_s)
-    node_counts, host_sizes, modes = zip(*(text.decode().split() for text in payloads), strict=True)
+    host_size = int(os.environ.get("LOCAL_WORLD_SIZE") or group.world_size)
+    payload = encode([settings.nodes or 0, host_size, settings.within_node])
+    payloads = group.wait_exchange("nodes", payload, settings.start_timeout_s)
+    rows = decode_all(payloads, group.members, "nodes", schema=tuple[Count, PositiveCount, Label])
+    node_counts, host_sizes, modes = zip(*rows, strict=True)
     if other := next((rank for rank, theirs in enumerate(node_counts) if theirs != node_counts[0]), None):
         if set(modes) == {"auto"}:
             return None
-        ours, theirs = (
-            format_count(int(n), "node") if n != "0" else "none" for n in (node_counts[0], node_counts[other])
-        )
+        ours, theirs = (format_count(n, "node") if n else "none" for n in (node_counts[0], node_counts[other]))
         raise ConfigurationError(
             f"ranks disagree on the number of nodes: rank 0 runs with {ours}, rank {other} with "
             f"{theirs}. Start as many ranks on every machine, or give --within-node async"
         )
     size = group.world_size // settings.nodes if settings.nodes else 1
-    if (rank := next((rank for rank, ranks in enumerate(host_sizes) if int(ranks) % size), None)) is not None:
+    if (rank := next((rank for rank, ranks in enumerate(host_sizes) if ranks % size), None)) is not None:
         raise ConfigurationError(
             f"--nodes {settings.nodes}: {format_count(group.world_size, 'rank')} make nodes of {size}, but the machine "
             f"of rank {rank} has {host_sizes[rank]}. The ranks of a node wait for each other in every step, so "

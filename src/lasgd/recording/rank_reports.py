@@ -5,15 +5,17 @@ Real runs, simulated runs and the benchmarks of other libraries all build their 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from pydantic import BaseModel
+from pydantic import BaseModel, ValidationError
 
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.run_state import SharedRunState
-from lasgd.processes.safe_output import escape_controls
+from lasgd.errors import escape_controls
+from lasgd.protocol import decode, malformed, require
 from lasgd.run_folder.records import HealthEvent, MemberEvent, RankSummary, RunRecord, StalenessSummary, environment
 
 
@@ -50,6 +52,17 @@ class RankReport(BaseModel):
     overruns: int = 0  # padded steps that computed for longer than that duration
     skipped_images: list[str] = []
     notes: list[str] = []
+
+    @classmethod
+    def from_bytes(cls, payload: bytes, sender: str) -> RankReport:
+        """Returns the report that `sender` has serialized as JSON. Raises MalformedMessageError."""
+        try:
+            report = cls.model_validate(decode(payload, sender, "its report", schema=dict[str, Any]))
+        except ValidationError as error:
+            raise malformed(sender, "its report", " ".join(str(error).split())) from None
+        times_s = report.record.compute_s, report.record.waited_s
+        require(all(map(math.isfinite, times_s)), sender, "its report", "a time is not finite")
+        return report
 
 
 def rank_record(rank: int, counters: RankCounters, rounds: int, compute_s: float, bytes_sent: int) -> RankSummary:

@@ -151,11 +151,14 @@ class Recorder(RuntimeComponent):
         self._timeline.start_s = averaging.first_step_s
         reports, timelines, identical = [], [self._timeline], None
 
+        def senders() -> list[str]:
+            return [f"rank {rank}" for rank in group.members]
+
         def gather() -> None:
             nonlocal reports, identical
             report = self._report().model_dump_json().encode()
             payloads = group.wait_exchange("report", report, REPORT_TIMEOUT_S + averaging.stall_timeout_s)
-            reports = [RankReport.model_validate_json(payload) for payload in payloads]
+            reports = list(map(RankReport.from_bytes, payloads, senders()))
             digests = group.wait_exchange("final digest", layout.content_digest().encode(), timeout_s)
             identical = None if was_stopped else len(set(digests)) == 1
 
@@ -163,7 +166,7 @@ class Recorder(RuntimeComponent):
             group.wait_retrying(gather, REPORT_TIMEOUT_S)
             with self._warn_on_error("timeline.json.gz contains only this rank: "):
                 payloads = group.wait_exchange("timeline", self._timeline.to_bytes(), timeout_s)
-                timelines = [Timeline.from_bytes(payload) for payload in payloads]
+                timelines = list(map(Timeline.from_bytes, payloads, senders()))
         record = self._build_record("interrupted" if was_stopped else "finished", reports)
         record.replicas_identical = identical
         return record, timelines

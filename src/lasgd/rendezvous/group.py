@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -13,6 +12,7 @@ from torch import Tensor
 
 from lasgd.errors import PeerError
 from lasgd.network.messenger import LinkStatus
+from lasgd.protocol import decode_all, encode
 from lasgd.rendezvous.base import Rendezvous, StaticRendezvous
 from lasgd.rendezvous.membership_policy import MembershipPolicy
 from lasgd.transport.base import Rows, Segment, Transport, check_row
@@ -181,10 +181,13 @@ class RankGroup:
             return [initial_value, value]
         return self._run(self.transport.wait_exchange, topic, value, timeout_s)
 
-    def wait_gather(self, name: str, value: Any, timeout_s: float) -> list[Any]:
-        """All-gathers a small JSON-serializable value. `name` describes it, and may be used any number of times."""
-        payload = json.dumps(value, separators=(",", ":")).encode()
-        return [json.loads(each) for each in self.wait_exchange(self.next_topic(name), payload, timeout_s)]
+    def wait_gather(self, name: str, value: Any, timeout_s: float, *, schema: Any = Any) -> list[Any]:
+        """All-gathers a small JSON-serializable value. `name` describes it, and may be used any number of times.
+
+        Raises a PeerError that names the sender if a value does not have the type `schema`.
+        """
+        payloads = self.wait_exchange(self.next_topic(name), encode(value), timeout_s)
+        return decode_all(payloads, self.members, name, schema=schema)
 
     def next_topic(self, name: str) -> str:
         """Returns an unused topic for `wait_exchange`. It is equal on all members if they make the same calls."""

@@ -6,7 +6,6 @@ If the lighthouse is unreachable, the current members keep training. Only a memb
 from __future__ import annotations
 
 import contextlib
-import json
 import logging
 import os
 import threading
@@ -22,8 +21,10 @@ from lasgd.network.messenger import KEEPALIVE_S, Contact
 from lasgd.network.secret import Secret
 from lasgd.network.sockets import parse_address
 from lasgd.network.store_client import SharedStore, StoreClient
+from lasgd.protocol import PROTOCOL_VERSION, check_protocol, encode, require
 from lasgd.rendezvous.base import Rendezvous
 from lasgd.rendezvous.eviction_timeout import MAX_EVICTION_S, EvictionTimeout
+from lasgd.rendezvous.membership_messages import MembershipReply, RankAllocation
 from lasgd.transport.base import Transport, TransportFactory, TransportOptions
 from lasgd.transport.selection import create_messenger
 
@@ -52,27 +53,29 @@ MODEL_LOST_MESSAGE = "all ranks that had the run's model are lost. Resume from t
 logger = logging.getLogger("lasgd")
 
 
-def allocate_rank(lighthouse: StoreClient, should_retry: Callable[[], bool] = bool) -> tuple[int, str]:
-    """Reserves a rank for a process that is about to start, and returns it with the lighthouse's version of lasgd.
+def allocate_rank(lighthouse: StoreClient, should_retry: Callable[[], bool] = bool) -> int:
+    """Reserves a rank for a process that is about to start.
 
-    After a timeout, retries while `should_retry()`, for up to ten minutes. Raises PeerError if that fails.
+    After a timeout, retries while `should_retry()`, for up to ten minutes. Raises PeerError if that fails, and
+    ConfigurationError if the lighthouse has another protocol version.
     """
     deadline_s = time.monotonic() + MAX_OUTAGE_S
     while True:
         try:
-            reply = json.loads(lighthouse.request("allocate_rank", timeout_s=ALLOCATE_TIMEOUT_S)[0])
+            reply = lighthouse.request_json("allocate_rank", timeout_s=ALLOCATE_TIMEOUT_S, schema=RankAllocation)
         except TimeoutError as error:
             if should_retry() and time.monotonic() < deadline_s:
                 logger.warning(f"waiting for the lighthouse in order to start a rank: {error}")
                 continue
             raise PeerError(f"{error}. Is the run's lighthouse at {lighthouse.address} running?") from error
-        if reply["has_ended"]:
+        check_protocol(reply.protocol, f"the lighthouse at {lighthouse.address}")
+        if reply.has_ended:
             raise PeerError(f"the run at {lighthouse.address} has ended")
-        return int(reply["rank"]), str(reply.get("version", "of an older version"))
+        return reply.rank
 
 
-def _contacts(reply: dict[str, Any]) -> dict[int, Contact]:
-    return {rank: Contact(*contact) for rank, contact in zip(reply["members"], reply["contacts"], strict=True)}
+def _contacts(reply: MembershipReply) -> dict[int, Contact]:
+    return dict(zip(reply.members, reply.contacts, strict=True))
 
 
 class LighthouseRendezvous(Rendezvous):
@@ -124,9 +127,9 @@ class LighthouseRendezvous(Rendezvous):
         self.generation, self.is_joining = "", False
         while True:
             reply = self._wait_assignment(deadline_s, is_starting=True, failed=self._assigned)
-            self.rank = reply["rank"]
-            if reply.get("is_running"):
-                self.is_joining, self.members = True, (reply["members"][0], self.rank)
+            self.rank = reply.rank
+            if reply.is_running:
+                self.is_joining, self.members = True, (reply.members[0], self.rank)
                 self.contacts = _contacts(reply)
                 return None
             try:
@@ -166,7 +169,7 @@ class LighthouseRendezvous(Rendezvous):
 
     def reserve_rank(self, requested: int) -> int:
         """Returns `requested` if a launcher has reserved it after this rank, and otherwise a new rank."""
-        rank = requested if requested > self.rank else allocate_rank(self._client)[0]
+        rank = requested if requested > self.rank else allocate_rank(self._client)
         self._max_rank = max(self._max_rank, rank)
         return rank
 
@@ -184,12 +187,12 @@ class LighthouseRendezvous(Rendezvous):
         self._messenger.close()
         self._client.close()
 
-    def _wait_assignment(self, deadline_s: float, **fields: Any) -> dict[str, Any]:
+    def _wait_assignment(self, deadline_s: float, **fields: Any) -> MembershipReply:
         """Polls the membership server until it assigns this rank to a set of members, and returns that reply."""
         has_warned, fields = False, fields | {"contact": self._messenger.contact, "assigned": self._assigned}
         while not self._closed.is_set():
             try:
-                reply = self._request(self._client, "next_generation", **fields)
+                reply = self._request(self._client, "next_generation", protocol=PROTOCOL_VERSION, **fields)
             except (TimeoutError, PeerError) as error:
                 is_down = time.monotonic() - self._answered_s > OUTAGE_S + self._eviction.extension_s
                 if is_down and self.generation and not has_warned:
@@ -203,21 +206,24 @@ class LighthouseRendezvous(Rendezvous):
                     raise PeerError(f"{error}. Is the run's lighthouse at {self.address} running?") from error
                 self._closed.wait(RETRY_INTERVAL_S if isinstance(error, PeerError) else 0.0)
                 continue
-            if reply.get("is_complete"):
+            check_protocol(reply.protocol, f"the lighthouse at {self.address}")
+            if reply.is_complete:
                 self.is_complete = True
-            elif reply.get("is_partitioned") or reply.get("is_early"):
+            elif reply.is_partitioned or reply.is_early:
                 deadline_s = max(deadline_s, time.monotonic() + MAX_OUTAGE_S)
                 self._closed.wait(PARTITION_POLL_INTERVAL_S)
-            elif reply.get("is_lost"):
+            elif reply.is_lost:
                 raise PeerError(MODEL_LOST_MESSAGE)
-            elif reply.get("has_ended"):
+            elif reply.has_ended:
                 raise PeerError("the run has ended without this rank")
             else:
+                defect = reply.find_defect(self._name)
+                require(not defect, f"the lighthouse at {self.address}", "the members", str(defect))
                 return reply
         raise PeerError("this rank has left the run")
 
-    def _connect(self, assignment: dict[str, Any]) -> Transport:
-        members, generation = tuple(assignment["members"]), str(assignment["generation"])
+    def _connect(self, assignment: MembershipReply) -> Transport:
+        members, generation = tuple(assignment.members), assignment.generation
         self._assigned, self._max_rank = generation, max(self._max_rank, *members)
         self._stored_generations.append(generation)
         store = dist.PrefixStore(f"generation/{generation}", self._store)
@@ -248,7 +254,7 @@ class LighthouseRendezvous(Rendezvous):
                 "connected group keeps averaging, and the other ranks train alone. Run `lasgd doctor` on both hosts"
             )
 
-    def _request(self, client: StoreClient, command: str, **fields: Any) -> dict[str, Any]:
+    def _request(self, client: StoreClient, command: str, **fields: Any) -> MembershipReply:
         """Sends a request with this rank's full status, from which a restarted membership server rebuilds its state."""
         status = {"resumes": self._resumes, "run_number": self._run_number}
         status |= {"has_model": self.has_model, "is_ending": self._is_ending, "is_complete": self.is_complete}
@@ -261,11 +267,11 @@ class LighthouseRendezvous(Rendezvous):
         eviction_s = self._eviction.timeout_s((time.monotonic() - self._heartbeat_sent_s) * is_unanswered)
         status = {key: value for key, value in status.items() if value}  # the server assumes these defaults
         status |= {"name": self._name, "rank": self.rank, "max_rank": self._max_rank, "generation": self.generation}
-        payload = json.dumps(status | {"timeout_s": round(eviction_s, 2)} | fields, separators=(",", ":")).encode()
+        payload = encode(status | {"timeout_s": round(eviction_s, 2)} | fields)
         timeout_s = (
             MAX_EVICTION_S if client is self._heartbeat_client else REQUEST_TIMEOUT_S + self._eviction.extension_s
         )
-        return json.loads(client.request(command, payload, timeout_s=timeout_s)[0])
+        return client.request_json(command, payload, timeout_s=timeout_s, schema=MembershipReply)
 
     def _notify(self, command: str, **fields: Any) -> None:
         with contextlib.suppress(TimeoutError, PeerError):  # heartbeats, or their absence, convey the same later
@@ -290,12 +296,12 @@ class LighthouseRendezvous(Rendezvous):
                 self._heartbeat_sent_s, since_s = time.monotonic(), min(keepalive_s, since_s)
                 heard = [rank for rank, link in links.items() if link.route == "direct" and link.silent_s < since_s]
                 reply = self._request(self._heartbeat_client, "heartbeat", heard=heard)
-                self._stored = None if reply.get("is_unknown") else self._stored
+                self._stored = None if reply.is_unknown else self._stored
                 self._answered_s = time.monotonic()
                 self._eviction.record(self._answered_s - self._heartbeat_sent_s, self._answered_s)
                 if generation == self.generation:
-                    self.is_change_requested = reply["is_change_requested"]
-                    if reply["has_failed"]:
+                    self.is_change_requested = reply.is_change_requested
+                    if reply.has_failed:
                         self.on_peer_lost()
                 if self.generation and self.rank == self.members[0]:
                     self._maintain_store(SharedStore(self._heartbeat_client, timeout_s=VALUE_TIMEOUT_S))

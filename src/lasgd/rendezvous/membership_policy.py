@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from enum import Enum
 
-from lasgd.errors import ConfigurationError, PeerError
+from lasgd.errors import ConfigurationError, MalformedMessageError, PeerError
 
 
 class MembershipPolicy(Enum):
@@ -23,7 +23,8 @@ class MembershipPolicy(Enum):
 
     def on_lost_rank(self, error: PeerError) -> None:
         """Raises `error` if the run must abort. Otherwise the caller continues with the remaining ranks."""
-        if self is MembershipPolicy.ABORT:
+        # The sender of a malformed message is still a member, so another attempt would fail in the same way.
+        if self is MembershipPolicy.ABORT or isinstance(error, MalformedMessageError):
             raise error
 
     def require(self, policy: MembershipPolicy, message: str) -> None:

@@ -29,9 +29,11 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-import lasgd
+from lasgd.errors import MalformedMessageError
 from lasgd.network.key_value_service import ReplyCallback, RequestRejected
-from lasgd.rendezvous.eviction_timeout import MAX_EVICTION_S, MIN_EVICTION_S
+from lasgd.protocol import PROTOCOL_VERSION, decode, decode_text
+from lasgd.rendezvous.eviction_timeout import MIN_EVICTION_S
+from lasgd.rendezvous.membership_messages import MAX_RANKS, RankStatus, Versioned
 
 HEARTBEAT_TIMEOUT_S = MIN_EVICTION_S
 """A rank is evicted after this long without a sign of life, unless its measured delays call for more."""
@@ -57,7 +59,8 @@ MODEL_LOST_TIMEOUT_S = 10.0
 PARTITION_BACKOFF_S = (15.0, 600.0)
 """The initial and the maximum delay before two ranks that could not connect are tried together again."""
 
-MAX_RANKS = 10_000
+MAX_RECORDS = 10 * MAX_RANKS
+"""The limit of each collection that requests can add to, such as the ranks that have left."""
 
 
 @dataclass(eq=False)
@@ -131,25 +134,40 @@ class MembershipService:
     def handle_request(self, operation: str, arguments: list[bytes], answer: ReplyCallback) -> None:
         """Handles a command. Its argument is the sender's status as a JSON object, or a name from the relay."""
         if operation == "allocate_rank":
+            if len(self._rank_requests) >= MAX_RECORDS:
+                raise RequestRejected(f"{MAX_RECORDS:,} processes are waiting for a rank already")
             self._rank_requests.append(answer)
             self._allocate_ranks()
             return
         if operation == "contacts":
             answer([json.dumps(sorted([each.rank, list(each.contact)] for each in self._processes.values())).encode()])
             return
+        if len(arguments) != 1:
+            raise RequestRejected(f"{operation} takes one argument")
         if operation in ("alive", "disconnected"):
-            if process := self._processes.get(arguments[0].decode()):
+            if process := self._processes.get(decode_text(arguments[0])):
                 process.last_seen_s = self._now_s() if operation == "alive" else -math.inf
             answer([b"{}"])
             return
-        status = json.loads(arguments[0])
-        name, rank, generation = str(status["name"]), int(status["rank"]), str(status["generation"])
-        if (number := int(status.get("run_number", 0))) > self._run_number:
+        try:
+            if decode(arguments[0], "a rank", operation, schema=Versioned).protocol != PROTOCOL_VERSION:
+                answer([json.dumps({"protocol": PROTOCOL_VERSION}).encode()])
+                return
+            status = decode(arguments[0], "a rank", operation, schema=RankStatus)
+        except MalformedMessageError as error:
+            raise RequestRejected(str(error)) from error
+        if status.contact is not None and status.contact.name != status.name:
+            raise RequestRejected("the contact belongs to another process")
+        self._handle_status(operation, status, answer)
+
+    def _handle_status(self, operation: str, status: RankStatus, answer: ReplyCallback) -> None:
+        name, rank, generation = status.name, status.rank, status.generation
+        if (number := status.run_number) > self._run_number:
             self._begin_run(number, max(1, len(self.present)))
         elif number < self._run_number:
             answer([json.dumps({"has_ended": True, "is_change_requested": False, "has_failed": False}).encode()])
             return
-        self._is_complete |= bool(status.get("is_complete"))
+        self._is_complete |= status.is_complete
         if operation == "end":
             self.has_ended = True
             if name in self._processes:
@@ -157,28 +175,29 @@ class MembershipService:
             answer([b"{}"])
             self._decide()
         elif operation == "unreachable":
-            for other in status["ranks"]:
-                self._back_off(frozenset({rank, int(other)}))
+            for other in status.ranks:
+                self._back_off(frozenset({rank, other}))
             answer([b"{}"])
         elif operation == "leave":
             self._evict(name)
-            self.left |= {rank}
+            if len(self.left) < MAX_RECORDS:
+                self.left |= {rank}
             answer([b"{}"])
             self._decide()
         else:
             reply = {} if name in self._processes else {"is_unknown": True}  # the store may be new too
             process = self._processes.get(name) or self._register(name, rank, generation)
             process.last_seen_s = self._now_s()
-            process.timeout_s = min(MAX_EVICTION_S, float(status.get("timeout_s", 0.0)))
-            process.contact = status.get("contact") or process.contact or (name,)
+            process.timeout_s = status.timeout_s
+            process.contact = status.contact or process.contact or (name,)
             if generation and not self._generation:  # after a restart, distant members need longer to reconnect
                 ready_s = min(self._ready_s, process.last_seen_s + HEARTBEAT_TIMEOUT_S)
-                self._ready_s = max(ready_s, process.last_seen_s + float(status.get("usual_timeout_s", 0.0)))
-            for other in self._processes.values() if (heard := set(status.get("heard", ()))) else ():
+                self._ready_s = max(ready_s, process.last_seen_s + status.usual_timeout_s)
+            for other in self._processes.values() if (heard := set(status.heard)) else ():
                 if other.rank in heard and other.last_seen_s > -math.inf:
                     other.last_seen_s = process.last_seen_s
-            process.has_model, process.is_complete = bool(status.get("has_model")), bool(status.get("is_complete"))
-            process.is_ending, process.machine = bool(status.get("is_ending")), str(status.get("machine", ""))
+            process.has_model, process.is_complete = status.has_model, status.is_complete
+            process.is_ending, process.machine = status.is_ending, status.machine
             self.has_ended |= process.is_ending
             if process.has_model:
                 self._model_seen_s = process.last_seen_s
@@ -186,7 +205,7 @@ class MembershipService:
                 # A restarted server adopts the generation that most ranks report.
                 generations = Counter(other.generation for other in self._processes.values() if other.generation)
                 self._generation = max(generations, key=generations.__getitem__, default="")
-            self._next_rank = max(self._next_rank, process.rank + 1, int(status.get("max_rank", -1)) + 1)
+            self._next_rank = max(self._next_rank, process.rank + 1, status.max_rank + 1)
             if operation == "heartbeat":
                 is_due = self._is_ready and any(other.answer is not None for other in self._reachable())
                 has_failed = self._is_ready and (self._has_failed or generation != self._generation)
@@ -210,24 +229,21 @@ class MembershipService:
 
     def _allocate_ranks(self) -> None:
         while self._rank_requests and self._is_ready:  # or a rank could be allocated twice
-            reply = {"has_ended": self.has_ended, "rank": self._next_rank, "version": lasgd.__version__}
+            reply = {"has_ended": self.has_ended, "rank": self._next_rank, "protocol": PROTOCOL_VERSION}
             self._rank_requests.pop(0)([json.dumps(reply).encode()])
             self._next_rank += 1
 
-    def _enqueue(self, process: _RegisteredProcess, status: dict[str, Any], answer: ReplyCallback) -> None:
+    def _enqueue(self, process: _RegisteredProcess, status: RankStatus, answer: ReplyCallback) -> None:
         if process.answer is None:  # otherwise this is a retry
             process.requested_s = self._now_s()
-        process.answer, process.is_starting, process.resumes = (
-            answer,
-            bool(status.get("is_starting")),
-            bool(status.get("resumes")),
-        )
+        process.answer, process.is_starting, process.resumes = answer, status.is_starting, status.resumes
         if process.is_starting and self._first_request_s is None:
             self._first_request_s = process.requested_s
-        self._has_failed |= bool(self._generation) and status.get("failed") == self._generation
+        self._has_failed |= bool(self._generation) and status.failed == self._generation
         if (
             self._generation
-            and process.generation == self._generation != status.get("assigned", self._generation)
+            and process.generation == self._generation
+            and status.assigned not in (None, self._generation)
             and not self._has_failed
         ):
             _reply(process, self._assignment(process))  # the first reply arrived after its timeout
@@ -242,9 +258,9 @@ class MembershipService:
         }
 
     def _evict(self, name: str) -> None:
-        if self._processes.pop(name, None) is not None and not any(
-            process.has_model for process in self._processes.values()
-        ):
+        if self._processes.pop(name, None) is None or len(self._lost) >= MAX_RECORDS:
+            return
+        if not any(process.has_model for process in self._processes.values()):
             self._lost.add(name)
 
     def _is_too_late(self, process: _RegisteredProcess) -> bool:
@@ -256,6 +272,8 @@ class MembershipService:
         return not process.generation or not any(other.is_ending for other in self._processes.values())
 
     def _back_off(self, pair: frozenset[int]) -> None:
+        if len(self._unreachable_pairs) >= MAX_RECORDS:
+            del self._unreachable_pairs[next(iter(self._unreachable_pairs))]  # the oldest
         until_s, previous_s = self._unreachable_pairs.get(pair, (0.0, 0.0))
         if until_s <= self._now_s():  # otherwise the peer has just reported this pair
             backoff_s = min(max(PARTITION_BACKOFF_S[0], 2 * previous_s), PARTITION_BACKOFF_S[1])

@@ -29,6 +29,7 @@ from lasgd.network.secret import Secret
 from lasgd.network.sockets import parse_address
 from lasgd.network.store_client import SharedStore, StoreClient
 from lasgd.network.store_server import StoreServer
+from lasgd.protocol import ADDRESS, decode_text, require
 from lasgd.transport.base import Transport, TransportFactory, TransportOptions
 from lasgd.transport.failure_reports import STORE_ERRORS, STORE_TIMEOUT_S, call_with_timeout
 from lasgd.transport.gloo_process_group import first_line
@@ -108,6 +109,7 @@ class _StoreDiscovery:
         secret = Secret.from_environment() or self._wait_default_secret()
         if self.rank:
             address, _, published = self._wait_value("store", 0, _is_listening).partition(" ")
+            require(ADDRESS.fullmatch(address), "rank 0", "the address of its store", "it is not HOST:PORT")
             return address, secret or Secret(published, "the secret that rank 0 published (set LASGD_SECRET here too)")
         host = LOOPBACK if single_host and not interface else local_address(master, interface)
         if is_loopback(host) and not single_host:
@@ -151,7 +153,8 @@ class _StoreDiscovery:
         try:
             while (elapsed_s := time.monotonic() - begin_s) < self.timeout_s:
                 # This reads in one round trip instead of three. A missing key yields the expected value.
-                value = call_with_timeout(lambda: self.bootstrap.compare_set(key, "?", "?"), STORE_TIMEOUT_S).decode()
+                payload = call_with_timeout(lambda: self.bootstrap.compare_set(key, "?", "?"), STORE_TIMEOUT_S)
+                value = decode_text(payload)
                 if value != "?" and is_valid(value):
                     return value
                 time.sleep(min(0.1, 0.002 + elapsed_s / 10))
@@ -180,7 +183,7 @@ def _is_listening(entry: str) -> bool:
     """Returns False if the published store address refuses connections, as it does after a restart by torchrun."""
     try:
         socket.create_connection(parse_address(entry.partition(" ")[0]), STORE_TIMEOUT_S).close()
-    except (OSError, ValueError) as error:
+    except (OSError, OverflowError, ValueError) as error:
         return not isinstance(error, ConnectionRefusedError)  # the store client reports other errors
     return True
 

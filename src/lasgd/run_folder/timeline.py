@@ -12,15 +12,30 @@ import zlib
 from collections.abc import Iterable
 from itertools import accumulate, pairwise
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any, TypedDict
 
-from lasgd.errors import DataError, InternalError
+from msgspec import Meta
+
+from lasgd.errors import DataError
+from lasgd.protocol import Count, Label, Rank, Seconds, decode, decompress, require
 from lasgd.run_folder.file_utils import atomic_write
 
 COMMUNICATE_KINDS = frozenset({"snapshot", "round", "correction", "exchange"})
 """The kinds of intervals that the communicator adds; the training thread adds all others."""
 
 _THREADS = ("compute", "communicate")
+
+_Microseconds = Annotated[int, Meta(ge=-(2**53), le=2**53)]
+
+
+class _SerializedTimeline(TypedDict):
+    rank: Rank
+    capacity: Count
+    start_s: Seconds | None
+    dropped: dict[Label, Count]
+    kinds: list[Label]
+    steps_us: list[_Microseconds]
+    durations_us: list[_Microseconds]
 
 
 class Timeline:
@@ -72,17 +87,15 @@ class Timeline:
         return zlib.compress(json.dumps(fields, separators=(",", ":")).encode())
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> Timeline:
-        """Deserializes a timeline produced by `to_bytes`. Raises InternalError if the data is malformed."""
-        try:
-            fields = json.loads(zlib.decompress(data))
-            timeline = cls(fields["rank"], fields["capacity"])
-            timeline.start_s, timeline._dropped = fields["start_s"], fields["dropped"]
-            begins_us = accumulate(fields["steps_us"])
-            for kind, begin_us, duration_us in zip(fields["kinds"], begins_us, fields["durations_us"], strict=True):
-                timeline._intervals.append((kind, begin_us / 1e6, (begin_us + duration_us) / 1e6))
-        except (zlib.error, ValueError, KeyError) as error:
-            raise InternalError(f"{len(data)} bytes are not a serialized timeline: {error}") from error
+    def from_bytes(cls, data: bytes, sender: str = "a rank") -> Timeline:
+        """Deserializes a timeline that `sender` has produced with `to_bytes`. Raises MalformedMessageError."""
+        fields = decode(decompress(data, sender, "its timeline"), sender, "its timeline", schema=_SerializedTimeline)
+        kinds, steps_us, durations_us = fields["kinds"], fields["steps_us"], fields["durations_us"]
+        require(len(kinds) == len(steps_us) == len(durations_us), sender, "its timeline", "an interval is incomplete")
+        timeline = cls(fields["rank"], fields["capacity"])
+        timeline.start_s, timeline._dropped = fields["start_s"], fields["dropped"]
+        for kind, begin_us, duration_us in zip(kinds, accumulate(steps_us), durations_us, strict=True):
+            timeline._intervals.append((kind, begin_us / 1e6, (begin_us + duration_us) / 1e6))
         return timeline
 
 

@@ -486,7 +486,8 @@ class Averaging:
 
     def wait_identical(self, timeout_s: float) -> bool:
         """Returns whether the averaged tensors have the same SHA-256 on all ranks. Collective, after `wait_end`."""
-        is_equal = len(set(self.group.wait_gather("digest", self.replica.layout.content_digest(), timeout_s))) == 1
+        digests = self.group.wait_gather("digest", self.replica.layout.content_digest(), timeout_s, schema=str)
+        is_equal = len(set(digests)) == 1
         if self.node is None:
             return is_equal
         is_whole = self.node.weights is not None and not self.node.weights.is_sharded

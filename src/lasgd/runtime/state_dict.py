@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, TypedDict
 
 from torch import Tensor
 
 from lasgd.core.ranges import count
 from lasgd.errors import ConfigurationError
+from lasgd.protocol import Count, Seconds, require
+from lasgd.rendezvous.group import RankGroup
 from lasgd.runtime.checkpoint_resharding import check_saved_together, is_outlier, merge_positions
 from lasgd.runtime.data.batch_iterator import BatchIterator
 from lasgd.runtime.engine.averager import Averager
@@ -16,6 +18,30 @@ from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.membership.broadcast import wait_broadcast
 
 VERSION = 2
+
+
+class _Scalars(TypedDict, total=False):
+    """The numbers in a rank's checkpoint that the other ranks need. They are left out after a mismatch."""
+
+    rank: Count
+    local_steps: Count
+    samples: Count
+    agreed_samples: Count
+    elapsed_s: Seconds
+    round: Count
+    checkpoint: Count
+    evaluation: Count
+    epochs_done: Count
+    is_within_epoch: bool
+
+
+class _Position(TypedDict, total=False):
+    """A result of `SharedData.state`."""
+
+    size: Count
+    order: int
+    summaries: list[list[float]]
+    trained: list[tuple[Count, Count]]
 
 
 class AveragingStateSaver:
@@ -117,15 +143,9 @@ class AveragingStateSaver:
         Raises ConfigurationError on all ranks on a mismatch.
         """
         mismatch = self._describe_mismatch(state)
-        state = {"position": {}} | state
-        scalars = {key: value for key, value in state.items() if isinstance(value, int | float)}
-        report, timeout_s = [mismatch, scalars, state["position"]], self._context.config.start_timeout_s
-        reports = self._context.group.wait_gather("loaded state", report, timeout_s)
-        mismatches, all_scalars, positions = zip(*reports, strict=True)
-        if any(mismatches):
-            raise ConfigurationError("; ".join(filter(None, mismatches)))
-        check_saved_together(all_scalars)
-        return list(all_scalars), merge_positions(positions)
+        scalars = {} if mismatch else {key: state[key] for key in _Scalars.__annotations__}
+        timeout_s = self._context.config.start_timeout_s
+        return wait_loaded_states(self._context.group, mismatch, scalars, state.get("position", {}), timeout_s)
 
     def _describe_mismatch(self, state: dict[str, Any]) -> str:
         group = self._context.group
@@ -142,3 +162,20 @@ class AveragingStateSaver:
                     f"here it is {expected!r}{remedy}"
                 )
         return ""
+
+
+def wait_loaded_states(
+    group: RankGroup, mismatch: str, scalars: Mapping[str, Any], position: Mapping[str, Any], timeout_s: float
+) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+    """Returns the `scalars` of all ranks and their merged `position`. Raises ConfigurationError for any `mismatch`."""
+    report = [mismatch, scalars, position]
+    reports = group.wait_gather("loaded state", report, timeout_s, schema=tuple[str, _Scalars, _Position])
+    mismatches, all_scalars, positions = zip(*reports, strict=True)
+    if any(mismatches):
+        raise ConfigurationError("; ".join(filter(None, mismatches)))
+    for rank, (_, numbers, place) in zip(group.members, reports, strict=True):
+        is_complete = numbers.keys() == _Scalars.__annotations__.keys()
+        is_complete &= "size" not in place or place.keys() == _Position.__annotations__.keys()
+        require(is_complete, f"rank {rank}", "loaded state", "a field is missing")
+    check_saved_together(all_scalars)
+    return list(all_scalars), merge_positions(positions)

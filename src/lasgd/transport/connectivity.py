@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import json
+import ipaddress
 import selectors
 import socket
 import time
 from collections.abc import Callable, Sequence
+
+from lasgd.network.sockets import format_address, parse_address
+from lasgd.protocol import Address, Rank, decode_all, encode, require
 
 CONNECT_TIMEOUT_S = 2.5
 """Timeout of a connection attempt. It allows for the kernel's retransmission of a lost packet after one second."""
@@ -26,23 +29,28 @@ def wait_unreachable_pairs(
     `exchange(topic, value)` all-gathers a value through the store. `address` is this rank's IP address.
     """
     with socket.create_server((address, 0), family=_family(address), backlog=1024) as listener:
-        endpoints = exchange("open", f"{address} {listener.getsockname()[1]}".encode())
-        reports = exchange("unreached", json.dumps(_probe_peers(endpoints, rank)).encode())
-    return sorted(
-        {(min(source, peer), max(source, peer)) for source, report in enumerate(reports) for peer in json.loads(report)}
-    )
+        payloads = exchange("open", encode(format_address(address, listener.getsockname()[1])))
+        ranks = range(len(payloads))
+        endpoints = decode_all(payloads, ranks, "its address", schema=Address)
+        payloads = exchange("unreached", encode(_probe_peers(endpoints, rank)))
+    pairs = set()
+    for source, peers in enumerate(decode_all(payloads, ranks, "unreachable ranks", schema=list[Rank])):
+        require(all(peer in ranks for peer in peers), f"rank {source}", "unreachable ranks", "one does not exist")
+        pairs |= {(min(source, peer), max(source, peer)) for peer in peers}
+    return sorted(pairs)
 
 
-def _probe_peers(endpoints: Sequence[bytes], rank: int) -> list[int]:
+def _probe_peers(endpoints: Sequence[str], rank: int) -> list[int]:
     """Connects to all other ranks concurrently and returns those for which the attempt fails or times out."""
     deadline_s, unreachable = time.monotonic() + CONNECT_TIMEOUT_S, set(range(len(endpoints))) - {rank}
     with selectors.DefaultSelector() as selector, contextlib.ExitStack() as stack:
         for peer in unreachable:
-            host, port = endpoints[peer].decode().split()
+            host, port = parse_address(endpoints[peer])
             probe = stack.enter_context(socket.socket(_family(host), socket.SOCK_STREAM))
             probe.setblocking(False)
-            if probe.connect_ex((host, int(port))) in (0, errno.EINPROGRESS):
-                selector.register(probe, selectors.EVENT_WRITE, (peer, probe))
+            with contextlib.suppress(OSError, ValueError):  # a peer without a valid IP address stays unreachable
+                if probe.connect_ex((str(ipaddress.ip_address(host)), port)) in (0, errno.EINPROGRESS):
+                    selector.register(probe, selectors.EVENT_WRITE, (peer, probe))
         while selector.get_map() and (ready := selector.select(max(0.0, deadline_s - time.monotonic()))):
             for key, _ in ready:
                 peer, probe = key.data

@@ -14,12 +14,13 @@ from typing import TypeVar
 
 import torch.distributed as dist
 
-from lasgd.errors import format_ranks
+from lasgd.errors import MalformedMessageError, format_ranks
 from lasgd.network.store_client import StoreRequestError
+from lasgd.protocol import decode_text
 
 T = TypeVar("T")
 
-STORE_ERRORS = (dist.DistError, RuntimeError, OSError, StoreRequestError)
+STORE_ERRORS = (dist.DistError, RuntimeError, OSError, StoreRequestError, MalformedMessageError)
 """The exceptions that a store raises when a request fails. OSError includes TimeoutError."""
 STORE_TIMEOUT_S = 3.0
 DIAGNOSIS_S = 2.0
@@ -94,7 +95,7 @@ class FailureReports:
         with contextlib.suppress(*STORE_ERRORS):
             for rank in self._ranks:
                 if self._has_key(key := f"reason/{rank}"):
-                    reasons += f" Rank {rank} left: {self._store.get(key).decode(errors='replace')}."
+                    reasons += f" Rank {rank} left: {decode_text(self._store.get(key))}."
         return reasons
 
     def _missing_ranks(self, topic: str) -> list[int]:

@@ -7,16 +7,16 @@ the background thread must never share a process group with the user's code.
 from __future__ import annotations
 
 import functools
-import json
 import logging
 import os
 import secrets
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Annotated, Any
 
 import torch
 import torch.distributed as dist
+from msgspec import Meta
 from torch import Tensor
 
 from lasgd.errors import PeerError
@@ -25,6 +25,7 @@ from lasgd.network import interfaces
 from lasgd.network.messenger import Contact, LinkStatus, Messenger
 from lasgd.network.secret import Secret
 from lasgd.processes.cpu_cores import usable_cores
+from lasgd.protocol import Label, PositiveCount, decode_all, decode_text, encode
 from lasgd.transport.base import P2PTransport, Rows, TransportOptions
 from lasgd.transport.connectivity import wait_unreachable_pairs
 from lasgd.transport.cost import ring_bytes_sent
@@ -42,6 +43,8 @@ from lasgd.transport.zmq_p2p import ZmqP2PTransport
 MAX_CONNECT_ATTEMPTS = 5
 """How often the ranks try to connect when an unauthenticated client takes a peer's connection."""
 AUTHENTICATION_TIMEOUT_S = 10.0
+
+_Key = Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 
 
 class GlooTransport:
@@ -89,15 +92,16 @@ class GlooTransport:
         """Exchanges IP addresses, authentication keys and core counts, and chooses the address to listen on."""
         interface = interfaces.configured_interface()
         local = interfaces.local_address(options.route_to or os.environ.get("MASTER_ADDR", ""), interface)
-        payload = f"{local} {secrets.token_hex(16)} {options.cores or usable_cores()}".encode()
-        rows = (row.decode().split() for row in self.wait_exchange("joined", payload, timeout_s))
+        payload = encode([local, secrets.token_hex(16), options.cores or usable_cores()])
+        payloads = self.wait_exchange("joined", payload, timeout_s)
+        rows = decode_all(payloads, range(self.world_size), "its address", schema=tuple[Label, _Key, PositiveCount])
         hosts, keys, cores = zip(*rows, strict=True)
         self._keys, self.is_local = list(map(bytes.fromhex, keys)), all(map(interfaces.is_loopback, hosts))
-        self._num_connections = connections_per_peer(hosts, list(map(int, cores)))
+        self._num_connections = connections_per_peer(hosts, list(cores))
         self.address = local if interface else interfaces.advertised_address(local, hosts)
         if len(set(hosts)) > 1:
             label = f"{self.address} ({interfaces.interface_of(self.address) or 'unknown interface'})"
-            labels = [value.decode() for value in self.wait_exchange("address", label.encode(), timeout_s)]
+            labels = [decode_text(value) for value in self.wait_exchange("address", label.encode(), timeout_s)]
             if self.rank == 0 and not interface:
                 summary = interfaces.format_rank_addresses(labels)
                 logging.getLogger("lasgd").warning(f"the ranks run on several hosts: {summary}")
@@ -215,14 +219,15 @@ class GlooTransport:
     def wait_p2p(self, timeout_s: float) -> P2PTransport:
         """Opens encrypted point-to-point channels. Raises ConfigurationError without the extra `gossip`."""
         require("gossip", "an algorithm with point-to-point messages")
-        secret = Secret(self.wait_exchange("p2p secret", secrets.token_hex(32).encode(), timeout_s)[0].decode())
+        payloads = self.wait_exchange("p2p secret", secrets.token_hex(32).encode(), timeout_s)
+        secret = Secret(decode_text(payloads[0]), "the secret of rank 0")
         messenger = Messenger(secret, self.address)
         try:
-            rows = self.wait_exchange("p2p", json.dumps(messenger.contact).encode(), timeout_s)
+            rows = self.wait_exchange("p2p", encode(messenger.contact), timeout_s)
+            contacts = decode_all(rows, range(self.world_size), "its contact", schema=Contact)
         except BaseException:
             messenger.close(flush=False)
             raise
-        contacts = [Contact(*json.loads(row)) for row in rows]
         return ZmqP2PTransport(messenger, contacts, "p2p", owns_messenger=True)
 
     def links(self) -> dict[int, LinkStatus]:

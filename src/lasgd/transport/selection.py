@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
-import json
 import logging
 import os
 import time
@@ -17,6 +16,7 @@ from lasgd.network import interfaces
 from lasgd.network.messenger import Contact, Messenger
 from lasgd.network.secret import Secret
 from lasgd.network.sockets import format_address, parse_address
+from lasgd.protocol import Label, decode_all, encode
 from lasgd.transport.base import Transport, TransportOptions
 from lasgd.transport.connectivity import wait_unreachable_pairs
 from lasgd.transport.gloo_transport import GlooTransport
@@ -74,10 +74,10 @@ class TransportSelector:
         is_near = self.name == "auto" and ipaddress.ip_address(address).is_private
         is_near = is_near and exchange.round_trip_s < FAR_ROUND_TRIP_S and any(_is_fast(exchange) for _ in range(3))
         blocks_s = 3.0 * (exchange.round_trip_s > MAX_CLUSTER_ROUND_TRIP_S and not interfaces.is_loopback(address))
-        row = json.dumps([self.name, is_near, *own], separators=(",", ":")).encode()
+        row = encode([self.name, is_near, own])
         rows = exchange.wait_exchange("joining the run", row, timeout_s, blocks_s)
-        names, are_near, *fields = zip(*map(json.loads, rows), strict=True)
-        contacts = list(map(Contact, *fields))
+        rows = decode_all(rows, range(exchange.world_size), "its contact", schema=tuple[Label, bool, Contact])
+        names, are_near, contacts = map(list, zip(*rows, strict=True))
         if len(set(names)) > 1:
             raise ConfigurationError(f"ranks disagree on transport: they have {', '.join(names)}. Choose one for all")
         is_local, name = len({contact.host for contact in contacts}) == 1, self.name

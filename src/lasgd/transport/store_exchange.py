@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import socket
 import time
@@ -13,6 +14,7 @@ from typing import Any
 import torch.distributed as dist
 
 from lasgd.errors import ConfigurationError, PeerError, format_ranks
+from lasgd.protocol import PROTOCOL_VERSION, Count, Rank, check_protocol, decode, decode_text
 from lasgd.transport.base import TransportOptions
 from lasgd.transport.failure_reports import STORE_ERRORS, FailureReports, call_with_timeout
 from lasgd.transport.gloo_process_group import POLL_INTERVAL_S
@@ -43,31 +45,34 @@ class StoreExchange:
             raise
 
     def wait_registered(self, timeout_s: float) -> None:
-        """Claims this rank in the store. Raises ConfigurationError if it is taken or world sizes differ.
+        """Claims this rank in the store. Raises ConfigurationError if it is taken or ranks disagree.
 
         A surplus process reports no failure, because the other ranks may be complete and training already.
         """
         identity = f"process {os.getpid()} on {socket.gethostname()} {os.urandom(8).hex()}"
         begin_s = time.monotonic()
 
-        def register() -> tuple[str, str]:
+        def register() -> tuple[bytes, bytes]:
             holder = self._store.compare_set(f"joining/{self.rank}", "", identity)
             sent_s = time.monotonic()
-            first = self._store.compare_set("world_size", "", f"{self.world_size} {self.rank}")
+            first = self._store.compare_set(
+                "world_size", "", json.dumps([PROTOCOL_VERSION, self.world_size, self.rank])
+            )
             self.round_trip_s = time.monotonic() - sent_s
-            return holder.decode(), first.decode()
+            return holder, first
 
         try:
             holder, first = call_with_timeout(register, timeout_s)
         except STORE_ERRORS as error:
             raise self._exchange_error("joining", begin_s) from error
-        if holder != identity:
+        if holder != identity.encode():
             self._is_surplus = True
             raise ConfigurationError(
-                f"{self._context}: RANK={self.rank} is taken by {holder.rsplit(' ', 1)[0]}. "
+                f"{self._context}: RANK={self.rank} is taken by {decode_text(holder).rsplit(' ', 1)[0]}. "
                 "Each process needs its own RANK, and each run its own MASTER_PORT"
             )
-        world_size, first_rank = map(int, first.split())
+        version, world_size, first_rank = decode(first, "a rank", "its world size", schema=tuple[Count, Count, Rank])
+        check_protocol(version, f"rank {first_rank}")
         if world_size != self.world_size:
             self._is_surplus = self.rank >= world_size
             raise ConfigurationError(

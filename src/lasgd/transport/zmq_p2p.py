@@ -72,7 +72,7 @@ class ZmqP2PTransport:
         content = torch.empty(message.size, dtype=torch.uint8)
         message.copy_to(as_bytes(content))
         (dtype_index, weight, tag, due_s), content = _HEADER.unpack_from(as_bytes(content)), content[_HEADER.size :]
-        if not (0 <= dtype_index < len(_DTYPES) and math.isfinite(weight)):
+        if not (0 <= dtype_index < len(_DTYPES) and math.isfinite(weight) and math.isfinite(due_s)):
             return None
         dtype = _DTYPES[dtype_index]
         if len(content) % dtype.itemsize if dtype else len(content):

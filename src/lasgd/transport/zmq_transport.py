@@ -22,6 +22,7 @@ from lasgd.errors import ConfigurationError, PeerError, format_ranks
 from lasgd.network.message_stream import Message, Priority
 from lasgd.network.messenger import KEEPALIVE_S, LinkStatus
 from lasgd.network.sockets import parse_address
+from lasgd.protocol import decode_text
 from lasgd.transport.base import P2PTransport, Rows, Segment, TransportOptions, check_row
 from lasgd.transport.cost import ring_bytes_sent, total_bytes
 from lasgd.transport.failure_reports import LINGER_S
@@ -195,7 +196,8 @@ class ZmqTransport:
         for peer in self._peers:
             inflater, view = zlib.decompressobj(wbits=-9), as_bytes(incoming[peer])[:INLINE_BYTES]
             try:
-                row = inflater.decompress(bytes(self._wait_message(peer, self._key(_HEADER))))
+                # One more byte than expected is enough to notice a row that would inflate to gigabytes.
+                row = inflater.decompress(bytes(self._wait_message(peer, self._key(_HEADER))), table.shape[1] + 1)
             except zlib.error:
                 self._fail(f": rank {peer} has sent a malformed status header")
             self._check_size(peer, len(row), table.shape[1])
@@ -287,7 +289,9 @@ class ZmqTransport:
 
     def _read_departures(self, timeout_s: float) -> None:
         while message := self._messenger.wait_receive(f"{self._channel} notices for {self.rank}", "", timeout_s):
-            self._departed[self._names.index(message.source)], timeout_s = bytes(message).decode(), 0.0
+            timeout_s = 0.0
+            if message.source in self._names:
+                self._departed[self._names.index(message.source)] = decode_text(bytes(message))
 
 
 def _split(view: memoryview, offset: int = 0) -> list[memoryview]:

@@ -17,8 +17,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
 from lasgd import ElasticSampler, SharedLoader
-from lasgd.errors import DataError
-from lasgd.processes.safe_output import escape_controls
+from lasgd.errors import DataError, escape_controls
 from lasgd.recipe.data import augment, sample_order
 from lasgd.recipe.data.dataset import DIGIT_ARRAYS, ImageSplits
 from lasgd.recipe.data.images import Images, InMemoryImageDataset, Label, Pixels, format_names

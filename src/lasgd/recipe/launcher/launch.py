@@ -13,7 +13,7 @@ from rich.console import Console
 
 import lasgd.errors
 from lasgd import MembershipPolicy
-from lasgd.errors import ConfigurationError, LasgdError
+from lasgd.errors import ConfigurationError, LasgdError, escape_controls
 from lasgd.lab.emulation import network_namespaces
 from lasgd.lab.emulation.fault_injection import FaultInjector, clear_fault_logs, missed_faults_error, read_fault_records
 from lasgd.lab.emulation.network_namespaces import ShapedNetwork
@@ -23,7 +23,7 @@ from lasgd.launcher.local_ranks import RankLauncher, torchrun_environment
 from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
 from lasgd.processes.rank_process import INTERRUPTED
-from lasgd.processes.safe_output import escape_controls, print_line
+from lasgd.processes.safe_output import print_line
 from lasgd.processes.supervisor import RankCommand, RankExit
 from lasgd.recipe.display.live import ProgressDisplay, RunWatcher, print_summary
 from lasgd.recipe.settings import TrainSettings, resume_options

@@ -23,7 +23,7 @@ from lasgd.errors import InternalError, PeerError
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.lifecycle.component import BackgroundComponent, RequestHandlers
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
-from lasgd.transport.base import P2PTransport
+from lasgd.transport.base import P2PMessage, P2PTransport
 
 POLL_INTERVAL_S = 0.05
 """How often a thread that waits for a message checks whether the run has ended or failed."""
@@ -64,17 +64,13 @@ class P2PWorker(BackgroundComponent):
 
         Receiving from any rank has no timeout, because the communicator's rounds detect lost ranks.
         """
-        begin_s, timeout_s, size = time.monotonic(), self._context.timeout_s, self._context.replica.layout.size
+        begin_s, timeout_s = time.monotonic(), self._context.timeout_s
         while True:
             is_last_poll = self._is_aborted() or (request.until_end and self._run_state.end is not None)
             message = self._p2p.wait_receive(channel, request.peer, 0.0 if is_last_poll else POLL_INTERVAL_S)
             if message is not None:
-                # An algorithm that sends bytes checks their number itself.
-                if message.values is not None and message.values.is_floating_point() and len(message.values) != size:
-                    raise PeerError(
-                        f"{self._lifecycle.where}: rank {message.source} has sent {message.values.numel():,} values, "
-                        f"and the model has {size:,}"
-                    )
+                if request.has_model:
+                    self._check_model(message)
                 return ReceivedMessage(message.source, message.values, message.weight, message.tag)
             if is_last_poll:
                 return StopResponse()
@@ -83,6 +79,15 @@ class P2PWorker(BackgroundComponent):
                     f"{self._lifecycle.where}: no message from rank {request.peer} within {timeout_s:g} s, although it "
                     "is alive. Raise timeout_s if it is that slow; see docs/how-to/troubleshooting.md#silent-rank"
                 )
+
+    def _check_model(self, message: P2PMessage) -> None:
+        layout, values = self._context.replica.layout, message.values
+        count = len(values) if values is not None and values.dtype == layout.dtype else 0
+        if count != layout.size:
+            raise PeerError(
+                f"{self._lifecycle.where}: rank {message.source} has sent {count:,} values, and the model has "
+                f"{layout.size:,}"
+            )
 
     def _send(self, request: Send) -> None:
         self._p2p.send(request.peer, request.to, request.values, request.weight, request.tag)

@@ -8,6 +8,7 @@ from functools import partial
 
 from lasgd.core.algorithm_requests import AllReduceMean, AllReduceResult, FailedResponse
 from lasgd.core.replica_health import Health
+from lasgd.core.status_header import check_header
 from lasgd.core.timeouts import AdaptiveTimeout
 from lasgd.errors import PeerError
 from lasgd.runtime.engine.averager import Averager
@@ -73,6 +74,7 @@ class RoundExecutor:
         except PeerError:
             self._timeout.reset()
             raise
+        check_header(header.numpy(), run_state.members)
         self._timeout.record(kind, arrived_s - begin_s)
         self._warn_if_link_too_slow()
         context.peer_stats.update(header)

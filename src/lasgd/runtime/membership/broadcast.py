@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import hashlib
+import math
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -19,6 +20,7 @@ from torch import Tensor
 
 from lasgd.errors import format_ranks
 from lasgd.processes.transfer_progress import TransferProgress
+from lasgd.protocol import Label, require
 from lasgd.rendezvous.group import RankGroup
 
 PIECE_BYTES = 2**18
@@ -75,7 +77,7 @@ def wait_broadcast(
 ) -> None:
     """Overwrites `tensors` with the values of rank `source`, by default the lowest rank, bit for bit. Collective."""
     pieces = Pieces(tensors)
-    if group.world_size > 1 and len(set(group.wait_gather("digest", pieces.summary, timeout_s))) > 1:
+    if group.world_size > 1 and len(set(group.wait_gather("digest", pieces.summary, timeout_s, schema=Label))) > 1:
         wait_copied(group, pieces, group.members[0] if source is None else source, what, timeout_s)
 
 
@@ -90,6 +92,11 @@ def wait_copied(
     is_source, origin = group.rank == source, group.members.index(source)
     listing = group.wait_exchange(group.next_topic("pieces"), b"".join(pieces.digests * is_source), timeout_s)[origin]
     digests = split_digests(listing)
+    sizes = np.array([int.from_bytes(each[:4]) for each in digests], dtype=np.int64)
+    is_valid = len(listing) % DIGEST_BYTES == 0 and ((sizes > 0) & (sizes <= PIECE_BYTES)).all()
+    if pieces.views:
+        is_valid = is_valid and sizes.tolist() == [len(view) for view in pieces.views]
+    require(is_valid, f"rank {source}", f"the pieces of {what}", "they do not have the expected sizes")
     with contextlib.ExitStack() as stack:
         lacks = np.zeros(len(digests), dtype=bool)
         if pieces.views and pieces.digests != digests:
@@ -100,9 +107,13 @@ def wait_copied(
                 if own != wanted and wanted in available:
                     pieces.write(index, available[wanted], wanted)
                 lacks[index] = pieces.digests[index] != wanted
-        answers = group.wait_exchange(group.next_topic("lacking"), np.packbits(lacks).tobytes(), timeout_s)
+        own_answer = np.packbits(lacks).tobytes()
+        answers = list(group.wait_exchange(group.next_topic("lacking"), own_answer, timeout_s))
+        answers[group.members.index(group.rank)] = own_answer  # a store could have changed it
+        for rank, row in zip(group.members, answers, strict=True):
+            is_valid = len(row) == math.ceil(len(digests) / 8) and not (rank == source and any(row))
+            require(is_valid, f"rank {rank}", f"the pieces of {what} that it lacks", "they are not those of the source")
         table = np.stack([np.unpackbits(np.frombuffer(row, np.uint8), count=len(digests)) for row in answers])
-        sizes = np.array([int.from_bytes(each[:4]) for each in digests], dtype=np.int64)
         label = f"rank {group.rank} receives {what} from rank {source}"
         if is_source:
             label = f"rank {source} sends {what} to {format_ranks(np.array(group.members)[table.any(1)].tolist())}"

@@ -7,19 +7,22 @@ averaging without knowing of it.
 from __future__ import annotations
 
 import contextlib
-import json
+import logging
 import math
 import os
 import random
 import threading
 import time
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from torch import Tensor
 
 from lasgd.core.status_header import RankStatusField
-from lasgd.errors import PeerError
+from lasgd.errors import MalformedMessageError, PeerError
+from lasgd.network.message_stream import Message
 from lasgd.network.messenger import Contact, Messenger
+from lasgd.protocol import RandomId, Rank, decode, encode, require
 from lasgd.rendezvous.eviction_timeout import MAX_EVICTION_S
 from lasgd.rendezvous.group import RankGroup
 from lasgd.runtime.engine.rank_context import RankContext
@@ -30,6 +33,26 @@ from lasgd.transport.zmq_transport import ZmqTransport
 
 CHANNEL = "frozen weights"
 POLL_INTERVAL_S, MIN_QUEUEING_S = 0.1, 0.04
+MAX_TRANSFERS = 64
+"""A member ignores requests while it serves this many. Their senders then try another member."""
+
+
+class TransferRequest(NamedTuple):
+    """A joining rank's request. In each pair, the member comes first."""
+
+    ranks: tuple[Rank, Rank]
+    contacts: tuple[Contact, Contact]
+    channel: RandomId
+
+
+def decode_request(message: Message, own: Contact) -> TransferRequest:
+    """Returns the request in a `message` to the messenger `own`. Raises MalformedMessageError."""
+    sender, what = "a joining rank", "a request for the frozen weights"
+    request = decode(bytes(message), sender, what, schema=TransferRequest)
+    names = [contact.name for contact in request.contacts]
+    is_valid = names == [own.name, message.source] and len(set(names)) == len(set(request.ranks)) == 2
+    require(is_valid, sender, what, "it is not between its sender and this rank")
+    return request
 
 
 def wait_frozen_weights(group: RankGroup, tensors: Sequence[Tensor], timeout_s: float) -> None:
@@ -39,9 +62,9 @@ def wait_frozen_weights(group: RankGroup, tensors: Sequence[Tensor], timeout_s: 
     if not tensors:
         return
     member = _wait_responsive(messenger, {rank: each for rank, each in contacts.items() if rank != group.rank})
-    request = [[member, group.rank], [contacts[member], messenger.contact], os.urandom(8).hex()]
-    messenger.send(contacts[member].name, CHANNEL, "", json.dumps(request).encode())
-    pair = _connect(messenger, 1, *request)
+    request = TransferRequest((member, group.rank), (contacts[member], messenger.contact), os.urandom(8).hex())
+    messenger.send(contacts[member].name, CHANNEL, "", encode(request))
+    pair = _connect(messenger, 1, request)
     try:
         wait_broadcast(pair, tensors, timeout_s / 2, what="frozen weights")  # leaves time for another member
     finally:
@@ -73,12 +96,17 @@ class FrozenWeightServer(BackgroundComponent):
         assert messenger is not None
         self._wait_begun()
         while self._is_active() and group.is_open:
-            if (message := messenger.wait_receive(CHANNEL, "", POLL_INTERVAL_S)) is not None:
-                pair = _connect(messenger, 0, *json.loads(bytes(message)))
-                transfers[pair] = threading.Thread(
-                    target=self._serve, args=(pair, messenger, message.source), daemon=True
-                )
-                transfers[pair].start()
+            message = messenger.wait_receive(CHANNEL, "", POLL_INTERVAL_S)
+            transfers = {pair: thread for pair, thread in transfers.items() if thread.is_alive()}
+            if message is None or len(transfers) >= MAX_TRANSFERS:
+                continue
+            try:
+                pair = _connect(messenger, 0, decode_request(message, messenger.contact))
+            except MalformedMessageError as error:  # the sender is no member yet, so the run does not depend on it
+                logging.getLogger("lasgd").warning(f"rank {group.rank}: {error}")
+                continue
+            transfers[pair] = threading.Thread(target=self._serve, args=(pair, messenger, message.source), daemon=True)
+            transfers[pair].start()
         for pair, thread in transfers.items():
             pair.leave()
             thread.join(self._context.timeout_s)
@@ -92,7 +120,6 @@ class FrozenWeightServer(BackgroundComponent):
         pair.leave()
 
 
-def _connect(messenger: Messenger, index: int, ranks: list[int], rows: list[Contact], channel: str) -> RankGroup:
-    contacts = [Contact(*row) for row in rows]
-    options = TransportOptions(messenger=messenger, contacts=contacts, channel=channel)
-    return RankGroup.from_transport(ZmqTransport(index, options), ranks)
+def _connect(messenger: Messenger, index: int, request: TransferRequest) -> RankGroup:
+    options = TransportOptions(messenger=messenger, contacts=request.contacts, channel=request.channel)
+    return RankGroup.from_transport(ZmqTransport(index, options), request.ranks)

@@ -8,18 +8,24 @@ from __future__ import annotations
 import itertools
 import json
 import logging
+import math
 import zlib
 from collections.abc import Container, Hashable, Mapping, Sequence
-from typing import Any
+from typing import Annotated, Any
 
-import torch
+from msgspec import Meta
 from torch import Tensor, nn
 
 from lasgd.core.flat_layout import FlatLayout, check_not_expanded, describe_tensor, local_tensor, memory_key
 from lasgd.errors import ConfigurationError
+from lasgd.protocol import Count, Label, PositiveCount, decode, decompress
 from lasgd.rendezvous.group import RankGroup
 from lasgd.runtime.membership.broadcast import Pieces, digest, wait_copied
 from lasgd.runtime.membership.frozen_weights import wait_frozen_weights
+
+_Tensors = list[tuple[str, Annotated[tuple[Count, ...], Meta(max_length=64)], Label]]  # name, shape and dtype
+_Details = tuple[PositiveCount, dict[str, Any], _Tensors, _Tensors]  # batch size, settings, averaged and other tensors
+_Summary = tuple[Label, PositiveCount, Label | None, Label | None]  # the batch size, and digests of the rest
 
 
 def wait_initial_sync(
@@ -43,11 +49,7 @@ def wait_initial_sync(
     target = None  # the digest of the weights that an earlier attempt has begun to send
 
     def wait_compared() -> dict[int, int]:
-        payloads = group.wait_exchange("settings", details, timeout_s)
-        batch_sizes, all_settings, *models = zip(*(json.loads(zlib.decompress(p)) for p in payloads), strict=True)
-        _check_equal_settings(group, all_settings)
-        _check_equal_models(group, list(zip(*models, strict=True)))
-        return dict(zip(group.members, batch_sizes, strict=True))
+        return compare_details(group, group.wait_exchange("settings", details, timeout_s))
 
     def synchronize() -> tuple[dict[int, int], bool]:
         nonlocal target
@@ -57,7 +59,8 @@ def wait_initial_sync(
             return batch_sizes, False
         group.rendezvous.share_startup_value("settings", details)
         summary = None if has_checkpoint else pieces.summary if group.world_size > 1 else ""
-        rows = group.wait_gather("start", [digest(_encode(shared)).hex(), batch_size, summary, target], timeout_s)
+        own_row = [digest(_encode(shared)).hex(), batch_size, summary, target]
+        rows = group.wait_gather("start", own_row, timeout_s, schema=_Summary)
         shared_digests, batch_sizes, summaries, targets = zip(*rows, strict=True)
         if len(set(shared_digests)) > 1:
             wait_compared()
@@ -74,6 +77,18 @@ def wait_initial_sync(
         return dict(zip(group.members, batch_sizes, strict=True)), None in summaries
 
     return group.wait_retrying(synchronize, timeout_s)
+
+
+def compare_details(group: RankGroup, payloads: Sequence[bytes]) -> dict[int, int]:
+    """Returns each member's batch size. Raises ConfigurationError if the settings or models in `payloads` differ."""
+    rows = []
+    for rank, payload in zip(group.members, payloads, strict=True):
+        content = decompress(payload, f"rank {rank}", "its settings")
+        rows.append(decode(content, f"rank {rank}", "its settings", schema=_Details))
+    batch_sizes, all_settings, *models = zip(*rows, strict=True)
+    _check_equal_settings(group, all_settings)
+    _check_equal_models(group, list(zip(*models, strict=True)))
+    return dict(zip(group.members, batch_sizes, strict=True))
 
 
 def not_averaged(model: nn.Module, layout: FlatLayout) -> list[Tensor]:
@@ -123,13 +138,13 @@ def _check_equal_models(group: RankGroup, models: Sequence[Any]) -> None:
     for rank, (averaged, others) in zip(group.members, models, strict=True):
         if (averaged, others) == (first_averaged, first_others):
             continue
-        if mismatched := [t for t in first_averaged if t in others] + [t for t in averaged if t in first_others]:
+        if mismatched := sorted({*first_averaged} & {*others} | {*averaged} & {*first_others}):
             raise ConfigurationError(
                 f"{mismatched[0][0]!r} is averaged on one of the ranks {first} and {rank}, but not on the other, where "
                 "it is frozen or holds infinity. All replicas need the same model"
             )
         reference, model = first_averaged + first_others, averaged + others
-        counts = [sum(torch.Size(shape).numel() for _, shape, _ in tensors) for tensors in (reference, model)]
+        counts = [sum(math.prod(shape) for _, shape, _ in tensors) for tensors in (reference, model)]
         expected, actual = next(pair for pair in itertools.zip_longest(reference, model) if pair[0] != pair[1])
         raise ConfigurationError(
             f"ranks disagree on the model: rank {first} has {counts[0]:,} elements, rank {rank} has "

@@ -5,19 +5,21 @@ After a change, all members exchange their status and apply the result of `plan_
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import astuple
+from dataclasses import asdict
+from typing import NamedTuple
 
 import torch
 
 from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult, FailedResponse
+from lasgd.core.communication_controller import FragmentCount
 from lasgd.core.flat_layout import FlatLayout, ModelFragment
 from lasgd.core.membership_transition import MAX_STEPS_ALONE, MemberSyncState, plan_transition
 from lasgd.core.replica import Replica
 from lasgd.core.replica_health import Health
-from lasgd.core.run_state import EndReason, SharedRunState
+from lasgd.core.run_state import EndReason, RunStateDict, SharedRunState, check_run_state
 from lasgd.errors import PeerError
+from lasgd.protocol import Amount, Count, decode_all, encode, malformed, require
 from lasgd.rendezvous.group import RankGroup
 from lasgd.rendezvous.lighthouse_client import MODEL_LOST_MESSAGE
 from lasgd.runtime.membership.mean_transfer import MeanTransfer
@@ -26,6 +28,27 @@ EXCHANGE_TIMEOUT_S = 10.0
 
 RoundFunction = Callable[[AllReduceMean], AllReduceResult]
 """Runs one all-reduce with the current members, or raises PeerError."""
+
+
+class MemberReport(NamedTuple):
+    """What each member sends to all others after a membership change."""
+
+    status: MemberSyncState
+    position: tuple[FragmentCount, Count]  # its `Replica.cycle_position`
+    run_state: RunStateDict
+    final_offset: Count  # the number of elements of the final average that it has
+    bytes_per_s: Amount  # the rate of its fastest link
+    added: dict[str, bool]  # its `FlatLayout.added`
+    lacks_mean: bool
+
+
+def decode_reports(payloads: Sequence[bytes], members: Sequence[int]) -> list[MemberReport]:
+    """Returns the report of each member. Raises MalformedMessageError."""
+    reports = decode_all(payloads, members, "member status", schema=MemberReport)
+    for rank, report in zip(members, reports, strict=True):
+        require(report.status.rank == rank, f"rank {rank}", "member status", "it is that of another rank")
+        check_run_state(report.run_state, f"rank {rank}")
+    return reports
 
 
 class MembershipManager:
@@ -176,7 +199,10 @@ class MembershipManager:
         return mean
 
     def _fragment_at(self, begin: int) -> ModelFragment:
-        return next(fragment for fragment in self._replica.fragments if fragment.begin == begin)
+        for fragment in self._replica.fragments:
+            if fragment.begin == begin:
+                return fragment
+        raise malformed("a member", "member status", f"no fragment of the final average begins at {begin:,}")
 
     def wait_reconfigured(self, final_offset: int = 0) -> None:
         """Connects to the ranks that take part after a membership change and synchronizes with them.
@@ -200,10 +226,9 @@ class MembershipManager:
         status = MemberSyncState(group.rank, self._generation, run_state.round, replica.health, steps_alone, has_ended)
         rate = max((link.bytes_per_s for link in group.links().values()), default=0.0)
         state, layout = run_state.state_dict(), [replica.layout.added, replica.lacks_mean]
-        payload = json.dumps([astuple(status), replica.cycle_position, state, final_offset, rate, *layout])
-        reports = map(json.loads, group.wait_exchange("member status", payload.encode(), EXCHANGE_TIMEOUT_S))
-        rows, positions, states, final_offsets, rates, additions, lack_mean = zip(*reports, strict=True)
-        statuses = [MemberSyncState(*row) for row in rows]
+        payload = encode([asdict(status), replica.cycle_position, state, final_offset, rate, *layout])
+        reports = decode_reports(group.wait_exchange("member status", payload, EXCHANGE_TIMEOUT_S), group.members)
+        statuses, positions, states, final_offsets, rates, additions, lack_mean = zip(*reports, strict=True)
         replays = all(state["controller"]["wire"] == "sparse" for state in states)
         if (transition := plan_transition(statuses, replays)) is None:
             raise PeerError(MODEL_LOST_MESSAGE)

@@ -17,6 +17,7 @@ sparse updates, and sends a rank those that it has missed before step 1. Usually
 from __future__ import annotations
 
 import logging
+import math
 import struct
 import time
 from collections import deque
@@ -26,12 +27,13 @@ from typing import NoReturn
 import torch
 from torch import Tensor
 
-from lasgd.core.codecs import find_codec
+from lasgd.core.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, find_codec
 from lasgd.core.compressed_all_reduce import CompressedAllReduce
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import SharedRunState
 from lasgd.errors import PeerError
 from lasgd.processes.transfer_progress import TransferProgress
+from lasgd.protocol import malformed, require
 from lasgd.rendezvous.group import RankGroup
 from lasgd.runtime.membership.broadcast import Pieces, split_digests
 
@@ -121,18 +123,20 @@ class MeanTransfer:
     def _wait_replayed(self, peer: int, timeout_s: float) -> None:
         """Applies the sparse updates that this rank has missed to its copy, and answers with the copy's digests."""
         self._updates.clear()
-        while message := self._wait_message(peer, timeout_s):
-            begin, elements, index_bits = _UPDATE.unpack_from(message)
-            codec, latest = find_codec("sparse", index_bits), self._all_reduce.latest[begin : begin + elements]
-            assert codec is not None
-            codes = torch.frombuffer(bytearray(message), dtype=torch.uint8)[_UPDATE.size :].to(latest.device)
-            codec.add_decoded(codes.view(1, -1, codec.block_bytes), latest)
+        for _ in range(MAX_REPLAYED_ROUNDS + 1):
+            if not (message := self._wait_message(peer, timeout_s)):
+                break
+            replay_update(message, self._all_reduce.latest, f"rank {peer}")
+        else:
+            raise malformed(f"rank {peer}", "missed updates", f"there are more than {MAX_REPLAYED_ROUNDS}")
         self._send(peer, b"".join(self._pieces.digests))
 
     def _wait_compared(self, peer: int, timeout_s: float) -> None:
         if self._own is not None:
             self._wait_replayed(peer, timeout_s)
-        pairs = zip(self._pieces.digests, split_digests(self._wait_message(peer, timeout_s)), strict=True)
+        digests = split_digests(self._wait_message(peer, timeout_s))
+        require(len(digests) == len(self._pieces.views), f"rank {peer}", "digests of the mean", "their number is wrong")
+        pairs = zip(self._pieces.digests, digests, strict=True)
         missing = self._missing[peer] = [index for index, (own, other) in enumerate(pairs) if own != other]
         if self._own is not None:
             label = f"rank {self._group.rank} receives the averaged weights from rank {peer}"
@@ -151,13 +155,10 @@ class MeanTransfer:
             self._send(peer, Pieces([self._all_reduce.latest]).summary.encode())
 
     def _wait_pieces(self, peer: int, missing: list[int], timeout_s: float) -> None:
-        values = torch.frombuffer(bytearray(self._wait_message(peer, timeout_s)), dtype=torch.uint8)
-        self._progress.advance(values.nbytes)
-        while values.nbytes:
-            view = self._pieces.views[missing.pop(0)]
-            view.copy_(values[: view.nbytes])
-            values = values[view.nbytes :]
-        if not missing and self._wait_message(peer, timeout_s).decode() != Pieces([self._all_reduce.latest]).summary:
+        message = self._wait_message(peer, timeout_s)
+        write_pieces(message, self._pieces, missing, f"rank {peer}")
+        self._progress.advance(len(message))
+        if not missing and self._wait_message(peer, timeout_s) != Pieces([self._all_reduce.latest]).summary.encode():
             problem = f"rank {self._group.rank}: the mean that it has assembled differs from that of rank {peer}"
             logging.getLogger("lasgd").warning(
                 f"{problem}. It starts again. If this recurs, test both machines' memory"
@@ -180,3 +181,30 @@ class MeanTransfer:
     def _fail(self, problem: str) -> NoReturn:
         self._group.abort()
         raise PeerError(problem)
+
+
+def replay_update(message: bytes, mean: Tensor, sender: str) -> None:
+    """Adds the sparse update in `message` to the flat `mean`, in place. Raises MalformedMessageError."""
+    require(len(message) >= _UPDATE.size, sender, "a missed update", "it is truncated")
+    begin, elements, index_bits = _UPDATE.unpack_from(message)
+    is_valid = 0 <= begin <= begin + elements <= len(mean) and MIN_INDEX_BITS <= index_bits <= MAX_INDEX_BITS
+    require(is_valid, sender, "a missed update", "its position or its sparsity is out of range")
+    codec = find_codec("sparse", index_bits)
+    assert codec is not None
+    blocks, remainder = divmod(len(message) - _UPDATE.size, codec.block_bytes)
+    require(blocks >= math.ceil(elements / codec.block) and not remainder, sender, "a missed update", "it is truncated")
+    codes = torch.frombuffer(bytearray(message), dtype=torch.uint8)[_UPDATE.size :].to(mean.device)
+    if elements:  # a fragment may consist of buffers only
+        codec.add_decoded(codes.view(1, blocks, codec.block_bytes), mean[begin : begin + elements])
+
+
+def write_pieces(message: bytes, pieces: Pieces, missing: list[int], sender: str) -> None:
+    """Fills the first `missing` pieces from `message`, and removes them from the list. Raises MalformedMessageError."""
+    require(message, sender, "pieces of the mean", "it is empty")
+    values = torch.frombuffer(bytearray(message), dtype=torch.uint8)
+    while len(values):
+        is_valid = missing and len(values) >= len(pieces.views[missing[0]])
+        require(is_valid, sender, "pieces of the mean", "it does not end with a requested piece")
+        view = pieces.views[missing.pop(0)]
+        view.copy_(values[: len(view)])
+        values = values[len(view) :]

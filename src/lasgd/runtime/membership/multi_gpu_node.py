@@ -26,6 +26,7 @@ from lasgd.config import MAX_TIMEOUT_S, AveragingConfig
 from lasgd.core.flat_layout import local_names, local_tensor, memory_key
 from lasgd.errors import ConfigurationError, PeerError, format_ranks
 from lasgd.processes.cpu_cores import ranks_sharing_cores, usable_cores
+from lasgd.protocol import Rank, decode_all, encode
 from lasgd.rendezvous.base import StaticRendezvous
 from lasgd.rendezvous.group import RankGroup
 from lasgd.rendezvous.torchrun import is_single_host, wait_rendezvous, wait_transport
@@ -158,10 +159,11 @@ def _wait_nodes(local_ranks: list[int], timeout_s: float) -> tuple[tuple[int, ..
     """
     world = wait_transport(timeout_s)
     try:
-        payloads = world.wait_exchange("node ranks", " ".join(map(str, local_ranks)).encode(), timeout_s)
+        payloads = world.wait_exchange("node ranks", encode(local_ranks), timeout_s)
     finally:
         world.leave()
-    return tuple(sorted({tuple(sorted(map(int, payload.split()))) for payload in payloads}))
+    nodes = decode_all(payloads, range(world.world_size), "node ranks", schema=list[Rank])
+    return tuple(sorted({tuple(sorted(ranks)) for ranks in nodes}))
 
 
 def _local_shards(module: nn.Module, broadcast_buffers: bool) -> nn.Module:

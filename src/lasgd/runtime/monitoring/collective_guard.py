@@ -26,6 +26,7 @@ from torch import nn
 
 from lasgd.core.status_header import RankStatusField
 from lasgd.errors import ConfigurationError, PeerError
+from lasgd.protocol import decode_text
 from lasgd.runtime.monitoring.stall_detector import user_frames
 from lasgd.runtime.rank_runtime import RankRuntime
 
@@ -155,7 +156,7 @@ class CollectiveGuard:
             with contextlib.suppress(PeerError):
                 timeout_s = context.timeout_s + context.peer_stats.stall_detector.limit_s
                 texts = context.group.wait_exchange(topic, texts[0], timeout_s)
-        return [each.decode() for each in texts if each]
+        return [decode_text(each) for each in texts if each]
 
     def close(self) -> None:
         """Stops checking. The last guard of the process restores the methods of ProcessGroup. Idempotent."""

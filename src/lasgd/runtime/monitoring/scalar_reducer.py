@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import json
 import math
 import threading
 import warnings
@@ -23,6 +22,7 @@ from torch import Tensor
 
 from lasgd.core.status_header import RankMetricField
 from lasgd.errors import ConfigurationError, PeerError, unknown_name_error
+from lasgd.protocol import PositiveCount, Rank, decode_all, encode
 from lasgd.rendezvous.group import RankGroup
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.monitoring.metrics_logger import to_float
@@ -126,8 +126,10 @@ class ScalarReducer(RuntimeComponent):
         group = self._group
         known = [(key, rank, value) for key, by_rank in self._values.items() for rank, value in by_rank.items()]
         entries = [entry for entry in known if entry[1] == group.rank or entry[1] not in group.members]
-        for payload in group.wait_exchange("scalars", json.dumps(entries).encode(), self._timeout_s)[::-1]:
-            for key, rank, value in json.loads(payload):
+        payloads = group.wait_exchange("scalars", encode(entries), self._timeout_s)
+        by_sender = decode_all(payloads, group.members, "scalars", schema=list[tuple[PositiveCount, Rank, float]])
+        for received in reversed(by_sender):
+            for key, rank, value in received:
                 self._values[key][rank] = value
 
     def _publish_copies(self, waits: bool) -> None:
