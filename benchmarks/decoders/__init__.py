@@ -1,0 +1,10 @@
+"""Fuzz targets for everything that decodes bytes from another process. resilience/fuzz.py and the tests run them."""
+
+from __future__ import annotations
+
+from decoders import exchanges, network, rounds
+from decoders.target import Target
+
+TARGETS: dict[str, Target] = {
+    target.name: target for module in (network, rounds, exchanges) for target in module.TARGETS
+}

@@ -1,0 +1,234 @@
+"""Fuzz targets for the exchanges at the start and the end of a run, including the transfers of files."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import ntpath
+import shutil
+import tempfile
+import zlib
+from pathlib import Path, PureWindowsPath
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import torch
+
+from decoders.network import Process
+from decoders.target import EndOfInput, Target, assert_printable, messages_of, sequence
+from lasgd.checkpoint import selection, transfer
+from lasgd.checkpoint.storage import ShardFile
+from lasgd.core.rank_counters import RankCounters
+from lasgd.errors import ConfigurationError
+from lasgd.protocol import encode
+from lasgd.recipe import dataset_consistency
+from lasgd.recording.rank_reports import RankReport, rank_record
+from lasgd.rendezvous.group import RankGroup
+from lasgd.run_folder import timeline
+from lasgd.runtime.membership.broadcast import Pieces, digest, wait_broadcast
+from lasgd.runtime.membership.initial_sync import compare_details
+from lasgd.runtime.monitoring.scalar_reducer import ScalarReducer
+from lasgd.runtime.state_dict import wait_loaded_states
+
+FREE_DISK_BYTES = 2**16
+
+
+class _ScriptedTransport:
+    """Rank 0 of two, whose peer contributes the next message of the input to each exchange."""
+
+    rank, world_size, bytes_sent = 0, 2, 0
+
+    def __init__(self, data: bytes):
+        self._messages = iter(messages_of(data))
+
+    def wait_exchange(self, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
+        if (content := next(self._messages, None)) is None:
+            raise EndOfInput
+        return [value, content]
+
+    def wait_broadcast(self, tensor: torch.Tensor, source: int, timeout_s: float) -> None:
+        assert tensor.nbytes <= FREE_DISK_BYTES
+
+
+def group_of(data: bytes) -> RankGroup:
+    return RankGroup.from_transport(_ScriptedTransport(data))
+
+
+DETAILS = [8, {"algorithm": "lasgd", "samples": 100}, [["weight", [2, 3], "float32"]], [["mask", [3], "bool"]]]
+
+
+@contextlib.contextmanager
+def settings() -> Process:
+    """The input has the other rank's settings and model. It is compressed here, unless it begins like zlib's output."""
+    group, own = group_of(b""), zlib.compress(encode(DETAILS))
+
+    def process(data: bytes) -> None:
+        batch_sizes = compare_details(group, [own, data if data.startswith(b"x") else zlib.compress(data, level=0)])
+        assert batch_sizes[1] >= 1
+
+    yield process
+
+
+def settings_seeds() -> list[bytes]:
+    return [encode(DETAILS), zlib.compress(encode(DETAILS), level=0)]
+
+
+@contextlib.contextmanager
+def weights() -> Process:
+    """The first message is the rank that has the weights, and the others are the exchanges of a broadcast."""
+    tensors = [torch.zeros(3), torch.zeros(2)]
+
+    def process(data: bytes) -> None:
+        source, *exchanges = messages_of(data)
+        wait_broadcast(group_of(sequence(*exchanges)), tensors, 0.0, source=int(source == b"1"))
+
+    yield process
+
+
+def weights_seeds() -> list[bytes]:
+    listing = b"".join(Pieces([torch.ones(3), torch.zeros(2)]).digests)
+    return [sequence(1, "other", listing, b"\0"), sequence(0, "other", b"", b"\x80")]
+
+
+@contextlib.contextmanager
+def checkpoint_files() -> Process:
+    """The messages are the exchanges in which the other rank sends a checkpoint. Files are really created."""
+    create = transfer._create
+
+    def create_inside(path: Path, sizes: list[int]) -> Any:
+        """Fails before a file is created whose path would leave the run folder on any operating system."""
+        name = str(path.relative_to(scratch))
+        assert path.resolve().is_relative_to(scratch)
+        assert ntpath.normpath(ntpath.join("C:\\run", name)) == "C:\\run\\" + name.replace("/", "\\")
+        assert not any(PureWindowsPath(part).drive or part[-1] in ". " for part in name.split("/"))
+        assert sum(sizes) <= FREE_DISK_BYTES
+        return create(path, sizes)
+
+    def process(data: bytes) -> None:
+        try:
+            path = transfer.wait_newest(group_of(data), None, scratch, 0.0)
+            assert path is None or path.resolve().is_relative_to(scratch)
+        finally:
+            for folder in scratch.iterdir():
+                shutil.rmtree(folder)
+
+    with (
+        tempfile.TemporaryDirectory() as root,
+        mock.patch.object(transfer, "_create", create_inside),
+        mock.patch.object(shutil, "disk_usage", lambda path: SimpleNamespace(free=FREE_DISK_BYTES)),
+    ):
+        scratch = Path(root).resolve()
+        yield process
+
+
+def checkpoint_file_seeds() -> list[bytes]:
+    pieces = digest(b"abc") + digest(b"de")
+    return [
+        sequence(100, ["summary", True], listing, pieces, b"\0")
+        for listing in ([["rank-0-of-1.pt", [3, 2]]], [["step/model.pt", [3]], ["step/state.json", [2]]])
+    ]
+
+
+@contextlib.contextmanager
+def checkpoint_selection() -> Process:
+    """The messages are the other rank's list of checkpoints, and its verdict on each candidate."""
+    averaging = SimpleNamespace(
+        config=SimpleNamespace(start_timeout_s=0.0),
+        replica=SimpleNamespace(layout=SimpleNamespace(names=lambda model: ())),
+        algorithm=SimpleNamespace(name="sgp", shares_run_state=False),
+    )
+    folder = Path("checkpoints")  # which is never accessed
+
+    def load_shard(path: Path) -> dict[str, Any]:
+        if path != ShardFile(1, 2, 0).path(folder):
+            raise ConfigurationError("there is no such file")
+        return {"averaging": {}}
+
+    def process(data: bytes) -> None:
+        selector = selection.CheckpointSelector(folder, folder, group_of(data), averaging, {"model": None})
+        selector.wait_selected()
+        assert_printable("".join(selector.warnings))
+
+    with mock.patch.multiple(
+        selection,
+        list_shards=lambda folder: [ShardFile(1, 2, 0, "attempt", 100)],
+        load_shard=load_shard,
+        is_healthy=lambda *_: True,
+        wait_newest=lambda *_: None,
+    ):
+        yield process
+
+
+def checkpoint_selection_seeds() -> list[bytes]:
+    files = [ShardFile(1, 2, 1, "attempt", 100), ShardFile(2, 2, 1, problem="truncated")]
+    return [sequence(files, [False, True, ["truncated"]], [True, True, []])]
+
+
+SCALARS = {"rank": 0, "local_steps": 5, "samples": 20, "agreed_samples": 40, "elapsed_s": 1.5, "round": 4}
+SCALARS |= {"checkpoint": 1, "evaluation": 0, "epochs_done": 0, "is_within_epoch": True}
+POSITION = {"size": 100, "order": 7, "summaries": [[0.5]], "trained": [[0, 20]]}
+DATASET_LINES = [["a line"]] * 5
+
+
+@contextlib.contextmanager
+def gathered_values() -> Process:
+    """The first message selects an exchange: a resumed state, the final scalars, or the comparison of datasets."""
+
+    def process(data: bytes) -> None:
+        kind, *exchanges = messages_of(data)
+        group = group_of(sequence(*exchanges))
+        if kind == b"state":
+            wait_loaded_states(group, "", SCALARS, POSITION, 0.0)
+        elif kind == b"scalars":
+            ScalarReducer(group, 0.0)._wait_exchanged()
+        else:
+            dataset_consistency.wait_same_data(group, "images", None, 0.0)
+
+    with mock.patch.object(dataset_consistency, "describe_dataset", lambda data: DATASET_LINES):
+        yield process
+
+
+def gathered_value_seeds() -> list[bytes]:
+    digests = [dataset_consistency._digest(lines[0]) for lines in DATASET_LINES]
+    return [
+        sequence(b"state", ["", SCALARS | {"rank": 1}, POSITION]),
+        sequence(b"scalars", [[12345, 1, 0.5]]),
+        sequence(b"data", ["images", digests], ["00000000"], "another line"),
+    ]
+
+
+@contextlib.contextmanager
+def rank_reports() -> Process:
+    """The messages are a rank's report for run.json, and its timeline before compression."""
+
+    def process(data: bytes) -> None:
+        payload, *timelines = messages_of(data)
+        report = RankReport.from_bytes(payload, "rank 1")
+        assert_printable("".join(report.notes + report.skipped_images))
+        RankReport.model_validate_json(report.model_dump_json())  # run.json must remain readable
+        for content in timelines:
+            received = timeline.Timeline.from_bytes(zlib.compress(content, level=0), "rank 1")
+            json.dumps(timeline._trace_events(received, received.start_s or 0.0), allow_nan=False)
+
+    yield process
+
+
+def rank_report_seeds() -> list[bytes]:
+    counters, intervals = RankCounters(batch_size=4), timeline.Timeline(1, capacity=1)
+    counters.staleness.add(2)
+    intervals.start_s = 1.0
+    for kind in ("compute", "round"):
+        intervals.add(kind, 1.0, 1.5)
+    report = RankReport(record=rank_record(1, counters, 3, 0.5, 100), notes=["a note"], skipped_images=["a.png"])
+    return [sequence(report.model_dump_json().encode(), zlib.decompress(intervals.to_bytes()))]
+
+
+TARGETS = [
+    Target("settings", settings, settings_seeds),
+    Target("weights", weights, weights_seeds),
+    Target("checkpoint_files", checkpoint_files, checkpoint_file_seeds),
+    Target("checkpoint_selection", checkpoint_selection, checkpoint_selection_seeds),
+    Target("gathered_values", gathered_values, gathered_value_seeds),
+    Target("rank_reports", rank_reports, rank_report_seeds),
+]

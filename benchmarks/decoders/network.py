@@ -1,0 +1,272 @@
+"""Fuzz targets for packets, the store, the lighthouse and invitations. No input reaches a socket."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import math
+import re
+import time
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+from decoders.target import EndOfInput, Target, assert_printable, frames_of, message, messages_of, sequence
+from lasgd.diagnostics.network_checks import HostInfo
+from lasgd.launcher.invitation import Invitation
+from lasgd.network.key_value_service import INT64, RequestRejected
+from lasgd.network.message_stream import MAX_ROUND_TRIP_S, Message, MessageStream, OutgoingMessage, Priority
+from lasgd.network.messenger import Contact, Messenger
+from lasgd.network.relay import DATA, ENVELOPE, HELLO, NO_NAME, UNREACHABLE
+from lasgd.network.secret import Secret
+from lasgd.network.sockets import parse_address
+from lasgd.network.store_client import SharedStore, StoreClient
+from lasgd.network.store_server import OK, REJECTED, REQUEST_HEADER, RequestDispatcher, join_frames
+from lasgd.protocol import PROTOCOL_VERSION
+from lasgd.rendezvous import lighthouse_client
+from lasgd.rendezvous.membership_service import MembershipService
+from lasgd.runtime.membership.frozen_weights import decode_request
+
+SECRET = Secret("0123456789abcdef" * 4)
+OWN, PEER = Contact("aa" * 8, "10.0.0.1:5000", "a"), Contact("bb" * 8, "[fd00::2]:5000", "b")
+OWN_NAME, PEER_NAME = bytes.fromhex(OWN.name), bytes.fromhex(PEER.name)
+
+Process = Iterator[Callable[[bytes], None]]
+
+
+def assert_usable(address: str) -> None:
+    """Checks what the functions that connect to an address require of it."""
+    host, port = parse_address(address)
+    assert host.isascii() and host.encode("idna") and 0 <= port < 2**16
+
+
+@contextlib.contextmanager
+def packets() -> Process:
+    """Each message is a packet for a messenger, whose thread has ended so that the target can take its place."""
+    messenger = Messenger(SECRET, "127.0.0.1")
+    messenger.close()
+    messenger.contact, messenger._is_closed, messenger._is_awake = OWN, False, True
+
+    def process(data: bytes) -> None:
+        messenger._peers, messenger._addresses, messenger._inbox = {}, {}, {}
+        messenger.send(PEER.name, "channel", "key", bytes(100))
+        for packet in messages_of(data):
+            messenger._receive_packet(None, b"route", frames_of(packet), has_room=True)
+            list(messenger._peers[PEER.name].stream.packets(time.monotonic(), False, False))
+        for name in messenger._peers:
+            link = messenger.link(name)
+            assert 0 <= link.bytes_per_s < math.inf and link.max_round_trip_s <= MAX_ROUND_TRIP_S
+        for address in messenger._addresses.values():
+            assert_usable(address)
+        assert all(len(bytes(each)) == each.size for queue in messenger._inbox.values() for each in queue)
+
+    with messenger._changed:
+        yield process
+
+
+def packet_seeds() -> list[bytes]:
+    with mock.patch("time.time_ns", return_value=1000):
+        stream = MessageStream(OWN.name)
+    for priority, content in ((Priority.CONTROL, b"status"), (Priority.NORMAL, b""), (Priority.NORMAL, bytes(2100))):
+        stream.queues[priority].append(OutgoingMessage("channel", "key", memoryview(content)))
+    stream.window.size_bytes = 2**12
+    first, second, *others = (message(DATA + header, content) for header, content in stream.packets(1.0, True, True))
+    hello = ENVELOPE.pack(HELLO, PEER_NAME, OWN_NAME) + PEER.address.encode() + b"\0"
+    unreachable = ENVELOPE.pack(UNREACHABLE, PEER_NAME, OWN_NAME)
+    return [sequence(hello, first, second, unreachable), sequence(hello, first, second, *others)]
+
+
+@contextlib.contextmanager
+def store_requests() -> Process:
+    """Each message is a request to the store or a packet for the relay."""
+
+    def process(data: bytes) -> None:
+        def send(frames: Sequence[bytes]) -> bool:
+            assert sum(map(len, frames)) <= 2 * len(data) + 1000, "a reply is larger than everything that was stored"
+            if join_frames(frames)[2:3] == [REJECTED] and len(frames[1]) == 16:
+                assert not re.match(rb"\w*[eE]rror: ", frames[-1]), frames[-1]  # an unexpected exception
+            return True
+
+        dispatcher = RequestDispatcher([], send)
+        for index, request in enumerate(messages_of(data)):
+            dispatcher.handle(b"route %d" % (index % 2), *frames_of(request))
+        dispatcher.tick(0.0, has_disconnected=True)
+        dispatcher.tick(math.inf, has_disconnected=True)
+
+    yield process
+
+
+def store_request_seeds() -> list[bytes]:
+    conversations = [
+        [(b"get", b"1000", b"a", b"b"), (b"set", b"a", b"x" * 50, b"b", b"y"), (b"append", b"a", b"z"), (b"count",)],
+        [(b"add", b"n", INT64.pack(2)), (b"compare_set", b"n", b"2", b"3"), (b"check", b"n"), (b"delete", b"n")],
+        [(b"wait", b"1000", b"a"), (b"set", b"b/c", b""), (b"delete_all", b"b/")],
+    ]
+    headers = [REQUEST_HEADER.pack(PEER_NAME + bytes([index]) * 8, 1000) for index in range(4)]
+    seeds = [sequence(*(message(headers[i], *fields) for i, fields in enumerate(each))) for each in conversations]
+    hello, data = ENVELOPE.pack(HELLO, OWN_NAME, NO_NAME), ENVELOPE.pack(DATA, PEER_NAME, OWN_NAME)
+    return [*seeds, sequence(data, hello, message(data + b"header", b"content"))]
+
+
+@contextlib.contextmanager
+def membership_requests() -> Process:
+    """Each message is an operation of the membership service with its arguments. Any other lets ten seconds pass."""
+
+    def process(data: bytes) -> None:
+        now_s = 0.0
+        service = MembershipService(2, lambda: now_s, is_new=True)
+        for request in messages_of(data):
+            operation, *arguments = frames_of(request)
+            if (name := operation.decode(errors="replace")) in service.operations:
+                with contextlib.suppress(RequestRejected):
+                    service.handle_request(name, arguments, lambda results: None)
+            else:
+                now_s += 10.0
+            service.tick(now_s)
+
+    yield process
+
+
+def membership_request_seeds() -> list[bytes]:
+    def request(operation: bytes, rank: int, **fields: Any) -> bytes:
+        return message(operation, {"name": (OWN, PEER)[rank].name, "rank": rank, "generation": ""} | fields)
+
+    start = {"is_starting": True, "resumes": True, "machine": "m/2", "protocol": PROTOCOL_VERSION, "assigned": ""}
+    first, second = (request(b"next_generation", rank, contact=(OWN, PEER)[rank], **start) for rank in range(2))
+    status = {"generation": "g", "has_model": True, "timeout_s": 25.0, "usual_timeout_s": 1.5, "max_rank": 1}
+    heartbeat = request(b"heartbeat", 0, heard=[1], **status)
+    change = request(b"next_generation", 0, failed="g", **status)
+    return [
+        sequence(b"allocate_rank", first, second, b"contacts"),
+        sequence(heartbeat, second, b"wait", request(b"unreachable", 0, ranks=[1]), change),
+        sequence(heartbeat, message(b"disconnected", OWN.name.encode()), b"wait", second),
+        sequence(change, request(b"end", 0, is_ending=True, is_complete=True), request(b"leave", 0, run_number=1)),
+    ]
+
+
+class _ScriptedClient(StoreClient):
+    """A client whose replies are messages of the input."""
+
+    replies: Iterator[bytes]
+
+    def _acquire_connection(self) -> Any:
+        return None
+
+    def _release_connection(self, connection: Any) -> None:
+        pass
+
+    def _wait_reply(self, *_: Any) -> list[bytes]:
+        if (reply := next(self.replies, None)) is None:
+            raise EndOfInput
+        return frames_of(reply) if reply else []
+
+
+@contextlib.contextmanager
+def store_replies() -> Process:
+    """Each message is the reply to one operation of a `SharedStore`."""
+    client = _ScriptedClient("127.0.0.1:9", SECRET)
+    store = SharedStore(client)
+
+    def process(data: bytes) -> None:
+        client.replies = iter(messages_of(data))
+        assert len(store.multi_get(["a", "b", "a"])) == 3
+        store.wait(["a"])
+        store.add("n", 1)
+        store.compare_set("a", "", "b")
+        store.check(["a"])
+        store.num_keys()
+
+    yield process
+
+
+def store_reply_seeds() -> list[bytes]:
+    return [sequence(message(OK, b"x", b"y"), OK, message(OK, 1), message(OK, b"b"), message(OK, 1), message(OK, 2))]
+
+
+@contextlib.contextmanager
+def lighthouse_replies() -> Process:
+    """Each message is a reply to a rank that reserves its number and then asks for the first generation."""
+    client = _ScriptedClient("127.0.0.1:9", SECRET)
+
+    def connect(store: Any, index: int, world_size: int, timeout_s: float, options: Any) -> None:
+        assert options.contacts[index].name == OWN.name and len(options.contacts) == world_size
+
+    with (
+        mock.patch.object(lighthouse_client, "create_messenger", return_value=SimpleNamespace(contact=OWN)),
+        mock.patch.object(lighthouse_client.LighthouseRendezvous, "_send_heartbeats"),
+    ):
+        rendezvous = lighthouse_client.LighthouseRendezvous(client.address, SECRET, connect)
+    rendezvous._client, rendezvous._closed = client, SimpleNamespace(is_set=bool, wait=bool)
+
+    def process(data: bytes) -> None:
+        client.replies = (message(OK, reply) for reply in messages_of(data))
+        lighthouse_client.allocate_rank(client)
+        rendezvous.wait_initial(math.inf)
+        for contact in rendezvous.contacts.values():
+            assert len(bytes.fromhex(contact.name)) == 8
+            assert_usable(contact.address or OWN.address)
+
+    yield process
+
+
+def lighthouse_reply_seeds() -> list[bytes]:
+    allocation = {"has_ended": False, "rank": 1, "protocol": PROTOCOL_VERSION}
+    assignment = {"generation": "g", "rank": 1, "members": [0, 1], "contacts": [PEER, OWN]}
+    running = {"is_running": True, "rank": 1, "members": [0], "contacts": [PEER]}
+    refusal = {"is_early": True, "is_lost": False, "is_complete": False, "protocol": PROTOCOL_VERSION}
+    return [sequence(allocation, assignment), sequence(allocation, refusal, running)]
+
+
+@contextlib.contextmanager
+def invitations() -> Process:
+    """One message is an invitation. Two are its version and its content, to which the right checksum is added."""
+
+    def process(data: bytes) -> None:
+        text, *contents = messages_of(data)
+        for content in contents[:1]:
+            text += b"-" + base64.b32encode(zlib.crc32(content).to_bytes(4) + content).rstrip(b"=")
+        invitation = Invitation.read("lasgd-" + text.decode(errors="replace"))  # the prefix rules out existing files
+        assert_usable(invitation.address)
+        assert_printable(invitation.version)
+        assert "\0" not in invitation.secret.environment()["LASGD_SECRET"]
+
+    yield process
+
+
+def invitation_seeds() -> list[bytes]:
+    complete = Invitation(OWN.address, SECRET).encode().removeprefix("lasgd-").encode()
+    return [complete, sequence(1, b"[fd00::1]:1 a passphrase with spaces"), sequence(1, b"a.example:80 " + b"x" * 16)]
+
+
+@contextlib.contextmanager
+def requests_of_non_members() -> Process:
+    """The messages are a joining rank's request for frozen weights, and a host's description for `lasgd doctor`."""
+
+    def process(data: bytes) -> None:
+        payload, *others = messages_of(data)
+        request = decode_request(Message(PEER.name, "", "", len(payload), [payload]), OWN)
+        assert_usable(request.contacts[1].address or OWN.address)
+        for other in others:
+            host = HostInfo.parse(other)
+            assert_usable(host.address)
+            assert_printable(host.name)
+
+    yield process
+
+
+def non_member_seeds() -> list[bytes]:
+    host = {"name": "gpu", "address": OWN.address, "versions": {"torch": "2.6"}}
+    return [sequence([[0, 3], [OWN, PEER], "cc" * 8], host)]
+
+
+TARGETS = [
+    Target("packets", packets, packet_seeds),
+    Target("store_requests", store_requests, store_request_seeds),
+    Target("store_replies", store_replies, store_reply_seeds),
+    Target("membership_requests", membership_requests, membership_request_seeds),
+    Target("lighthouse_replies", lighthouse_replies, lighthouse_reply_seeds),
+    Target("invitations", invitations, invitation_seeds),
+    Target("requests_of_non_members", requests_of_non_members, non_member_seeds),
+]

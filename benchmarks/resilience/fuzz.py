@@ -1,0 +1,109 @@
+"""Fuzzes every decoder of bytes from other processes with atheris, which is guided by the coverage of lasgd's code.
+
+An input fails if it raises anything but a LasgdError, breaks an assertion of its target in benchmarks/decoders, or
+exceeds the limits of time and memory. It is then saved in benchmarks/decoders/found, where the tests replay it.
+Decoders run one after the other. Their results are added to the stored ones, so a measurement can be made in parts.
+
+    python benchmarks/resilience/fuzz.py                          a million inputs per decoder
+    python benchmarks/resilience/fuzz.py --decoders packets       only that decoder
+    python benchmarks/resilience/fuzz.py --quick                  500 inputs per decoder
+"""
+
+from __future__ import annotations
+
+import json
+import multiprocessing
+import os
+import random
+import re
+import resource
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import atheris
+import psutil
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+# The excluded modules only copy and format values. Their coverage would guide nothing, and would cost time.
+with atheris.instrument_imports(include=["lasgd"], exclude=["lasgd.protocol", "lasgd.errors"]):
+    from decoders import TARGETS
+    from decoders.target import FOUND, Target, mutate
+from shared.reporting import Bar, Report, make_parser, result_path, run_card
+
+INPUTS, QUICK_INPUTS = 1_000_000, 500
+MAX_INPUT_BYTES, MAX_GROWTH_BYTES = 4096, 2**29
+TIMEOUT_S = 30
+"""The limit for one input, which normally takes under a millisecond. It allows for a very busy machine."""
+
+
+def mutate_input(data: bytes, max_size: int, seed: int) -> bytes:
+    """Applies libFuzzer's mutations of bytes, or equally often one that keeps the structure of the input."""
+    if seed % 2:
+        return atheris.Mutate(data, max_size)
+    return mutate(data, random.Random(seed))[:max_size]
+
+
+def run_libfuzzer(target: Target, inputs: int, seed: int, scratch: Path) -> None:
+    """Fuzzes `target`, writes libFuzzer's output to `scratch`/log, and ends the process."""
+    log = os.open(scratch / "log", os.O_WRONLY | os.O_CREAT)
+    for stream in (sys.stdout, sys.stderr):
+        os.dup2(log, stream.fileno())
+    tempfile.tempdir = str(scratch)  # libFuzzer exits without any cleanup
+    corpus = tempfile.mkdtemp()
+    for index, data in enumerate([*target.seeds(), *target.found()]):
+        Path(corpus, f"seed-{index}").write_bytes(data)
+    options = {"runs": inputs, "seed": seed + 1, "max_len": MAX_INPUT_BYTES, "timeout": TIMEOUT_S}
+    options |= {"artifact_prefix": FOUND / f"{target.name}-", "print_final_stats": 1, "report_slow_units": TIMEOUT_S}
+    flags = [f"-{option}={value}" for option, value in options.items()]
+    with target.running() as run:
+        # A limit of the address space also catches allocations that are never written to.
+        limit_bytes = psutil.Process().memory_info().vms + MAX_GROWTH_BYTES
+        resource.setrlimit(resource.RLIMIT_AS, (limit_bytes, limit_bytes))
+        atheris.Setup([sys.argv[0], *flags, corpus], run, custom_mutator=mutate_input)
+        atheris.Fuzz()
+
+
+def fuzz(target: Target, inputs: int, seed: int) -> dict[str, Any]:
+    """Fuzzes one target in a forked process, and returns its figures. Prints the end of the log after a failure."""
+    with tempfile.TemporaryDirectory() as scratch:
+        arguments, before = (target, inputs, seed, Path(scratch)), os.times()
+        process = multiprocessing.get_context("fork").Process(target=run_libfuzzer, args=arguments)
+        process.start()
+        process.join()
+        after, log = os.times(), Path(scratch, "log").read_text(errors="replace")
+    if process.exitcode:
+        print(log[-3000:])
+    executed, edges = re.findall(r"number_of_executed_units: (\d+)", log), re.findall(r"cov: (\d+)", log)
+    cpu_s = after.children_user + after.children_system - before.children_user - before.children_system
+    return {
+        "inputs": int(executed[-1]) if executed else 0,
+        "failed": process.exitcode != 0,
+        "covered edges": int(edges[-1]) if edges else 0,
+        "CPU seconds": round(cpu_s, 1),
+    }
+
+
+def main() -> int:
+    parser = make_parser("fuzz", __doc__)
+    parser.add_argument("--decoders", nargs="+", choices=TARGETS, default=TARGETS, metavar="NAME", help="default: all")
+    parser.add_argument("--inputs", type=int, default=INPUTS, help="inputs per decoder")
+    arguments = parser.parse_args()
+    inputs, path = QUICK_INPUTS if arguments.quick else arguments.inputs, result_path("fuzz", arguments)
+    figures = json.loads(path.read_text())["figures"] if path and path.exists() else {}
+    settings = {"inputs": inputs, "timeout_s": TIMEOUT_S, "max_growth_bytes": MAX_GROWTH_BYTES}
+    report = Report("fuzz", run_card(settings, [arguments.seed]), figures)
+    for name in arguments.decoders:
+        figures[name] = fuzz(TARGETS[name], inputs, arguments.seed)
+        print(f"{name}: {figures[name]}", flush=True)
+    report.add(Bar("decoders with a failing input", sum(each["failed"] for each in figures.values()), at_most=0))
+    for name in TARGETS:
+        count = figures[name]["inputs"] if name in figures else None
+        report.add(Bar(f"inputs of `{name}`", count, at_least=QUICK_INPUTS if arguments.quick else INPUTS))
+    return report.finish(path)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
