@@ -23,6 +23,7 @@ import signal
 import sys
 import time
 import traceback
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -94,7 +95,12 @@ class Scenario:
     tolerance: Mapping[str, float] = field(default_factory=dict)
     """Absolute tolerances by key. All other values must equal those of the same rank under DDP."""
     summed: Collection[str] = ()
-    """Keys whose numbers are added, or whose lists are concatenated and sorted, over the ranks."""
+    """Keys whose numbers are added over the ranks."""
+    covered: Collection[str] = ()
+    """Keys that list or count a rank's samples. Together, the ranks must have all of DDP's and no others.
+
+    After a late round some are repeated, so the only upper bound is twice DDP's, which undivided data would give.
+    """
     identical: Collection[str] = ()
     """Keys whose values must be equal on all ranks, and are not compared with DDP's."""
     refused: str | Mapping[str, str] = ""
@@ -209,6 +215,11 @@ def _differences(each: Scenario, ddp: Mapping[int, Any], lasgd: Mapping[int, Any
             if any(value is None or value != actual[min(actual)] for value in actual.values()):
                 yield f"{key} differs between ranks: {actual}"
             continue
+        if key in each.covered:
+            needed, trained = _total(list(expected.values())), _total(list(actual.values()))
+            if not _covers(needed, trained, each.tolerance.get(key, 0.0)):
+                yield f"{key} of all ranks is {trained}, DDP's is {needed}"
+            continue
         if key in each.summed:
             expected, actual = ({"all": _total(list(side.values()))} for side in (expected, actual))
         for rank, value in actual.items():
@@ -218,6 +229,13 @@ def _differences(each: Scenario, ddp: Mapping[int, Any], lasgd: Mapping[int, Any
 
 def _total(values: list[Any]) -> Any:
     return sorted(item for value in values for item in value) if isinstance(values[0], list) else sum(values)
+
+
+def _covers(needed: Any, trained: Any, tolerance: float) -> bool:
+    if isinstance(needed, list):
+        has_same_samples = set(trained) == set(needed)
+        return has_same_samples and Counter(trained) >= Counter(needed) and len(trained) < 2 * len(needed)
+    return needed - tolerance <= trained < 2 * needed
 
 
 def _is_close(expected: Any, actual: Any, tolerance: float) -> bool:

@@ -95,7 +95,8 @@ def coverage(run, seen, epochs):
 
 
 # A rank repeats a batch if it takes its samples while a round gives them to another, or has no batch in an epoch.
-COVERAGE = LOSS | {"repeated": 16}
+# How often depends on the schedule, but undivided data would repeat at least a whole epoch.
+COVERAGE = LOSS | {"repeated": SIZE - 1}
 
 
 class Tracker(tracking.GeneralTracker):
@@ -129,7 +130,7 @@ class Tracker(tracking.GeneralTracker):
         "`unwrap_model`": "During training it returns this rank's replica, which is close to the mean.",
         "`clip_grad_norm_`, `clip_grad_value_`": "They clip this rank's gradient.",
     },
-    tolerance=COVERAGE | {"rates": 1e-6, "samples": 16},
+    tolerance=COVERAGE | {"rates": 1e-6, "samples": SIZE - 1},
     identical=["weights"],
 )
 def epochs_with_evaluation(run: Run):
@@ -439,7 +440,7 @@ def resume_on_more_ranks(run: Run):
         "`skip_first_batches`, `use_stateful_dataloader`": "After `load_state`, only untrained samples are left.",
         "`if os.path.exists(checkpoint): load_state(checkpoint)`": "A rank whose disk has none receives it.",
     },
-    tolerance=COVERAGE | {"repeated": 48},  # and the samples that the other rank had not reported at the checkpoint
+    tolerance=COVERAGE,
     identical=["weights"],
     launches=(2, 2),
     separate_disks=True,

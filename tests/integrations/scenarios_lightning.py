@@ -126,7 +126,7 @@ def decay(optimizer: Any, trainer: Any) -> list[Any]:
 
 RESULT: dict[str, Any] = {"identical": ["weights"], "tolerance": {"loss": 0.05}}
 """The loss is about 4 at the start, and about 0 after 50 steps."""
-COVERAGE: dict[str, Any] = {"identical": ["weights"], "summed": ["seen"]}
+COVERAGE: dict[str, Any] = {"identical": ["weights"], "covered": ["seen"]}
 
 
 def coverage(module: Regression) -> dict[str, Any]:
@@ -147,7 +147,7 @@ def coverage(module: Regression) -> dict[str, Any]:
         "a `Callback` with `follows_global_step = True`": "Its `on_train_batch_end` is also called for skipped steps.",
     },
     identical=["weights"],
-    summed=["seen"],
+    covered=["seen"],
     tolerance={"loss": 0.05},
     slow_rank=0,
 )
@@ -309,7 +309,7 @@ def metrics(run: Run) -> dict[str, Any]:
         "schedulers that the module steps": "They advance as often per global step or epoch as with DDP.",
     },
     identical=["weights"],
-    summed=["seen"],
+    covered=["seen"],
 )
 def manual_optimization(run: Run) -> dict[str, Any]:
     class Module(Regression):
@@ -343,7 +343,7 @@ def manual_optimization(run: Run) -> dict[str, Any]:
 @scenario(
     {"`max_steps` with manual optimization": "It counts the steps of all optimizers, as with DDP."},
     identical=["weights"],
-    summed=["samples"],
+    covered=["samples"],
     tolerance={"samples": 40},  # of 240; the ranks stop when they hear of each other's steps
 )
 def manual_accumulation(run: Run) -> dict[str, Any]:

@@ -145,7 +145,7 @@ def tokenizer():
         "`ProgressCallback`, `PrinterCallback`, `TensorBoardCallback`": "",
         "`train()` output, `total_flos`, `num_input_tokens_seen`": "During training, totals are a few rounds old.",
     },
-    summed=["seen"],
+    covered=["seen", "flos", "tokens"],
     identical=["weight"],
     tolerance={"lr": 1e-12},
 )
@@ -177,7 +177,7 @@ def steps_and_epochs(run: Run):
     output, state = trainer.train(), trainer.state
     values = {"events": events.calls, "lr": logged(trainer, "learning_rate"), "epochs": logged(trainer, "epoch")}
     values |= {"limits": [state.max_steps, state.num_train_epochs, output.global_step], "metrics": [*output.metrics]}
-    values |= {"totals": [state.total_flos, state.num_input_tokens_seen], "seen": model.seen}
+    values |= {"flos": state.total_flos, "tokens": state.num_input_tokens_seen, "seen": model.seen}
     values |= {"weight": model.weight.tolist(), "is_main": [state.is_world_process_zero, trainer.args.should_save]}
     if run.rank == 0:
         (file,) = Path("out").rglob("events.out.*")
@@ -199,7 +199,7 @@ def steps_and_epochs(run: Run):
         "`dataloader_drop_last`": "",
         "`model_init`, calling `train()` twice": "",
     },
-    summed=["samples", "distinct"],
+    covered=["samples", "distinct"],
 )
 def several_trainings(run: Run):
     values = {"samples": 0, "ends": []}
@@ -237,7 +237,7 @@ def several_trainings(run: Run):
         "`dataloader_num_workers`": "",
         "overriding `get_train_dataloader`": "It must return a torch `DataLoader`, prepared or not.",
     },
-    summed=["torch", "sized", "passes", "datasets", "sequential", "grouped", "workers", "prepared", "distributed"],
+    covered=["torch", "sized", "passes", "datasets", "sequential", "grouped", "workers", "prepared", "distributed"],
 )
 def data_loading(run: Run):
     class Prepared(transformers.Trainer):
@@ -410,7 +410,7 @@ def interrupted(run: Run, data, **settings):
     launches=(2, 3),
     separate_disks=True,
     tolerance={"lr": 1e-12, "samples": 120},  # of 240; the checkpoint of a slow rank is some steps off
-    summed=["samples"],
+    covered=["samples"],
 )
 def resume(run: Run):
     if run.launch == 1 and run.is_lasgd and run.rank == 0:
