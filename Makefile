@@ -5,18 +5,26 @@ ARGS ?=
 WHEELS ?= dist
 
 BIN := .venv/bin
+PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
+# The tests start Python many times, so bytecode caching is always enabled.
+PYTEST := PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python -m pytest
 
-.PHONY: install train test check docs wheel
+.PHONY: install train test test-all check docs wheel
 
 install: .venv/installed-dev
 
 train: .venv/installed-train  ## digits on 4 local ranks; pass options as ARGS="--samples 20000"
 	@$(BIN)/lasgd train --data digits --ranks 4 $(ARGS)
 
-# Many tests wait for processes or the disk, so there are more workers than two cores. The tests start Python many times,
-# so bytecode caching is always enabled.
-test: install
-	@PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n 3 --dist worksteal
+# Many tests wait for processes or the disk, so there are more workers than two cores.
+test: .venv/installed-test  ## the tests that are not marked `slow`
+	@$(PYTEST) -n 3 --dist worksteal -m "not slow"
+
+# Transformers preprocesses images differently if torchvision is installed, so its models are tested both ways.
+test-all: test install .venv/vision  ## also frameworks, network namespaces, the browser and long runs with faults
+	@$(PYTEST) -n 3 --dist worksteal -m slow
+	@PYTHONPATH="$(CURDIR)/tests/cpu_torchvision:$(CURDIR)/.venv/vision" \
+	$(PYTEST) tests/recipe/test_model_libraries.py -k "timm or torchvision or reproduces_the_run"
 
 check: install
 	@$(BIN)/ruff check .
@@ -31,7 +39,12 @@ wheel: install
 	@$(BIN)/python -m build --wheel --no-isolation --outdir "$(WHEELS)"
 	@rm -rf build
 
-# Installs the extra that the target names, again whenever the requirements change. `dev` includes `train`.
+# Next to a CPU build of PyTorch, these two can be imported only with tests/cpu_torchvision, so they get their own folder.
+.venv/vision: constraints.txt | .venv/installed-dev
+	@rm -rf $@
+	@$(PIP_INSTALL) --no-deps --target $@ timm torchvision
+
+# Installs the extra that the target names, again whenever the requirements change. All of them include `train`.
 .venv/installed-%: pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
 	echo "lasgd needs Python 3.11 or newer, and '$(PYTHON)' is not: $$($(PYTHON) --version 2>&1)." \
@@ -40,5 +53,5 @@ wheel: install
 	echo "'$(PYTHON)' cannot create virtual environments; on Debian and Ubuntu: apt install python3-venv" >&2; exit 1; }
 	@echo "installing into .venv; PyTorch is large, so the first time takes minutes"
 	@$(PYTHON) -m venv .venv
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e ".[$*]"
+	@$(PIP_INSTALL) -e ".[$*]"
 	@touch $@ .venv/installed-train

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import random
 import signal
 from itertools import groupby
 
@@ -20,9 +21,21 @@ gc.disable()
 # Before torch is imported: its threads then sleep while they wait for each other, and leave the cores to other tests.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
-# How long an example takes says more about what else the machine does than about the code.
-settings.register_profile("any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("any machine")
+# Every run draws the same examples; `pytest --hypothesis-profile default` draws new ones. How long an example takes
+# says more about what else the machine does than about the code.
+settings.register_profile("repeatable", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("repeatable")
+
+
+@pytest.fixture(autouse=True)
+def seeded_generators() -> None:
+    """Gives a test the same random numbers, whichever tests its worker has run before."""
+    import numpy as np
+    import torch
+
+    random.seed(0)
+    np.random.seed(0)
+    torch.default_generator.manual_seed(0)  # `torch.manual_seed` also records a stack trace for every kind of device
 
 
 @pytest.hookimpl(tryfirst=True)

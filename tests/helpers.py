@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import pytest
 import torch
 from torch import nn
 
@@ -18,6 +19,11 @@ from lasgd.transport.scripted import ScriptedNetwork
 
 LIMIT_S = 60.0
 """Much longer than anything takes, on a busy machine too. What ends sooner has not waited for a time-out."""
+
+
+def slow(*values: Any) -> Any:
+    """Returns one case for `pytest.mark.parametrize` that only `make test-all` runs."""
+    return pytest.param(*values, marks=pytest.mark.slow)
 
 
 def wait_all(targets: list[Callable[[], Any]], timeout_s: float = LIMIT_S) -> list[Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import functools
 import re
 import subprocess
 import sys
@@ -33,6 +34,7 @@ MODULES = {
 }
 
 
+@functools.cache
 def imports_of_lasgd(path: Path) -> set[str]:
     """What a module imports of lasgd, without the leading `lasgd.`; those within functions and for types too."""
     found = set()

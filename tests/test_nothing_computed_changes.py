@@ -20,6 +20,7 @@ import safetensors.torch
 import torch
 from torch import Tensor, nn
 
+from helpers import slow
 from lasgd.algorithms import registry
 from lasgd.lab.simulator.recipe_run import run_simulation
 from lasgd.recipe.settings import SimulationSettings
@@ -89,7 +90,7 @@ def fingerprints(out: Path, changes: dict[str, object]) -> dict[str, str]:
     torch.backends.cpu.get_cpu_capability() == "DEFAULT",
     reason="PyTorch multiplies and adds in two roundings here, and in one where the fingerprints come from",
 )
-@pytest.mark.parametrize("name", RUNS)
+@pytest.mark.parametrize("name", [name if name.startswith("lasgd") else slow(name) for name in RUNS])
 def test_a_run_gives_the_same_model_and_trace_as_ever(name, tmp_path):
     assert fingerprints(tmp_path / "run", RUNS[name]) == json.loads(STORED.read_text())[name]
 

@@ -53,6 +53,7 @@ def distributions(extra: str) -> set[str]:
     return found
 
 
+@pytest.mark.slow  # it needs every extra
 @pytest.mark.parametrize("extra", EXTRAS)
 def test_an_extra_installs_the_packages_that_are_looked_for(extra):
     of_package = metadata.packages_distributions()
@@ -74,6 +75,7 @@ def test_every_package_that_is_imported_is_in_the_core_or_in_an_extra():
     assert imported - sys.stdlib_module_names - {"lasgd"} == CORE | IN_EXTRAS
 
 
+@pytest.mark.slow
 def test_attach_needs_no_extra_but_for_ranks_that_write_to_each_other():
     environment = {name: value for name, value in os.environ.items() if name not in ("RANK", "WORLD_SIZE")}
     done = subprocess.run([sys.executable, "-c", ALONE], env=environment, capture_output=True, text=True, timeout=100)

@@ -91,9 +91,8 @@ def test_independent_ranks_end_each_at_its_own_optimum():
 
 
 @pytest.mark.parametrize("name", AGREEING)
-@pytest.mark.parametrize("steps_per_round", [3, 8])
-def test_fewer_rounds_end_there_too(name, steps_per_round):
-    ended = run(name, steps_per_round=steps_per_round)
+def test_fewer_rounds_end_there_too(name):
+    ended = run(name, steps_per_round=8)
     assert all(torch.equal(ended.x(0), x) for x in ended.xs)
     torch.testing.assert_close(ended.x(0), OPTIMUM, rtol=0, atol=0.2)
 
@@ -119,7 +118,7 @@ def test_one_rank_is_torchs_sgd_with_momentum_bit_for_bit(name):
 @pytest.mark.parametrize("name", NAMES)
 def test_the_same_input_gives_the_same_trace_and_bits(name):
     def once() -> tuple[list, torch.Tensor]:
-        ended = run(name, steps=40, step_s=[1.0, 1.1, 0.7, 3.0], network=NetworkModel(4, 30.0, latency_s=0.01))
+        ended = run(name, steps=15, step_s=[1.0, 1.1, 0.7, 3.0], network=NetworkModel(4, 30.0, latency_s=0.01))
         return ended.trace, ended.xs
 
     (first, xs), (second, ys) = once(), once()

@@ -14,7 +14,7 @@ from shared import emulated_runs, transport_probes
 from shared.reporting import Bar
 from warm_python import server
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture(autouse=True)

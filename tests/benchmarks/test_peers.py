@@ -146,6 +146,7 @@ def test_a_budget_in_seconds_is_as_many_samples_as_take_so_long():
     assert with_sample_budget(settings, 30.0, 0.1, ranks=4).samples == 64  # a step of every rank at least
 
 
+@pytest.mark.slow
 def test_diloco_with_fragments_that_would_overtake_themselves_is_refused():
     from types import SimpleNamespace
 
@@ -189,6 +190,7 @@ def run_peer(name: str, out: Path, *options: str) -> RunRecord:
     return record
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(240)
 def test_ddp_ends_with_the_weights_of_sync_sgd(tmp_path):
@@ -211,6 +213,7 @@ def test_ddp_ends_with_the_weights_of_sync_sgd(tmp_path):
     assert all(0 < rank.waited_s < peer.wall_s for rank in peer.ranks)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(120)
 def test_a_peers_throughput_decides_what_fits_into_seconds(tmp_path):
@@ -227,6 +230,7 @@ def test_a_peers_throughput_decides_what_fits_into_seconds(tmp_path):
     assert not (tmp_path / "run" / "probe").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(120)
 def test_post_local_sgd_averages_as_often_as_configured(tmp_path):
@@ -239,6 +243,7 @@ def test_post_local_sgd_averages_as_often_as_configured(tmp_path):
     assert record.replicas_identical
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("name", ["torchft_local_sgd", "torchft_diloco", "hivemind_optimizer"])
@@ -279,6 +284,7 @@ def test_powersgd_compresses_gradients_to_the_matrix_rank_from_the_third_step(ma
     assert gradient_ranks == [8, 8, matrix_rank, matrix_rank]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_powersgd_ranks_end_with_identical_replicas(tmp_path):
     record = run_peer("torch_powersgd", tmp_path / "run", "--matrix-rank", "2")

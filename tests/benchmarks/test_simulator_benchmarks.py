@@ -77,6 +77,7 @@ def test_sizes_go_from_small_to_large_and_end_with_what_is_promised(is_quick):
     assert is_quick or plan(is_quick)[-1] == FULL == (10_000, 1_000)
 
 
+@pytest.mark.slow
 def test_one_size_is_run_and_measured():
     from simulator.scale import CELLS, measure
 
@@ -88,6 +89,7 @@ def test_one_size_is_run_and_measured():
 # clusters
 
 
+@pytest.mark.slow
 def test_fragments_settle_where_auto_does_in_a_run():
     from lasgd.algorithms import registry
     from lasgd.lab.cluster.compute_models import ConstantStepTime

@@ -287,6 +287,7 @@ def test_a_busy_disk_neither_blocks_training_nor_sees_later_steps(start, tmp_pat
     assert ShardStorage(tmp_path, 0, 1).load(1)["model"]["0.bias"].eq(1).all()
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_checkpointer_needs_only_the_core_install():
     code = "import sys; sys.modules.update(pydantic=None, safetensors=None, rich=None); from lasgd import Checkpointer"

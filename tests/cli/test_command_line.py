@@ -68,7 +68,8 @@ def refused(capsys, *options: str) -> str:
     return err
 
 
-def test_trackers_are_checked_before_any_rank_starts(launched, capsys):
+def test_trackers_are_checked_before_any_rank_starts(launched, capsys, monkeypatch):
+    monkeypatch.setattr("lasgd.extras.find_spec", lambda package: object())  # as if they were installed
     assert main(["train", "--trackers", "tensorboard, wandb"]) == 0
     assert launched.trackers == ("tensorboard", "wandb")
     assert "tracker 'wandbb' is not known" in refused(capsys, "--trackers", "wandbb")

@@ -215,6 +215,7 @@ def test_a_report_is_made_again_from_the_folder(started):
     assert Path("there/report.html").read_text() == before
 
 
+@pytest.mark.slow
 def test_several_folders_become_one_report_elsewhere(started, capsys):
     main(["compare", *OPTIONS])
     main(["compare", *OPTIONS[:-1], "other"])

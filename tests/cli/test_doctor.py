@@ -41,6 +41,7 @@ def test_invalid_options_are_reported_before_any_check(monkeypatch, capsys):
         assert said in output.err and not output.out
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.root
 def test_the_command_that_one_host_prints_finds_nothing_wrong_on_another(tmp_path):

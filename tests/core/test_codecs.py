@@ -122,6 +122,7 @@ def test_ranks_without_local_steps_converge_to_their_exact_mean(name, rounds, er
     torch.testing.assert_close(ranks.latest, mean, rtol=0, atol=error)
 
 
+@pytest.mark.slow
 def test_the_gain_amplifies_each_run_of_parameters_as_its_outer_momentum_would():
     models, ranks = randn(3, 4000, dtype=torch.float64), Ranks("sparse4", 3, 4000, torch.float64)
     expected = models.mean(0) * torch.tensor([2.0] * 700 + [1.0] * 2000 + [5.0] * 1300, dtype=torch.float64)

@@ -299,6 +299,7 @@ class LoopbackGroup:
     wait_all_reduce = wait_broadcast = wait_exchange = leave = lambda self, *arguments: (0.0, 0.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [OnDevice, OnHost], ids=lambda kind: kind.__name__)
 def test_averages_in_a_wire_format_lose_no_step_wherever_they_are_quantized(kind, monkeypatch):
     for seed in range(SCHEDULES // 2):
@@ -326,6 +327,7 @@ def test_averages_in_a_wire_format_lose_no_step_wherever_they_are_quantized(kind
             torch.testing.assert_close(values, torch.full((SIZE,), float(one.counters.local_steps)).to(values))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind, place",
     [*((OnDevice, place) for place in sorted(NEEDED)), *((OnHost, place) for place in sorted(NEEDED_ON_HOST))],

@@ -128,6 +128,7 @@ def test_the_readme_shows_the_two_commands():
     assert ["make", "train"] in shown and ["make", "test"] in shown
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_readmes_quick_run_runs(tmp_path):
     """With fewer samples. `.ci/run` gives it all of them."""

@@ -17,6 +17,7 @@ OPTIONS = (
 COMPARE = ("-m", "lasgd", "compare")
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(300)
 def test_two_algorithms_are_compared_interrupted_and_resumed(tmp_path):

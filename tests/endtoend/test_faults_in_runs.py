@@ -15,7 +15,7 @@ from lasgd.rendezvous.eviction_timeout import MAX_EVICTION_S
 from lasgd.run_folder.step_log import read_steps
 from training_runs import Command, finished, running
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(180)]
 
 MODEL = """
 from torch import nn

@@ -15,7 +15,7 @@ from lasgd.run_folder.records import read_metrics, read_run
 from training_runs import Command, Ranks, finished, running
 from wide_model import BYTES, WIDE
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(180)]
 
 QUICK = ("--evaluations", "2", "--checkpoints", "2", "--out", "run")
 PICTURES = ("--model", "cnn4", *QUICK)

@@ -6,7 +6,6 @@ import multiprocessing
 import os
 import re
 import signal
-import socket
 import time
 from typing import Any
 
@@ -18,7 +17,7 @@ from lasgd.run_folder.records import has_checkpoint, read_run
 from training_runs import Command, Ranks, finished, positions, record_positions, running, wait_checkpoint, wait_until
 from wide_model import WIDE
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(180)]
 
 SLOW = (*WIDE, "--samples", "20000", "--checkpoints", "40", "--condition", "step=20ms", "--evaluations", "0")
 QUICK = (*WIDE, "--samples", "2000", "--evaluations", "2", "--checkpoints", "0", "--workers", "0")
@@ -139,15 +138,6 @@ def test_a_rank_that_never_starts_is_named_after_the_time_out(tmp_path):
     with running(Ranks(*QUICK, "--out", "run", cwd=tmp_path)) as ranks:
         assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     finished(tmp_path / "run")
-
-
-def test_a_port_in_use_is_named(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
-        with running(Ranks(*QUICK, "--out", "run", cwd=tmp_path, started=[0], port=port)) as ranks:
-            assert ranks.wait() == [2]
-    assert f"port {port} on 127.0.0.1 is in use by another program" in ranks.output(0)
-    assert "Traceback" not in ranks.output(0)
 
 
 def test_ranks_started_with_different_settings_all_say_which_and_where(tmp_path):

@@ -21,6 +21,8 @@ from lasgd.run_folder.records import read_run
 from training_runs import wait_until
 from warm_python import server
 
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
 STEP_S = 0.02
 LATEST_S = 90.0
 

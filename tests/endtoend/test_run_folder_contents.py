@@ -124,6 +124,7 @@ class Net(nn.Sequential):
 """
 
 
+@pytest.mark.slow
 def test_ctrl_c_during_the_evaluations_loses_neither_the_model_nor_the_record_of_the_run(tmp_path):
     (tmp_path / "slow_eval.py").write_text(SLOW_EVAL)
     options = ("--model", "slow_eval:Net", "--samples", "6000", "--workers", "0", "--condition", "step=5ms")

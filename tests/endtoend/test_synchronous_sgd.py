@@ -16,7 +16,7 @@ from lasgd.transport.cost import ring_all_reduce_s, ring_bytes_sent
 from training_runs import Ranks, finished, running, wait_checkpoint
 from wide_model import BYTES, WIDE
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(180)]
 
 OPTIONS = ("--algorithm", "sync_sgd", "--workers", "0", "--out", "run")
 

@@ -47,6 +47,7 @@ def test_on_gpus_nccl_connects_only_the_ranks_of_a_node(monkeypatch):
     distributed.new_subgroups.assert_called_once_with(4, timeout=ANY, backend="nccl")
 
 
+@pytest.mark.slow
 def test_four_ranks_form_two_nodes_and_a_stopped_run_resumes(tmp_path):
     out = tmp_path / "run"
     slow = ("--condition", "step=10ms", "--checkpoints", "10")
@@ -66,6 +67,7 @@ def test_four_ranks_form_two_nodes_and_a_stopped_run_resumes(tmp_path):
     assert run.final is not None and run.final.top1 > 0.5, "such runs end at 0.84 to 0.88"
 
 
+@pytest.mark.slow
 def test_an_elastic_node_is_replaced_when_one_of_its_ranks_is_killed(tmp_path):
     out = tmp_path / "run"
 

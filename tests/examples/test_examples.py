@@ -64,6 +64,7 @@ def images(tmp_path):
     return (str(tmp_path / "images"), *small)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_digits_end_with_one_model_and_resume_after_any_epoch(tmp_path):
     script = str(EXAMPLES / "digits.py")
@@ -75,6 +76,7 @@ def test_digits_end_with_one_model_and_resume_after_any_epoch(tmp_path):
     assert_equal(*saved(tmp_path, "digits-{}-2.pt"))
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_gpt_ends_with_one_model(tmp_path):
     output = run_script(*TORCHRUN, KEEP_MODEL, str(EXAMPLES / "gpt.py"), *TINY_GPT, cwd=tmp_path)
@@ -82,6 +84,7 @@ def test_the_gpt_ends_with_one_model(tmp_path):
     assert_equal(*saved(tmp_path, "kept-{}.pt"))
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_images_end_with_one_model(tmp_path, images):
     output = run_script(*TORCHRUN, str(EXAMPLES / "imagenet.py"), *images, "--epochs", "2", cwd=tmp_path)
@@ -89,6 +92,7 @@ def test_images_end_with_one_model(tmp_path, images):
     assert_equal(*saved(tmp_path, "imagenet-{}-2.pt"))
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_two_nodes_end_with_one_model(tmp_path):
     four = (*TORCHRUN[:-1], "4", KEEP_MODEL, str(EXAMPLES / "nodes.py"), "--per-node", "2", "--epochs", "2")
@@ -98,6 +102,7 @@ def test_two_nodes_end_with_one_model(tmp_path):
         assert_equal(models[0], other)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(180)
 def test_a_sharded_model_is_saved_and_resumed(tmp_path):
@@ -108,6 +113,7 @@ def test_a_sharded_model_is_saved_and_resumed(tmp_path):
     assert float(output.rpartition("at the end: ")[2].partition("%")[0]) > 80
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_plain_scripts_train_in_one_process(tmp_path, images):
     plain = EXAMPLES / "plain"

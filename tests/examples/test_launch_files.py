@@ -6,13 +6,20 @@ import re
 import shlex
 
 import pytest
-import yaml
 
 from lasgd.cli.app import app
 from shared.examples import EXAMPLES
 from training_runs import Command, running
 
+pytestmark = pytest.mark.slow
+
 LAUNCH = EXAMPLES / "launch"
+
+
+def read_yaml(name: str) -> dict:
+    import yaml
+
+    return yaml.safe_load((LAUNCH / name).read_text())
 
 
 def check_torchrun(arguments: list[str]) -> None:
@@ -26,7 +33,7 @@ def check_torchrun(arguments: list[str]) -> None:
 def test_kubernetes_gets_a_train_job_that_runs_lasgd():
     from kubeflow_trainer_api.models import TrainerV1alpha1TrainJob
 
-    written = yaml.safe_load((LAUNCH / "kubernetes.yaml").read_text())
+    written = read_yaml("kubernetes.yaml")
     job = TrainerV1alpha1TrainJob.from_dict(written)
     assert job is not None and job.spec is not None and job.spec.trainer is not None
     assert _drop_none(job.to_dict()) == written, "the schema knows every entry"
@@ -42,7 +49,7 @@ def _drop_none(value):
 
 
 def test_skypilot_starts_a_command_that_is_understood():
-    written = yaml.safe_load((LAUNCH / "skypilot.yaml").read_text())
+    written = read_yaml("skypilot.yaml")
     command = re.sub(r'"\$\(.*?\)"', "host", written["run"].replace("\\\n", " "))
     command = re.sub(r'"\$\w+"', "2", command)
     torchrun, *options = shlex.split(command)

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from helpers import small_model
 from lasgd.errors import ConfigurationError
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # Accelerate's own
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]  # Accelerate's own
 
 DATA = TensorDataset(torch.randn(64, 4))
 

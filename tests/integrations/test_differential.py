@@ -7,7 +7,7 @@ import functools
 import differential
 import pytest
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 FRAMEWORKS = differential.frameworks()
 SCENARIOS = [(framework, name) for framework in FRAMEWORKS for name in differential.scenario_names(framework)]

@@ -16,6 +16,7 @@ RANKS = Path(__file__).with_name("example_ranks.py")
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 @pytest.mark.filterwarnings("ignore")  # those of the Hub's client

@@ -21,6 +21,7 @@ SAVED = {
 """What an example has written to its folder."""
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("name", SAVED)
 def test_ranks_of_unequal_speed_end_with_the_model_that_is_saved(name, tmp_path):

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from lasgd.errors import ConfigurationError
 from lasgd.integrations.lightning_checkpoints import _move_paths
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # Lightning's own, of which there are many
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]  # Lightning's own, of which there are many
 
 
 def loader(batch_size: int | None = 8):

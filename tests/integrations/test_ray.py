@@ -23,6 +23,7 @@ LOCAL_AND_SILENT = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(530)
 def test_a_killed_worker_is_replaced_while_the_other_trains_and_loses_no_report(tmp_path):

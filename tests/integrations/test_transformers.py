@@ -11,7 +11,7 @@ import torch
 
 from lasgd.errors import ConfigurationError
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # those of Transformers
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]  # those of Transformers
 
 
 SEEDS = itertools.count()

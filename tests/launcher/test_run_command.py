@@ -104,6 +104,18 @@ def starts(tmp_path) -> list[dict]:
     return [json.loads(line) for line in (tmp_path / "starts").read_text().splitlines()]
 
 
+def test_two_machines_train_together_and_end_with_exit_code_0(run, tmp_path):
+    first = run("--machines 2 --invitation-file invitation loop.py first")
+    wait_output(first, "--join invitation")
+    second = run("--join invitation loop.py second")
+    for machine in (first, second):
+        wait_output(machine, "(?s)starts with 2.*training in")
+    (tmp_path / "stop").touch()
+    assert (first.wait(), second.wait()) == (0, 0), first.err + second.err
+    assert "trained 0.0 with 2" in first.out and "trained 0.0 with 2" in second.out
+
+
+@pytest.mark.slow
 def test_the_first_machine_waits_leaves_with_its_last_step_and_keeps_serving(run, tmp_path):
     first = run("--machines 2 loop.py first")
     file = wait_output(first, r"lasgd run --join (\S+) loop.py first")[1]
@@ -121,6 +133,7 @@ def test_the_first_machine_waits_leaves_with_its_last_step_and_keeps_serving(run
     assert not os.path.exists(file)
 
 
+@pytest.mark.slow
 def test_a_killed_rank_is_replaced_and_a_killed_first_machine_returns_to_the_same_run(run, tmp_path):
     first = run("--machines 2 --invitation-file invitation loop.py first")
     wait_output(first, "--join invitation")
@@ -136,6 +149,7 @@ def test_a_killed_rank_is_replaced_and_a_killed_first_machine_returns_to_the_sam
     assert "with 2" in first.out.splitlines()[-1]
 
 
+@pytest.mark.slow
 def test_a_lightning_script_leaves_through_lasgd_rather_than_through_lightnings_signal_handler(run, tmp_path):
     (tmp_path / "module.py").write_text(LIGHTNING)
     first = run("--machines 2 --invitation-file invitation module.py stays")
@@ -146,6 +160,7 @@ def test_a_lightning_script_leaves_through_lasgd_rather_than_through_lightnings_
     assert first.wait() == 0 and "trained with a world size of 2" in first.out, first.err
 
 
+@pytest.mark.slow
 def test_a_run_whose_last_rank_is_preempted_is_not_finished_and_keeps_its_invitation(run, tmp_path):
     command = run("--invitation-file invitation loop.py only")
     wait_output(command, "training in")
@@ -218,6 +233,7 @@ print("trained")
 """
 
 
+@pytest.mark.slow
 def test_a_machine_that_has_lost_the_lighthouse_and_used_its_samples_says_so_and_leaves_on_sigterm(run, tmp_path):
     (tmp_path / "shared.py").write_text(SHARED)
     first = run("--machines 2 --invitation-file invitation shared.py")

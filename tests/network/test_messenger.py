@@ -39,6 +39,7 @@ def test_a_name_is_enough_and_a_pair_is_relayed_only_if_neither_can_connect_to_t
         second.close()
 
 
+@pytest.mark.slow
 def test_an_address_that_leads_to_another_rank_is_not_taken_for_a_route():
     with messengers(2, is_relayed=True) as (first, second):
         third = Messenger(SECRET, "127.0.0.1")
@@ -52,6 +53,7 @@ def test_an_address_that_leads_to_another_rank_is_not_taken_for_a_route():
         third.close()
 
 
+@pytest.mark.slow
 def test_a_message_survives_a_restart_of_the_relay():
     server = StoreServer("127.0.0.1", 0, SECRET)
     first, second = (Messenger(SECRET, "127.0.0.1", server.address, announced=UNREACHABLE) for _ in range(2))

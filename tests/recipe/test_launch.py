@@ -358,6 +358,7 @@ def test_ranks_find_each_other_at_a_store_that_only_this_machine_reaches(tmp_pat
     rendezvous(tmp_path, "fast")
 
 
+@pytest.mark.slow
 @pytest.mark.root
 def test_ranks_find_each_other_across_shaped_links(tmp_path):
     why_not = network_namespaces.namespaces_unavailable_reason()

@@ -1,6 +1,6 @@
 """Pretrained models of Transformers, timm and torchvision are fine-tuned, and then loaded by their own library.
 
-The tests of timm and torchvision are skipped without them; .ci/run shows how to run them with a CPU build of PyTorch.
+The tests of timm and torchvision are skipped without them; `make test-all` runs them with a CPU build of PyTorch.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-import transformers
 from pictures import assert_reproduces_run, make_dataset, picture, refused, run_json, train
 from safetensors.torch import load_file, save_file
 
@@ -21,7 +20,7 @@ from lasgd.recipe.model_libraries import find_model, pretrained_preprocessing
 from lasgd.recipe.models import build_model
 from lasgd.run_folder.records import read_run
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::ResourceWarning")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::ResourceWarning")]
 
 STATISTICS = {"image_mean": [0.2, 0.5, 0.7], "image_std": [0.1, 0.3, 0.2]}
 ENCODER = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "image_size": 32, "patch_size": 8}
@@ -41,6 +40,8 @@ def data(tmp_path_factory):
 
 
 def save_transformers_model(folder, kind="resnet", **processor_changes) -> str:
+    import transformers
+
     options, processor = ARCHITECTURES[kind]
     config = transformers.AutoConfig.for_model(kind, num_labels=3, **options)
     torch.manual_seed(1)
@@ -63,6 +64,8 @@ def assert_same_classifier(run, data, capsys, model, transform, classes):
     [*((kind, ["--pretrained"]) for kind in ARCHITECTURES), ("resnet", ["--image-size", "24"])],
 )
 def test_transformers_loads_the_run_folder_and_reproduces_the_run(tmp_path, data, capsys, kind, options):
+    import transformers
+
     run = train(tmp_path / "run", data, "--model", save_transformers_model(tmp_path / "source", kind), *options)
     assert read_run(run).settings["lr"] == (0.01 if "--pretrained" in options else 0.1)
     (tmp_path / "source").rename(tmp_path / "moved")

@@ -5,9 +5,12 @@ import pytest
 import torch
 from torch import nn
 
+from helpers import slow
 from lasgd.errors import ConfigurationError
 from lasgd.recipe.models import BUILT_IN, WeightStandardizedConv2d, build_model, check_model
 from lasgd.recipe.settings import TrainSettings
+
+LARGE = ("resnet18", "resnet50")
 
 
 def parameters(model: nn.Module) -> int:
@@ -59,7 +62,7 @@ def test_built_in_models_take_images_from_8_to_224_pixels(name, side, channels):
         assert model(torch.randn(1, channels, side, side)).shape == (1, 7)
 
 
-@pytest.mark.parametrize("name", sorted(BUILT_IN))
+@pytest.mark.parametrize("name", [slow(name) if name in LARGE else name for name in sorted(BUILT_IN)])
 def test_logits_start_in_a_sane_range_and_every_channel_learns_from_the_second_step_on(name):
     torch.manual_seed(0)
     model = build_model(name, num_classes=10, channels=3, norm="group")

@@ -20,6 +20,7 @@ def train(**options) -> None:
             train_step(model, optimizer, 0)
 
 
+@pytest.mark.slow
 def test_tensorboard_gets_the_runs_figures_and_what_was_logged(tmp_path):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
@@ -30,6 +31,7 @@ def test_tensorboard_gets_the_runs_figures_and_what_was_logged(tmp_path):
     assert {"loss", "run/progress", "rank 0/local_steps"} <= tags
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of what wandb imports
 def test_wandb_works_offline(tmp_path, monkeypatch):
     monkeypatch.setenv("WANDB_MODE", "offline")

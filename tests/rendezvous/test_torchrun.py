@@ -101,6 +101,7 @@ class StopsItsHost:
         return getattr(self._store, name)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_an_exchange_ends_in_time_when_the_host_of_the_store_stands_still(port):
     host = server.Process(target=host_store, args=(port,))
@@ -215,6 +216,7 @@ def test_a_rank_that_times_out_waiting_for_rank_0_names_it(discover_on_both):
         discover(dist.HashStore(), 1, 2, 0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 def test_a_rank_that_waits_for_others_learns_soon_that_the_store_is_gone(port, monkeypatch, number):

@@ -20,7 +20,7 @@ WRONG = {
     "own_loop": "own_loop.pt",
 }
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def test_unmatched_collectives_raise_on_all_ranks_after_saving_the_average_and_matched_ones_work(tmp_path):

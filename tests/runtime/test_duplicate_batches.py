@@ -89,6 +89,7 @@ class Net(nn.Module):
         return self.layers(x)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")  # torch's own, of its compiler
 @pytest.mark.parametrize("way", ["torch.compile(model)", "model.compile()", "attached after torch.compile"])
 def test_a_model_may_be_compiled_as_one_graph(way):

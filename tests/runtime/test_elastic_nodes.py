@@ -19,7 +19,7 @@ from lasgd.rendezvous.membership_service import MembershipService
 from ports import free_port
 from warm_python import Python
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(240)]
 
 SCRIPT, SIZE, TIMEOUT_S = str(Path(__file__).with_name("node_script.py")), 1001, 100.0
 

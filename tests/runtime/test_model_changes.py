@@ -96,6 +96,7 @@ def test_a_layer_that_ranks_unfreeze_at_different_steps_is_averaged_from_then_on
         assert torch.equal(*(averaging._runtime.averager.state()["latest_mean"] for averaging in averagings))
 
 
+@pytest.mark.slow
 def test_a_rank_joins_and_another_is_lost_after_unfreezing():
     secret, models = Secret.generate(), [with_frozen_body(seed) for seed in range(3)]
     extended, joined = threading.Event(), threading.Event()

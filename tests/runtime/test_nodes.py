@@ -106,6 +106,7 @@ def run(folder: Path, kind: str, wire: str = "auto") -> list[dict]:
     return [json.loads((folder / f"{rank}.json").read_text()) for rank in range(4)]
 
 
+@pytest.mark.slow
 def test_ranks_of_a_node_have_the_same_model_after_every_step_and_all_have_it_at_the_end(tmp_path):
     told = run(tmp_path, "whole")
     assert_they_learnt_although_one_held_nan(told)
@@ -122,6 +123,7 @@ def test_ranks_of_a_node_have_the_same_model_after_every_step_and_all_have_it_at
     assert sent < 1.1 * model * told[0]["rounds"] / FRAGMENTS, "one model per node and cycle, not one per rank"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sharded", "sharded, without buffers"])
 def test_the_shards_of_a_model_are_averaged_with_the_same_shards_of_other_nodes(tmp_path, kind):
     told = run(tmp_path, kind)
@@ -132,6 +134,7 @@ def test_the_shards_of_a_model_are_averaged_with_the_same_shards_of_other_nodes(
     assert [rank["sick"] for rank in told] == [[0], [1], [0], [1]], "the whole node takes the others' mean"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["whole", "sharded"])
 def test_nodes_learn_and_end_identical_with_sparse_rounds_over_gloo(tmp_path, kind):
     told = run(tmp_path, kind, "sparse")

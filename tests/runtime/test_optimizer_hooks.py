@@ -212,6 +212,7 @@ def test_without_marks_an_optimizer_that_steps_again_begins_an_iteration(name):
     assert samples_counted(SCHEDULES[name], "none") == 6 * 8
 
 
+@pytest.mark.slow
 def test_a_loop_that_stops_marking_its_iterations_is_warned():
     with pytest.warns(UserWarning, match="counted as one batch"):
         samples_counted(["d", "dg" * WARN_AFTER_STEPS], "step_boundary")
@@ -316,6 +317,7 @@ def test_a_compiled_model_sees_merges_and_is_not_compiled_again():
         averaging.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")  # torch's own, of its compiler
 def test_a_compiled_optimizer_step_still_marks_the_boundary():
     torch._dynamo.reset()

@@ -74,6 +74,7 @@ def error_with_lasgd(pair, before_step=lambda step: None) -> tuple[float, int]:
     return pair[0].error(), len(resets)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "steps", "max_ratio"),
     [  # One seed and a shortened run, so the tolerances are wider than those of benchmarks/accuracy/optimizers.py.
@@ -90,6 +91,7 @@ def test_the_error_is_that_of_ddp_and_no_rank_is_reset(name, steps, max_ratio):
     assert error <= max_ratio * error_with_ddp(reference)
 
 
+@pytest.mark.slow
 def test_a_rare_head_whose_gradient_is_zero_in_between_causes_no_reset():
     pair = [replace(tasks.TASKS["rare head with zero gradients, AdamW"](0), steps=300) for _ in range(2)]
     assert error_with_lasgd(pair)[1] == 0

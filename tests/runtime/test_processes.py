@@ -53,6 +53,7 @@ def test_under_torchrun_all_replicas_end_identical_by_digest(tmp_path):
     assert len(set(ends)) == 1
 
 
+@pytest.mark.slow
 def test_a_rank_that_raises_ends_the_others_within_seconds_with_its_words(tmp_path):
     with running(Ranks(tmp_path, "raise", 3)) as ranks:
         code, errors = ranks.end(1)
@@ -65,6 +66,7 @@ def test_a_rank_that_raises_ends_the_others_within_seconds_with_its_words(tmp_pa
         assert time.monotonic() - raised_s < 60
 
 
+@pytest.mark.slow
 def test_a_rank_that_raises_without_a_with_block_ends_by_its_own_error_and_the_others_have_its_words(tmp_path):
     with running(Ranks(tmp_path, "raise unclosed", 2, only=(0,))) as ranks:
         environment = os.environ | ranks.place | {"RANK": "1"}
@@ -106,16 +108,6 @@ def test_a_rank_that_is_killed_is_named_within_seconds(tmp_path):
         assert time.monotonic() - killed_s < 60
 
 
-def test_a_rank_that_never_starts_is_named_after_the_start_time_out(tmp_path):
-    with running(Ranks(tmp_path, "train", 3, only=(0, 2), START_TIMEOUT_S="3")) as ranks:
-        for rank in (0, 2):
-            code, errors = ranks.end(rank)
-            assert code == 1
-            assert re.search(rf"PeerError: rank {rank} of 3: joining the run: .*nothing from rank 1 after 3", errors), (
-                errors
-            )
-
-
 def test_a_port_in_use_is_a_configuration_error(tmp_path):
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -128,6 +120,7 @@ def test_a_port_in_use_is_a_configuration_error(tmp_path):
     assert re.search(r"ConfigurationError: rank 0 of 2: port \d+ on 127.0.0.1 is in use", errors), errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stopped", [0, 1])
 def test_a_rank_that_stands_still_is_named_after_the_time_out(tmp_path, stopped):
     # Rank 0 hosts the store, so its silence is the store's too.

@@ -140,6 +140,7 @@ def lose_first_sender(monkeypatch, run: Run, after_chunks: int) -> list[int]:
     return sizes
 
 
+@pytest.mark.slow
 def test_a_join_stays_quantized_and_continues_from_another_member_if_its_senders_are_lost(monkeypatch, fp32_rounds):
     sent, send_pieces = [], MeanTransfer._send_pieces
 
@@ -181,6 +182,7 @@ def test_a_corrupted_reference_is_noticed_and_only_what_differs_is_sent_again(mo
     assert 0 < again <= 5 * 2**14, "that piece, and the fragment of the round that it has abandoned"
 
 
+@pytest.mark.slow
 def test_a_rank_that_has_missed_a_round_receives_only_that_fragment_and_keeps_its_progress(monkeypatch, fp32_rounds):
     counts, wait_updated, send_pieces = [], MeanTransfer.wait_updated, MeanTransfer._send_pieces
 
@@ -205,6 +207,7 @@ def test_a_rank_that_has_missed_a_round_receives_only_that_fragment_and_keeps_it
     assert fp32_rounds == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["fp32", "int8", "sparse"])
 def test_a_returning_rank_restores_the_model_if_the_only_other_rank_gets_nan(monkeypatch, wire):
     events, wait_mean, set_members = [], MembershipManager.wait_mean, SharedRunState.set_members
@@ -238,6 +241,7 @@ def test_a_returning_rank_restores_the_model_if_the_only_other_rank_gets_nan(mon
     assert values(ranks[0].model).isfinite().all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("behind", [{2}, {0, 1}])
 def test_a_missed_sparse_round_is_replayed_without_sending_any_weights(monkeypatch, behind):
     failed, pieces, wait_updated = set(), [], MeanTransfer.wait_updated
@@ -259,6 +263,7 @@ def test_a_missed_sparse_round_is_replayed_without_sending_any_weights(monkeypat
     assert pieces == []
 
 
+@pytest.mark.slow
 def test_a_rank_joins_sparse_rounds_and_all_end_with_the_latest_mean(monkeypatch, fp32_rounds):
     monkeypatch.setattr("lasgd.core.run_state.MIN_END_S", 0.0)
     monkeypatch.setattr("lasgd.core.run_state.END_SHARE", 0.0)

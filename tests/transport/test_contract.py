@@ -65,6 +65,7 @@ def test_a_rank_that_never_joins_is_named():
         assert re.search(r"nothing from rank 1 after \d+\.\d+ s", str(error)), error
 
 
+@pytest.mark.slow
 def test_a_rank_that_is_lost_while_gloo_connects_is_named_and_ends_in_time_itself(monkeypatch):
     stuck = threading.Event()
 

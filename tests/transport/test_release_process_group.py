@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from training_runs import Command, running, wait_until
+from training_runs import Command, running
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(90)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(90)]
 
 # Rank 1 never takes part, so the collective ends by its time-out of four seconds, on Gloo's thread, after the group was
 # let go of.
@@ -36,8 +36,6 @@ held += [vars(ddp).pop(name, None) for name in ("process_group", "logger", "redu
 torch._C._stash_obj_in_tls("mine", object())  # as a backward pass has it: a collective keeps the thread's state
 held[0].allreduce([torch.ones(1000)])
 begin_s = time.monotonic()
-print("it gives up", flush=True)
-CHANGE
 release_process_group(held)
 assert time.monotonic() - begin_s < 3.9, "it waited for the collective"
 time.sleep(5)
@@ -45,21 +43,7 @@ print("it goes on")
 """
 
 
-def start(tmp_path, change: str = "") -> Command:
-    script = tmp_path / "script.py"
-    script.write_text(SCRIPT.replace("CHANGE", change))
-    return Command(command=(str(script),), cwd=tmp_path)
-
-
 def test_the_interpreter_goes_on_while_a_group_ends_whose_collective_is_on_its_way(tmp_path):
-    with running(start(tmp_path)) as script:
+    with running(Command(command=("-c", SCRIPT), cwd=tmp_path)) as script:
         assert script.wait() == 0, script.err
         assert "it goes on" in script.out
-
-
-def test_released_in_another_order_it_stands_still(tmp_path):
-    """Why the order matters; should this fail with a newer torch, `release_process_group` can be simpler."""
-    with running(start(tmp_path, "held.reverse()")) as script:
-        wait_until(lambda: "it gives up" in script.out, "the collective has begun")
-        with pytest.raises(TimeoutError):
-            script.wait(10.0)

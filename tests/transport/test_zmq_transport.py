@@ -39,6 +39,7 @@ def test_every_element_is_summed_once_however_it_is_segmented(size):
         assert all(torch.equal(total, torch.arange(size) % 1001 * 6.0) for total in raise_any(wait_all(calls)))
 
 
+@pytest.mark.slow
 def test_a_transfer_may_take_longer_than_its_timeout_while_data_moves(monkeypatch):
     allowed_s = [0.0]
 

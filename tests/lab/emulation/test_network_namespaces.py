@@ -347,6 +347,7 @@ def all_reduce(network: ShapedNetwork, port: int, rank: int, out: Connection) ->
     out.send(seconds)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.root
 def test_an_all_reduce_over_shaped_links_takes_the_rings_time():
@@ -375,6 +376,7 @@ def namespaces_of(pid: int) -> list[str]:
     return [name for name in network_namespaces._namespaces() if name.startswith(f"lasgd-{pid}-")]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.root
 def test_after_an_exception_the_machine_is_as_it_was():
@@ -395,6 +397,7 @@ with ShapedNetwork(2, 2.5e6):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.root
 def test_what_a_killed_run_leaves_behind_is_gone_when_the_next_network_is_up():
@@ -429,6 +432,7 @@ def socket_of(network: ShapedNetwork, rank: int) -> socket.socket:
     return udp
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.root
 def test_real_packets_are_delayed_lost_kept_in_order_and_translated():

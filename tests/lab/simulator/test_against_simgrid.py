@@ -14,6 +14,7 @@ from lasgd.lab.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.bandwidth_sharing import NetworkFlowSimulator
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.processes,
     pytest.mark.skipif(
         importlib.util.find_spec("simgrid") is None,

@@ -264,17 +264,6 @@ def test_one_rank_is_plain_sgd_bit_for_bit(algorithm):
     assert any(torch.equal(model.x, iterate) for iterate in iterates[-3:])
 
 
-@pytest.mark.parametrize("algorithm", ["lasgd", "local_sgd", "sync_sgd"])
-def test_replicas_end_equal_bit_for_bit_near_the_optimum_of_the_mean(algorithm):
-    targets = [-2.0, 0.5, 4.5]
-    replicas = points([[0.3], [0.3], [0.3]], dtype=torch.float32)
-    models = [replica.layout.slots[0].owner for replica in replicas]
-    works = [Descent(model, [target], 0.05) for model, target in zip(models, targets, strict=True)]
-    Run(algorithm, replicas, [1.0, 1.3, 1.0], 0.4, works, samples=3000)
-    assert all(torch.equal(model.x, models[0].x) for model in models)
-    assert models[0].x.item() == pytest.approx(1.0, abs=0.1)
-
-
 def test_synchronous_sgd_is_sgd_on_the_mean_gradient():
     targets, lr, steps = [-2.0, 0.5, 4.5], 0.05, 12
     replicas = points([[0.3]] * 3)

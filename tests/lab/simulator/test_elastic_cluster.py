@@ -229,6 +229,7 @@ def test_all_faults_at_once_leave_equal_replicas():
     assert len(run.cluster.present) == 5
 
 
+@pytest.mark.slow
 def test_a_thousand_faults_lose_no_sample_and_leave_equal_replicas():
     kinds = ("kill", "hang", "cut", "join", "nan")
     faults = draw_fault_plan(1, 10, 1000, 3600.0, kinds=kinds, duration_s=(0.5, 8.0), settle_s=4.0)

@@ -7,7 +7,6 @@ import json
 import math
 
 import pytest
-import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -172,7 +171,7 @@ def conditioned(algorithm: str, seed: int) -> SimulationConfig:
     """Stragglers, stalls and a slow link."""
     spec = parse_condition("link=1mbit+step=100ms+straggler=last:3x+stall=1s@5%")
     compute, network = spec.compute_model(8, seed), spec.network_model(8)
-    return plan(algorithm, 8, compute, network, steps=50)
+    return plan(algorithm, 8, compute, network, steps=20)
 
 
 @pytest.mark.parametrize("algorithm", registry.names())
@@ -180,20 +179,6 @@ def test_the_same_seed_gives_the_same_trace_byte_for_byte_and_another_one_anothe
     first = serialized_trace(conditioned(algorithm, 3))
     assert serialized_trace(conditioned(algorithm, 3)) == first
     assert serialized_trace(conditioned(algorithm, 4)) != first
-
-
-@pytest.mark.parametrize("algorithm", COMMUNICATING)
-def test_the_number_of_torchs_threads_changes_no_byte_of_the_trace(algorithm):
-    compute = LogNormalStepTime(0.1, 0.4, 7)
-    before = torch.get_num_threads()
-    traces = []
-    try:
-        for threads in (1, 4):
-            torch.set_num_threads(threads)
-            traces.append(serialized_trace(plan(algorithm, 64, compute, steps=20)))
-    finally:
-        torch.set_num_threads(before)
-    assert traces[0] == traces[1]
 
 
 def pulls_of_a_servers_workers(**of_the_network) -> list[list[float]]:

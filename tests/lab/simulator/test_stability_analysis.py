@@ -96,6 +96,7 @@ def test_replicas_are_as_far_apart_as_predicted(c, momentum, delay):
     assert np.square(differences(x)).mean() == pytest.approx(expected, rel=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("c", "momentum", "delay"), [(0.3, 0.0, 10), (0.02, 0.9, 10)])
 def test_the_mean_is_as_noisy_as_synchronous_sgd_whatever_the_delay(c, momentum, delay):
     x = seen(c, momentum, delay, steps=1500, elements=400)[500:].mean(axis=1)
@@ -103,6 +104,7 @@ def test_the_mean_is_as_noisy_as_synchronous_sgd_whatever_the_delay(c, momentum,
     assert np.square(x).mean() == pytest.approx(expected, rel=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("momentum", "delay"), [(0.9, 10), (0.9, 5), (0.5, 10)])
 def test_differences_die_out_below_the_limit_and_grow_above_it(momentum, delay):
     limit = ReplicaDriftModel(delay, delay, momentum).limit()
@@ -114,6 +116,7 @@ def test_differences_die_out_below_the_limit_and_grow_above_it(momentum, delay):
     assert left(limit / 1.15) < 1 < left(limit * 1.15)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("momentum", "outer", "delay"), [(0.5, 0.8, 1), (0.5, 0.8, 2), (0.8, 0.5, 1), (0.0, 0.9, 1)])
 def test_the_mean_converges_below_the_limit_of_its_momentum_and_diverges_above_it(momentum, outer, delay):
     limit = MeanStabilityModel(delay, delay, momentum, outer).limit()

@@ -69,6 +69,7 @@ def test_the_digits_are_split_four_to_one_in_every_class():
     assert np.abs(val / (train + val) - 0.2).max() < 0.005  # rounding to whole images, of about 180 a class
 
 
+@pytest.mark.slow
 def test_the_digits_are_those_of_scikit_learn():
     from sklearn.datasets import load_digits
 
@@ -471,6 +472,7 @@ def test_the_error_for_unsorted_imagenet_explains_how_to_sort_it(folder):
 # Real images
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(100)
 @pytest.mark.skipif(not (EXAMPLES / "tiny-imagenet-20.tar.xz").exists(), reason=f"no example data in {EXAMPLES}")

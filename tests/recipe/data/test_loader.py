@@ -142,6 +142,7 @@ def test_a_killed_worker_is_restarted_and_no_item_is_lost(source, pin_memory, fa
     assert not workers_alive()
 
 
+@pytest.mark.slow
 def test_a_worker_that_is_stuck_is_replaced_too(monkeypatch):
     monkeypatch.setattr(loader, "STALL_TIMEOUT_S", 3.0)
     notes: list[str] = []
