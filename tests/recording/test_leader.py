@@ -20,6 +20,7 @@ from lasgd.recording.trackers import TrackerSink
 from lasgd.rendezvous.membership_service import MembershipService
 from lasgd.run_folder.lock import RankFolderLock, lock_folder
 from lasgd.run_folder.records import read_metrics, read_run
+from lasgd.runtime.membership.leadership import Leadership
 from lasgd.transport.scripted import ScriptedNetwork
 
 
@@ -113,8 +114,10 @@ def test_each_folder_is_written_by_the_lowest_rank_that_shares_it(tmp_path):
 
 
 def test_a_tracker_moves_to_the_next_rank_and_back_to_a_returning_one():
-    calls, state = [], SimpleNamespace(members=())
-    averaging: Any = SimpleNamespace(rank=1, node=None, group=SimpleNamespace(is_joining=False), run_state=state)
+    calls = []
+    state: Any = SimpleNamespace(members=())
+    group: Any = SimpleNamespace(rank=1, is_joining=False)
+    averaging: Any = SimpleNamespace(leadership=Leadership(group, state, node=None))
     tracker: Any = SimpleNamespace(log=lambda _, samples: calls.append(samples), close=lambda: calls.append("closed"))
     state.members = (0, 1)
     sink = TrackerSink(tracker, averaging, None, {"model": "net"})

@@ -457,6 +457,36 @@ def test_a_newcomer_does_not_begin_the_run_anew_when_all_who_had_its_model_are_l
     assert newcomer.told == {"is_lost": True}
 
 
+def test_a_joining_rank_is_rejected_at_once_if_the_launchers_have_seen_all_members_exit():
+    server = running()
+    for member in server.ranks:
+        server.lose(member)
+    joining = server.rank()
+    server.service.exited = frozenset({0, 1})
+    joining.ask("next_generation", is_starting=True)
+    assert not joining.told
+    server.service.exited = frozenset({0, 1, 2})
+    server.pass_s(0.1)
+    assert joining.told == {"is_lost": True}
+
+
+def test_a_rank_that_the_others_have_continued_without_learns_it_from_its_heartbeat():
+    server = running()
+    first, second, third = server.ranks
+    server.lose(first)
+    server.leave_generation(second, third)
+    assert first.beat()["is_excluded"] and "is_excluded" not in second.beat()
+
+
+@pytest.mark.parametrize("is_complete", [False, True])
+def test_only_the_last_rank_to_leave_an_unfinished_run_is_told_so(is_complete):
+    server = running()
+    for rank in server.ranks:
+        rank.ask("leave", is_complete=is_complete)
+        rank.beat()  # it was sent before the rank left
+    assert [rank.told["was_last"] for rank in server.ranks] == [False, False, not is_complete]
+
+
 def test_ranks_with_a_checkpoint_begin_the_run_anew_when_all_others_are_lost():
     server = running(initial_size=2)
     for member in server.ranks:

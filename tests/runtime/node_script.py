@@ -73,4 +73,5 @@ note(end=digest(module.state_dict().values()), last_moments=digest(moments), las
 note(mean=digest(averaging.mean_weights().values()) if averaging.run_state.has_final_average else None)
 note(samples=averaging.run_state.samples)
 averaging.finish()
+note(is_leader=averaging.is_leader)
 dist.destroy_process_group()

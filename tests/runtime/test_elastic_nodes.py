@@ -135,6 +135,7 @@ def test_a_node_dies_with_one_of_its_ranks_joins_again_and_all_end_identical(new
 
     second.assert_synchronous()
     assert second.only("has_joined") == [True, True]
+    assert second.only("is_leader") + other.only("is_leader") == [False, False, True]
     assert len(set(second.only("weights")) - set(first.only("weights"))) == 1, "all start from the run's model"
     assert len(set(second.only("end") + other.only("end") + second.only("mean"))) == 1
     assert len(set(second.only("samples") + other.only("samples"))) == 1

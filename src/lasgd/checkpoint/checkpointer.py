@@ -63,7 +63,7 @@ class Checkpointer:
             wrapper. If the number of ranks changes, the model becomes the mean of the saved replicas, and each other
             object gets the state of one saved rank. To choose that state itself, an object can define
             `reshard_state_dict(states, index)`, which receives the states of all saved ranks and this rank's index.
-        is_leader: Returns whether this rank writes the single shard of an elastic run. Defaults to the lowest rank.
+        is_leader: Returns whether this rank writes the single shard of an elastic run. Defaults to the leader.
         warn: Called with a message, from any thread, when a checkpoint is skipped. Defaults to the "lasgd" logger.
     """
 
@@ -91,7 +91,7 @@ class Checkpointer:
         self._loaded: dict[str, Any] | None = None  # after resuming: what objects that are registered later need
         self.register(objects)
         self._objects["rng"] = RngState(next(averaging.model.parameters()).device, averaging)
-        self._is_leader = is_leader or (lambda: averaging.rank == averaging.run_state.members[0])
+        self._is_leader = is_leader or (lambda: not averaging.leadership.lower_ranks())
         self._warn = warn or logging.getLogger("lasgd").warning
         self._writer = BackgroundWriter(self._warn)
         self._last_trigger = self._trigger()

@@ -157,6 +157,7 @@ class FrameworkAdapter:
         self._shares_data = options.get("weighting") != "shard"
         options = {"keep_mean": True} | options | {"samples": plan.samples, "group": ranks.group}
         self.averaging = attach(model, optimizers, **attach_arguments(**options))
+        self.averaging.leadership.has_other_saver = True
         ranks.is_training = True
         if (saved or steps_before) and not self.averaging.has_joined:
             self.averaging.load_position_state(

@@ -18,7 +18,6 @@ from lasgd.core.flat_layout import FlatLayout
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.recording.rank_reports import RankReport, WarningLog, build_record, rank_record
-from lasgd.recording.trackers import lower_ranks
 from lasgd.rendezvous.group import RankGroup
 from lasgd.run_folder.lock import RankFolderLock
 from lasgd.run_folder.model_file import save_model
@@ -102,6 +101,7 @@ class Recorder(RuntimeComponent):
         self._averaging, self._model = averaging, model
         self._timeline = Timeline(averaging.rank, MAX_TIMELINE_INTERVALS // self._group.world_size)
         self._must_truncate = self.is_leader()  # a later leader continues the files of this run instead
+        averaging.leadership.has_other_saver = True
         if not self._managed:
             averaging.collective_guard.model_file = self.folder / "model.safetensors"
         averaging.on_record(self._add_interval)
@@ -109,8 +109,8 @@ class Recorder(RuntimeComponent):
         averaging.metrics_logger.warn = self.warnings.add
 
     def is_leader(self) -> bool:
-        """Returns whether this rank is the lowest live rank that shares the run folder."""
-        return not any(map(self._registration.shares_folder_with, lower_ranks(self._averaging)))
+        """Returns whether this rank comes first in the order of leaders, among those that share the run folder."""
+        return not any(map(self._registration.shares_folder_with, self._averaging.leadership.lower_ranks()))
 
     def can_lead(self) -> bool:
         """Returns whether this rank is the leader of the run folder or would take over from a lost leader."""

@@ -93,21 +93,8 @@ def check_trackers(trackers: Sequence[str | Tracker]) -> None:
             )
 
 
-def lower_ranks(averaging: Averaging) -> Sequence[int]:
-    """Returns the live ranks below this one, which take precedence over it as the leader.
-
-    A joining rank, or one that averages only with a subgroup, lacks the full member list and assumes all are alive.
-    """
-    node, is_new = averaging.node, averaging.group.is_joining and not averaging.counters.local_steps
-    if node is not None and node.is_follower:
-        return [averaging.group.rank]
-    if is_new or (node is not None and node.weights is None):
-        return range(averaging.rank)
-    return [rank for rank in averaging.run_state.members if rank < averaging.rank]
-
-
 class TrackerSink:
-    """Forwards logged metrics to an experiment tracker while this rank is the lowest live rank of the run.
+    """Forwards logged metrics to an experiment tracker while this rank is the leader of the run.
 
     That rank opens the tracker immediately, so that a broken tracker raises ConfigurationError before training.
     """
@@ -116,11 +103,11 @@ class TrackerSink:
         self._spec, self._averaging, self._settings = spec, averaging, settings
         self._folder = folder or Path("runs", f"{settings['model']}-{time.strftime('%Y%m%d-%H%M%S')}")
         self._is_closed = False
-        self._tracker = None if lower_ranks(averaging) else self._open()
+        self._tracker = None if averaging.leadership.lower_ranks() else self._open()
 
     def add(self, entry: LogEntry) -> None:
         """Logs the run's statistics and the user's metrics, opening or closing the tracker if the leader changed."""
-        if lower_ranks(self._averaging):
+        if self._averaging.leadership.lower_ranks():
             self._close_tracker()
         elif not self._is_closed:
             if self._tracker is None:

@@ -25,6 +25,8 @@ class Rendezvous(ABC):
         """Whether this rank's model is synchronized with the run. The runtime sets it."""
         self.is_complete = False
         """Whether all members are known to have the final average."""
+        self.was_last_to_leave = False
+        """Whether this rank has left an unfinished run after all other ranks that had the model."""
         self.messenger: Messenger | None = None
         """In an elastic run, this process's connections to the others, which outlive a generation."""
         self.contacts: dict[int, Contact] = {}
@@ -41,6 +43,10 @@ class Rendezvous(ABC):
     def wait_next(self, has_failed: bool) -> Transport:
         """Connects to the next generation (the ranks after a membership change). Raises PeerError if there is none."""
         raise PeerError("the members of this run cannot change")
+
+    def is_member(self, is_connected: bool) -> bool:
+        """Returns False if the other ranks may have continued without this one. Thread-safe."""
+        return True
 
     def share_startup_value(self, topic: str, value: bytes) -> bytes | None:
         """Stores a value all-gathered at startup for ranks that join later. On such a rank, returns that value."""

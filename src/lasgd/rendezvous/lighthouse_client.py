@@ -24,6 +24,7 @@ from lasgd.network.store_client import SharedStore, StoreClient
 from lasgd.protocol import PROTOCOL_VERSION, check_protocol, encode, require
 from lasgd.rendezvous.base import Rendezvous
 from lasgd.rendezvous.eviction_timeout import MAX_EVICTION_S, EvictionTimeout
+from lasgd.rendezvous.membership_lease import MembershipLease
 from lasgd.rendezvous.membership_messages import MembershipReply, RankAllocation
 from lasgd.transport.base import Transport, TransportFactory, TransportOptions
 from lasgd.transport.selection import create_messenger
@@ -114,6 +115,7 @@ class LighthouseRendezvous(Rendezvous):
         self._assigned = ""  # the latest generation that this rank was assigned to, even if connecting failed
         self._stored_generations: deque[str] = deque(maxlen=1000)
         self._is_ending = False
+        self._lease = MembershipLease()
         self._heartbeat_sent_s = self._answered_s = time.monotonic()
         self._closed = threading.Event()
         threading.Thread(target=self._send_heartbeats, name="lasgd-heartbeat", daemon=True).start()
@@ -155,6 +157,10 @@ class LighthouseRendezvous(Rendezvous):
                     logger.warning(f"rank {self.rank} trains alone: {failures} attempts to reconnect failed. {error}")
             self._closed.wait(RETRY_INTERVAL_S)
 
+    def is_member(self, is_connected: bool) -> bool:
+        """Returns False if the lighthouse may have evicted this rank. Thread-safe."""
+        return self._lease.is_valid(time.monotonic(), self._eviction.timeout_s(), is_connected)
+
     def share_startup_value(self, topic: str, value: bytes) -> bytes | None:
         """Stores a value all-gathered at startup for ranks that join later. On such a rank, returns that value."""
         if self.is_joining and not self.generation:
@@ -183,7 +189,7 @@ class LighthouseRendezvous(Rendezvous):
         """Stops the heartbeats and deregisters this rank."""
         self._closed.set()
         self._heartbeat_client.close()
-        self._notify("leave")
+        self.was_last_to_leave = self._notify("leave").was_last
         self._messenger.close()
         self._client.close()
 
@@ -240,6 +246,7 @@ class LighthouseRendezvous(Rendezvous):
             raise
         self.members, self.generation, self.is_change_requested = members, generation, False
         self.contacts = contacts
+        self._lease.record_reply(time.monotonic(), is_member=True)
         if not self.has_model and not self.is_joining:
             for topic, value in self._startup_values.items():  # other ranks may have to repeat these exchanges
                 transport.publish(topic, value, REQUEST_TIMEOUT_S)
@@ -273,9 +280,10 @@ class LighthouseRendezvous(Rendezvous):
         )
         return client.request_json(command, payload, timeout_s=timeout_s, schema=MembershipReply)
 
-    def _notify(self, command: str, **fields: Any) -> None:
+    def _notify(self, command: str, **fields: Any) -> MembershipReply:
         with contextlib.suppress(TimeoutError, PeerError):  # heartbeats, or their absence, convey the same later
-            self._request(self._client, command, **fields)
+            return self._request(self._client, command, **fields)
+        return MembershipReply()
 
     def _send_heartbeats(self) -> None:
         logged, reported = "", None
@@ -295,11 +303,13 @@ class LighthouseRendezvous(Rendezvous):
                 self._eviction.pause_s, reported = (keepalive_s - KEEPALIVE_S) / 2, state
                 self._heartbeat_sent_s, since_s = time.monotonic(), min(keepalive_s, since_s)
                 heard = [rank for rank, link in links.items() if link.route == "direct" and link.silent_s < since_s]
+                self._lease.record_heartbeat(self._heartbeat_sent_s)
                 reply = self._request(self._heartbeat_client, "heartbeat", heard=heard)
                 self._stored = None if reply.is_unknown else self._stored
                 self._answered_s = time.monotonic()
                 self._eviction.record(self._answered_s - self._heartbeat_sent_s, self._answered_s)
                 if generation == self.generation:
+                    self._lease.record_reply(self._heartbeat_sent_s, is_member=not reply.is_excluded)
                     self.is_change_requested = reply.is_change_requested
                     if reply.has_failed:
                         self.on_peer_lost()

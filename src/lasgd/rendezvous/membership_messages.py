@@ -69,6 +69,10 @@ class MembershipReply:
     is_unknown: bool = False
     is_change_requested: bool = False
     has_failed: bool = False
+    is_excluded: bool = False  # the current generation was formed without the rank
+
+    # To `leave`:
+    was_last: bool = False  # the run is unfinished, and no other rank has the model
 
     # To `next_generation`, if the rank cannot be in the next one:
     protocol: Count = PROTOCOL_VERSION

@@ -7,7 +7,7 @@ the next generation, and the server sends them the same member list. The command
     next_generation   waits for the next generation; the first one waits for all initial members
     heartbeat         reports that the sender and the peers it hears are alive; the reply announces a change
     unreachable       reports ranks that the sender cannot connect to
-    leave             deregisters the sender
+    leave             deregisters the sender; the reply says whether it was the last rank with the model
     alive             reports, from the relay, that traffic has arrived from a process
     disconnected      reports, from the relay, that all connections of a process are closed
     contacts          lists the registered ranks and their messengers, and changes nothing
@@ -107,6 +107,8 @@ class MembershipService:
         """The number of machines that the start of the run still waits for. Any thread may read this attribute."""
         self.left: frozenset[int] = frozenset()
         """The ranks that have deregistered. Any thread may read this attribute."""
+        self.exited: frozenset[int] = frozenset()
+        """The ranks whose launchers have reported that their processes are gone. Any thread may read this attribute."""
         self._ready_s = now_s() + (0.0 if is_new else recovery_s)
         self._rank_requests: list[ReplyCallback] = []
         self._begin_run(0, initial_size)
@@ -182,7 +184,7 @@ class MembershipService:
             self._evict(name)
             if len(self.left) < MAX_RECORDS:
                 self.left |= {rank}
-            answer([b"{}"])
+            answer([json.dumps({"was_last": status.has_model and self._is_abandoned}).encode()])
             self._decide()
         else:
             reply = {} if name in self._processes else {"is_unknown": True}  # the store may be new too
@@ -209,6 +211,8 @@ class MembershipService:
             if operation == "heartbeat":
                 is_due = self._is_ready and any(other.answer is not None for other in self._reachable())
                 has_failed = self._is_ready and (self._has_failed or generation != self._generation)
+                if self._is_ready and process.generation != self._generation:
+                    reply["is_excluded"] = True
                 answer([json.dumps(reply | {"is_change_requested": is_due, "has_failed": has_failed}).encode()])
             else:
                 self._enqueue(process, status, answer)
@@ -304,6 +308,18 @@ class MembershipService:
         return process
 
     @property
+    def _is_abandoned(self) -> bool:
+        """Whether the run is unfinished, and no rank is left that could continue it."""
+        # A late heartbeat can register a rank again that has left, and a new member has not reported its model yet.
+        remaining = [process for process in self._processes.values() if process.rank not in self.left]
+        return not self._is_complete and not any(each.has_model or each.rank in self._members for each in remaining)
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the first generation has been formed. Any thread may read this property."""
+        return bool(self._generation or self._run_number)
+
+    @property
     def _is_ready(self) -> bool:
         """Whether a restarted server has run long enough to have received a heartbeat from every member."""
         return self._now_s() >= self._ready_s
@@ -361,7 +377,8 @@ class MembershipService:
     def _restart(self, waiting: list[_RegisteredProcess]) -> None:
         """Lets ranks with a checkpoint restart a run whose model is lost, and rejects ranks without one."""
         now_s = self._now_s()
-        if self._model_seen_s is None or now_s - self._model_seen_s < MODEL_LOST_TIMEOUT_S:
+        may_return = not (self._members and self.exited.issuperset(self._members))
+        if self._model_seen_s is None or (may_return and now_s - self._model_seen_s < MODEL_LOST_TIMEOUT_S):
             return
         for process in waiting:
             if not (process.is_starting and process.resumes):

@@ -31,6 +31,7 @@ from lasgd.runtime.data.batch_iterator import Batch, BatchIterator
 from lasgd.runtime.lifecycle.optimizer_hooks import OptimizerHooks
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.runtime.mean_model import MeanModelProvider
+from lasgd.runtime.membership.leadership import Leadership
 from lasgd.runtime.monitoring.collective_guard import CollectiveGuard
 from lasgd.runtime.monitoring.stats import TrainingStats
 from lasgd.runtime.monitoring.usage_checks import DuplicateBatchDetector, LocalScheduleCheck
@@ -70,6 +71,7 @@ class Averaging:
         self.replica, self.counters, self.run_state = context.replica, context.replica.counters, context.run_state
         self.metrics_logger = runtime.metrics_logger
         self.node = runtime.node_sync.node if runtime.node_sync else None
+        self.leadership = Leadership(self.group, self.run_state, self.node)
         self.model: nn.Module = runtime.ddp.module if runtime.ddp else runtime.model
         """The module that the training loop calls: the attached model, or its DDP wrapper with `ddp=True`."""
         self.has_joined = False
@@ -162,8 +164,28 @@ class Averaging:
 
     @property
     def rank(self) -> int:
-        """The rank of this process, which is unique in the run. A multi-GPU node is a member under its leader's."""
+        """The rank of this process, which is unique in the run. A multi-GPU node is a member under its first one.
+
+        An elastic run can lose rank 0, and never reuses that number. Test `is_leader` instead of `rank == 0`.
+        """
         return self.group.rank if self.node is None else self.node.rank
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this is the one rank that should do what is done once per run, such as saving the model.
+
+            if averaging.is_leader:
+                torch.save(model.state_dict(), "model.pt")
+
+        The leader is the lowest live rank, on whichever machine that runs. In an elastic run it can change at any step,
+        so read this property each time. No rank is the leader during the seconds that it takes to detect its loss.
+
+        The leader no longer changes once the run has finished, not even after `close`. If all ranks leave or close
+        before the end, the last one to do so is the leader. Reading the property neither blocks nor communicates.
+        """
+        if self.run_state.end is not None:
+            self.leadership.was_asked_at_end = True
+        return self.leadership.is_leader()
 
     @property
     def world_size(self) -> int:
