@@ -46,6 +46,7 @@ from lasgd.runtime.averaging import Averaging, close_previous_runs
 from lasgd.runtime.data.shared_data import SharedData
 from lasgd.runtime.engine.ddp import GradientSyncedReplica
 from lasgd.runtime.engine.rank_context import RankContext
+from lasgd.runtime.lifecycle.fallback_model import FallbackSaver
 from lasgd.runtime.lifecycle.launcher_link import LauncherLink
 from lasgd.runtime.lifecycle.optimizer_hooks import optimizer_parameters
 from lasgd.runtime.membership.initial_sync import check_writable, wait_initial_sync
@@ -86,7 +87,8 @@ def attach(
             loss_fn(model(x), y).backward()
             optimizer.step()
             optimizer.zero_grad()
-        # here all replicas have identical weights
+        if averaging.is_leader:  # here all replicas have identical weights
+            torch.save(model.state_dict(), "model.pt")
 
     Persistent floating-point buffers are averaged, and so is every parameter from the time when it is trained: it may
     be unfrozen or added to an optimizer at any step. Optimizer state, frozen parameters, integer buffers, buffers that
@@ -205,8 +207,9 @@ def attach(
             runtime.set_weighting(weighting, model, can_weight)
         averaging = Averaging(runtime)
         _on_error(cleanup, averaging.close)
+        whole_model = node.weights.whole if node and node.weights else model
         if recorder is not None:
-            recorder.bind(averaging, node.weights.whole if node and node.weights else model)
+            recorder.bind(averaging, whole_model)
             runtime.components.append(recorder)
         for tracker in trackers:
             target = (None, run_settings) if recorder is None else (recorder.folder, recorder.settings)
@@ -219,6 +222,7 @@ def attach(
             _wait_resumed(runtime, averaging, recorder, model, must_resume)
         if group.policy.survives_lost_rank and (state_file := os.environ.get(STATE_FILE)):
             runtime.components.append(LauncherLink(averaging, runtime.min_ranks, Path(state_file)))
+            runtime.components.append(FallbackSaver(context, averaging.leadership, whole_model, averaging.close))
         return averaging
 
 

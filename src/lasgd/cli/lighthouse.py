@@ -9,6 +9,7 @@ import time
 from typing import Annotated
 
 from lasgd.cli.option_groups import FLATTEN
+from lasgd.errors import LasgdError
 from lasgd.launcher.lighthouse import POLL_INTERVAL_S, Lighthouse, LighthouseOptions
 from lasgd.network.secret import Secret
 from lasgd.processes.safe_output import print_line
@@ -30,11 +31,13 @@ def lighthouse(*, options: Annotated[LighthouseOptions | None, FLATTEN] = None, 
     command = "lasgd run --join {} train.py    # or: lasgd train --join ..."
     with raise_on_sigint(), Lighthouse(options or LighthouseOptions(), command, ranks=ranks) as server:
         try:
-            while not (server.service.has_ended and not server.service.present):
+            while not server.service.has_ended or server.service.present or server.machines.is_needed:
                 server.report()
                 time.sleep(POLL_INTERVAL_S)
         except KeyboardInterrupt:
             return 0
+    if failure := server.machines.status.failure:
+        raise LasgdError(failure)
     print_line("the run has ended")
     return 0
 

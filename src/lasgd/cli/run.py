@@ -11,17 +11,20 @@ import re
 import shlex
 import sys
 import tempfile
+import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from lasgd.errors import ConfigurationError, LasgdError, format_ranks
 from lasgd.launcher.invitation import INVITATION, Invitation
-from lasgd.launcher.lighthouse import Lighthouse, LighthouseOptions
-from lasgd.processes.rank_process import INTERRUPTED
+from lasgd.launcher.lighthouse import ANNOUNCE_AFTER_S, Lighthouse, LighthouseOptions
 from lasgd.processes.safe_output import fail_safe_output, print_error, print_line
-from lasgd.processes.supervisor import RankCommand, RankExit
+from lasgd.processes.supervisor import RankCommand, RankExit, SupervisorResult
+
+if TYPE_CHECKING:
+    from lasgd.launcher.local_ranks import RankLauncher
 
 HELP = (
     "Run a training script on several machines, with one command on each.\n\n"
@@ -101,15 +104,29 @@ def _run(options: argparse.Namespace, stack: ExitStack) -> int:
     print_line(f"starting {format_ranks(list(ranks.local_ranks))} on this machine")
     with ranks.supervisor as supervisor:
         outcome = supervisor.wait_ended()
-    states = set(map(ranks.state, ranks.local_ranks))
-    if outcome.cause is not None or "finished" in map(ranks.state, ranks.lost):
-        return 1
-    if "left" in states:
+    return _finish(ranks, outcome)
+
+
+def _finish(ranks: RankLauncher, outcome: SupervisorResult) -> int:
+    """Says how this machine's ranks have ended, stays while the run needs it, and returns the exit code."""
+    result = ranks.wait_judged(outcome)
+    was_just_printed = outcome.cause is not None and ranks.script_failure in (None, ranks.last_reported)
+    if result.failure and not was_just_printed:
+        print_error(f"lasgd: {result.failure}")
+    elif result.state == "lost":
+        print_line("the other machines have finished the training before this one could return")
+    elif result.state == "left" and result.leader is None:
         print_line("this machine has left the run")
-    elif states == {""} and not supervisor.is_ending:
-        print_error(f"lasgd: {command[0]} has exited without averaging. Does it call lasgd.attach or an integration?")
+
+    begin_s = time.monotonic()
+    run_failure = ranks.wait_run_ended(result)
+    if result.failure and time.monotonic() - begin_s > ANNOUNCE_AFTER_S:  # the last line explains the exit code
+        print_error(f"lasgd: {result.failure}")
+    elif run_failure and not result.failure:
+        print_error(f"lasgd: {run_failure}")
+    if run_failure and result.exit_code == 0:
         return 1
-    return INTERRUPTED if outcome.interrupted else 0
+    return result.exit_code
 
 
 def _report_failure(status: RankExit, message: str) -> None:

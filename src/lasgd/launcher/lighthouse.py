@@ -12,12 +12,12 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 
-from lasgd.errors import ConfigurationError, format_count
+from lasgd.errors import ConfigurationError, format_count, format_ranks
 from lasgd.launcher.invitation import Invitation
+from lasgd.launcher.machine_registry import SILENT_TIMEOUT_S, MachineRegistry
 from lasgd.network import sockets
 from lasgd.network.interfaces import configured_interface, interfaces, is_loopback, local_address
 from lasgd.network.secret import Secret, private_folder
@@ -27,10 +27,10 @@ from lasgd.processes.signals import InterruptCounter
 from lasgd.rendezvous.membership_service import HEARTBEAT_TIMEOUT_S, MembershipService
 
 POLL_INTERVAL_S = 0.2
+ANNOUNCE_AFTER_S = 2.0
+"""The other machines usually end within this time, in which case the lighthouse does not say that it waits."""
 RECOVERY_S = 20.0
 """How long a restarted lighthouse waits for the ranks that it served. Otherwise it could start a second run."""
-SILENT_RANKS_TIMEOUT_S = 120.0
-"""How long a lighthouse without ranks of its own waits for the others to return, unless they have left."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,7 +88,9 @@ class Lighthouse(contextlib.AbstractContextManager):
             recovery_s = RECOVERY_S if os.path.exists(self._marker) else HEARTBEAT_TIMEOUT_S
             is_new, machines = not (stored or supplied), options.machines
             self.service = MembershipService(ranks, is_new=is_new, machines=machines, recovery_s=recovery_s)
-            self._server, self._status = StoreServer(host, port, secret, [self.service], listener), ""
+            self.machines = MachineRegistry(self.service, machines)
+            self._server, self._status = StoreServer(host, port, secret, [self.service, self.machines], listener), ""
+        self._reported_failures: set[str] = set()  # by the name of the machine
 
     def __exit__(self, *_: object) -> None:
         self._server.close()
@@ -97,7 +99,8 @@ class Lighthouse(contextlib.AbstractContextManager):
             self._mark(False)
 
     def report(self) -> None:
-        """Prints the members, or the number of machines that are still missing, if that has changed."""
+        """Prints the members, the number of machines that are still missing, and failures, when they change."""
+        self._report_failures()
         members, missing = self.service.present, self.service.missing_machines
         status = f"{format_count(len(members), 'rank')}: {', '.join(map(str, members))}" if members else ""
         status = status or (f"waiting for {format_count(missing, 'more machine')}" if missing else "")
@@ -106,18 +109,37 @@ class Lighthouse(contextlib.AbstractContextManager):
             self._mark(bool(members))
             print_line(f"{time.strftime('%H:%M:%S')}  {status}")
 
-    def serve_others(self, local_ranks: Collection[int]) -> None:
-        """Blocks, after the `local_ranks` have exited, until the other machines are done or a signal arrives."""
-        service, interrupts, others, seen_s = self.service, InterruptCounter(), set(), 0.0
+    def _report_failures(self) -> None:
+        for machine in self.machines.others:
+            if machine.failure and machine.name not in self._reported_failures:
+                self._reported_failures.add(machine.name)
+                ranks = format_ranks(list(machine.exit_codes))
+                print_line(f"{time.strftime('%H:%M:%S')}  the machine of {ranks} has failed: {machine.failure}")
+
+    def serve_others(self) -> str:
+        """Blocks, after this machine's ranks have exited, until the other machines are done or a signal arrives.
+
+        Returns why the run has failed, or "" if it has not or if that is unknown.
+        """
+        service, machines, interrupts = self.service, self.machines, InterruptCounter()
+        others: set[int] = set()  # the latest members, which may have another launcher that does not report
+        seen_s, has_announced = time.monotonic(), False
+        announce_s = seen_s + ANNOUNCE_AFTER_S
         with interrupts.install([signal.SIGINT, signal.SIGTERM]):
             while not interrupts.count:
-                if present := set(service.present).difference(local_ranks):
-                    if not others and not service.has_ended:
-                        print_line("the lighthouse keeps serving the other machines; Ctrl-C or SIGTERM stops it")
+                self._report_failures()
+                if present := set(service.present) - service.exited:
                     others, seen_s = present, time.monotonic()
-                elif service.has_ended or others <= service.left or time.monotonic() - seen_s > SILENT_RANKS_TIMEOUT_S:
-                    return self._mark(False)
+                may_return = not service.has_ended and bool(others - service.left - service.exited)
+                is_waiting = may_return and time.monotonic() - seen_s < SILENT_TIMEOUT_S
+                if not (present or is_waiting or machines.is_needed):
+                    self._mark(False)
+                    return machines.status.failure
+                if not has_announced and time.monotonic() > announce_s:
+                    has_announced = True
+                    print_line("the lighthouse keeps serving the other machines; Ctrl-C or SIGTERM stops it")
                 time.sleep(POLL_INTERVAL_S)
+        return ""
 
     def _mark(self, is_serving: bool) -> None:
         with contextlib.suppress(OSError):

@@ -6,36 +6,35 @@ import os
 import signal
 import socket
 import tempfile
+import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 
-from lasgd.errors import LasgdError
+from lasgd.errors import LasgdError, PeerError
 from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.lighthouse import Lighthouse
+from lasgd.launcher.machine_link import MachineLink
+from lasgd.launcher.rank_outcomes import (
+    MachineResult,
+    RankOutcome,
+    is_script_failure,
+    is_transient,
+    judge_machine,
+    may_replace,
+)
 from lasgd.network.store_client import StoreClient
+from lasgd.processes.child import POLL_INTERVAL_S
 from lasgd.processes.cpu_cores import usable_cores
 from lasgd.processes.rank_process import STATE_FILE
-from lasgd.processes.supervisor import ProcessSupervisor, RankCommand, RankExit
+from lasgd.processes.supervisor import ProcessSupervisor, RankCommand, RankExit, SupervisorResult
 from lasgd.rendezvous.lighthouse_client import allocate_rank
 
 DEFAULT_RESTARTS = 10
 """How many lost ranks an elastic run replaces on one machine, unless --max-restarts is given."""
-
-TRANSIENT_ERRORS = {
-    "PeerError",
-    "OSError",
-    "BrokenPipeError",
-    "ConnectionAbortedError",
-    "ConnectionRefusedError",
-    "ConnectionResetError",
-    "TimeoutError",
-    "MemoryError",
-    "OutOfMemoryError",
-    "AcceleratorError",  # raised by torch when a GPU fails
-}
-"""Exception types caused by one host or its network, rather than by the program."""
+ROOT_CAUSE_TIMEOUT_S = 2.0
+"""After a PeerError in a node, how long its other ranks get to report the error that has caused it."""
 
 
 class RankLauncher:
@@ -58,39 +57,47 @@ class RankLauncher:
         """Reserves `count` ranks, which start when `supervisor` is entered. Raises LasgdError if that is refused.
 
         `command(rank, local_rank)` describes a process, and its variables take precedence. `stack` releases the
-        launcher's resources, and on the machine that hosts the `lighthouse` waits for the other machines.
+        launcher's resources.
         """
         self.local_ranks: dict[int, int] = {}
         """The local rank of every rank that this machine has started."""
-        self.lost: set[int] = set()
-        """The ranks of the nodes that have failed."""
+        self.script_failure: RankExit | None = None
+        """The first rank whose program has failed by itself, even if it was replaced."""
         self.on_lost: Callable[[RankExit, str], None] = lambda status, message: None
         """Called with a message for each failure, up to the first one that ends the other ranks."""
+        self.last_reported: RankExit | None = None
+        """The failure for which `on_lost` was called last."""
         self._command, self._node_size, self._has_failed = command, node_size, False
         self._restarts_left = DEFAULT_RESTARTS if max_restarts is None else max_restarts
         self._nodes: dict[int, tuple[int, ...]] = {}  # by rank
         self._last_failures: dict[int, str] = {}  # by the first local rank of the node
+        self._lost: set[int] = set()  # the ranks of the nodes that have failed
+        self._doomed: set[int] = set()  # those whose errors can only be the result of their node's first failure
+        self._start_failure = ""  # why another machine keeps the run from starting
+        self._lighthouse = lighthouse
         address, secret, _ = lighthouse.local if isinstance(lighthouse, Lighthouse) else lighthouse
+        name = os.urandom(8).hex()
+        if isinstance(lighthouse, Lighthouse):
+            lighthouse.machines.host = name
+        self._link = stack.enter_context(closing(MachineLink(address, secret, name)))
+        self._link.wait_reported()  # from here on, the lighthouse stays for this machine
+        if isinstance(self._link.problem, OSError):
+            raise PeerError(f"the lighthouse at {address} is gone. See the output of the first machine's command")
         self._store = stack.enter_context(closing(StoreClient(address, secret)))
         self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lasgd-")))
         self._environment = secret.environment() | {
             "LASGD_LIGHTHOUSE": address,
             "LASGD_INVITATION": "",
-            "LASGD_MACHINE": f"{os.urandom(8).hex()}/{count // node_size}",
+            "LASGD_MACHINE": f"{name}/{count // node_size}",
             "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or str(max(1, usable_cores() // count)),
             "PYTHONUNBUFFERED": os.environ.get("PYTHONUNBUFFERED") or "1",  # keeps the log of a killed rank complete
         }
         commands = (item for first in range(0, count, node_size) for item in self._allocate(first).items())
         self.supervisor = ProcessSupervisor(dict(commands), grace_s)
         self.supervisor.tolerate_failure = self._tolerate_failure
+        self.supervisor.poll_callbacks.append(self._poll)
         if isinstance(lighthouse, Lighthouse):
             self.supervisor.poll_callbacks.append(lighthouse.report)
-            stack.callback(lighthouse.serve_others, self.local_ranks)
-
-    def state(self, rank: int) -> str:
-        """Returns what a rank has last reported: "" at first, then "training", and finally "finished" or "left"."""
-        path = self._folder / str(rank)
-        return path.read_text() if path.exists() else ""
 
     def start_rank(self, local_rank: int | None = None, waits: bool = False) -> int | None:
         """Starts one more node during the run. Returns its first rank, or None if the run accepts no more ranks.
@@ -106,29 +113,97 @@ class RankLauncher:
             self.supervisor.start(rank, command)
         return min(commands)
 
+    def wait_judged(self, exits: SupervisorResult) -> MachineResult:
+        """Returns the result of this machine, after all its ranks have exited."""
+        if self._start_failure:
+            return MachineResult("left", 1, self._start_failure)
+        ranks = [RankOutcome(status, *self._read_state(rank)) for rank, status in exits.ended.items()]
+        if exits.cause is not None:
+            self._link.wait_reported()  # the run may have finished in the meantime
+        stop_signal, has_ended = self.supervisor.stop_signal, self._link.status.has_ended
+        return judge_machine(ranks, self.script_failure, exits.cause, stop_signal, has_ended)
+
+    def wait_run_ended(self, result: MachineResult) -> str:
+        """Reports this machine's `result`, and stays while the run needs this command or its outcome is open.
+
+        The machine of the lighthouse serves the others. Another one waits if it has finished, for the leader's script.
+        Returns why the run has failed, or "" if it has not or if that is unknown.
+        """
+        link, exit_codes = self._link, self.supervisor.exit_codes
+        failure = result.failure if result.state == "failed" else ""
+        link.update(state=result.state, exit_codes=exit_codes, failure=failure, leader=result.leader)
+        link.wait_reported()
+        if isinstance(self._lighthouse, Lighthouse):
+            is_cancelled = self.supervisor.is_ending and not self._link.status.has_started
+            return "" if is_cancelled else self._lighthouse.serve_others()
+        has_remote_leader = result.leader is not None and result.leader not in exit_codes
+        if (result.state == "finished" and has_remote_leader) or result.state == "lost":
+            return link.wait_outcome()
+        return ""
+
+    def _read_state(self, rank: int) -> tuple[str, int | None]:
+        """Returns the state that a rank has last reported, and the leader if it has finished."""
+        path = self._folder / str(rank)
+        state, _, leader = (path.read_text() if path.exists() else "").partition(" ")
+        return state, int(leader) if leader else None
+
+    def _poll(self) -> None:
+        self._link.update(exit_codes=self.supervisor.exit_codes)
+        status = self._link.status
+        if status.failure and not status.has_started:  # the ranks would wait forever for a machine that has failed
+            self._start_failure = status.failure
+            self.supervisor.abort()
+
     def _tolerate_failure(self, status: RankExit) -> bool:
-        """Returns whether the other ranks continue after a failure, and replaces the rank if that may help.
+        """Returns whether the other ranks continue after a failure, and replaces the rank if that may help."""
+        if is_script_failure(status) and status.rank not in self._doomed:
+            self.script_failure = self.script_failure or status
+        if status.rank in self._lost or self._has_failed or (self.supervisor.is_ending and status.code < 0):
+            return not self._has_failed
+        state, _ = self._read_state(status.rank)
+        self._end_node(status)
+        new_rank = self._replace(status, state)
+        # Once training has finished, the other ranks may be saving the model.
+        is_over = self._link.status.has_ended or state == "finished"
+        self._has_failed = new_rank is None and not is_transient(status, state) and not is_over
+        outcome = "it is not replaced" if new_rank is None else f"rank {new_rank} replaces it"
+        self.last_reported = status
+        self.on_lost(status, f"rank {status.rank} {status.description}; {outcome}")
+        return not self._has_failed
+
+    def _end_node(self, status: RankExit) -> None:
+        """Kills the other ranks of a failed rank's node, which cannot continue without it."""
+        node = self._nodes[status.rank]
+        self._lost.update(node)
+        if status.is_peer_error:
+            deadline_s = time.monotonic() + ROOT_CAUSE_TIMEOUT_S
+            while time.monotonic() < deadline_s and any(self.supervisor.signal_rank(rank, 0) for rank in node):
+                time.sleep(POLL_INTERVAL_S)
+        else:
+            self._doomed.update(node)
+        for rank in node:
+            self.supervisor.signal_rank(rank, signal.SIGKILL)
+
+    def _replace(self, status: RankExit, state: str) -> int | None:
+        """Starts a replacement for a failed rank's node if that may help, and returns its first rank.
 
         A rank that was lost during training is always replaced. So is one that was lost earlier, or whose program
         raised an exception during training, unless its predecessor failed in the same way.
         """
-        node, state, error = self._nodes[status.rank], self.state(status.rank), status.error
-        first, was_training, failure = self.local_ranks[node[0]], state == "training", f"{state} {status.description}"
-        is_transient = error.kind in TRANSIENT_ERRORS if error else status.code < 0 or was_training
-        if status.rank in self.lost or self._has_failed or (self.supervisor.is_ending and status.code < 0):
-            return not self._has_failed
-        self.lost.update(node)
-        for rank in node:
-            self.supervisor.signal_rank(rank, signal.SIGKILL)
-        may_help = (is_transient or (was_training and not status.is_lasgd_error)) and state != "finished"
-        may_help &= self._last_failures.get(first) != failure and not self.supervisor.is_ending
-        self._last_failures[first] = "" if is_transient and was_training else failure
-        new_rank = self.start_rank(first, was_training) if may_help and self._restarts_left else None
+        first, failure = self.local_ranks[self._nodes[status.rank][0]], f"{state} {status.description}"
+        is_repeated = self._last_failures.get(first) == failure
+        was_lost = state == "training" and is_transient(status, state)
+        self._last_failures[first] = "" if was_lost else failure
+        if is_repeated or not may_replace(status, state) or not self._restarts_left or self.supervisor.is_ending:
+            return None
+        waits = state == "training" and not is_script_failure(status)
+        if not waits:  # only a rank that was not at fault is worth waiting for a lighthouse that is down
+            self._link.wait_reported()
+            if isinstance(self._link.problem, OSError):
+                return None
+        new_rank = self.start_rank(first, waits)
         self._restarts_left -= new_rank is not None
-        self._has_failed = not is_transient and new_rank is None
-        outcome = "it is not replaced" if new_rank is None else f"rank {new_rank} replaces it"
-        self.on_lost(status, f"rank {status.rank} {status.description}; {outcome}")
-        return not self._has_failed
+        return new_rank
 
     def _allocate(self, first: int, should_retry: Callable[[], bool] = lambda: True) -> dict[int, RankCommand]:
         """Reserves the ranks of the node that begins with the local rank `first`, and returns their commands."""

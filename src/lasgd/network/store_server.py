@@ -65,7 +65,7 @@ class StoreService(Protocol):
     """A request handler hosted by a `StoreServer`. It runs on the server thread and must never block."""
 
     operations: Collection[str]
-    """The names of the operations that the service handles. They must be unique within a server."""
+    """The names of the operations that the service handles. Only the relay's events may be shared with others."""
 
     def handle_request(self, operation: str, arguments: list[bytes], reply: ReplyCallback, /) -> None:
         """Handles a request. The service must call `reply` once, either now or later on the server thread.
@@ -142,9 +142,10 @@ class RequestDispatcher:
             service.tick(now_s)
 
     def _report(self, event: str, name: bytes) -> None:
-        """Passes an observation of the relay to the service that handles it, as if it were a request."""
-        if service := self._handlers.get(event.encode()):
-            service.handle_request(event, [name.hex().encode()], lambda _: None)
+        """Passes an observation of the relay to the services that handle it, as if it were a request."""
+        for service in self._services:
+            if event in service.operations:
+                service.handle_request(event, [name.hex().encode()], lambda _: None)
 
     def _reply(self, request_id: bytes, fields: list[bytes]) -> None:
         """Sends and caches the reply to a request, unless the request has expired or already has a reply."""

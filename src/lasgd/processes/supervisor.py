@@ -87,7 +87,7 @@ class ProcessSupervisor:
         self._result = SupervisorResult()
         self._tolerated: set[int] = set()
         self._interrupts = InterruptCounter()
-        self._is_leaving = False
+        self._is_leaving = self._is_aborted = False
 
     def __enter__(self) -> ProcessSupervisor:
         with ExitStack() as stack:
@@ -113,7 +113,7 @@ class ProcessSupervisor:
             if self._interrupts.count and not self._result.interrupted:
                 self._result.interrupted = True
                 self._signal_all(signal.SIGINT)
-            if self._interrupts.count > 1 or self._was_interrupted_during_startup():
+            if self._interrupts.count > 1 or self._is_aborted or self._was_interrupted_during_startup():
                 break
             if failures := self._fatal_failures():
                 first_failure_s = first_failure_s or time.monotonic()
@@ -132,7 +132,23 @@ class ProcessSupervisor:
     @property
     def is_ending(self) -> bool:
         """Whether Ctrl-C or SIGTERM has requested all local ranks to stop."""
-        return self._interrupts.count > 0 or self._is_leaving
+        return self.stop_signal is not None
+
+    @property
+    def stop_signal(self) -> int | None:
+        """The signal, SIGINT or SIGTERM, with which the ranks are asked to stop, or None."""
+        if self._interrupts.count:
+            return signal.SIGINT
+        return signal.SIGTERM if self._is_leaving else None
+
+    @property
+    def exit_codes(self) -> dict[int, int | None]:
+        """The exit code of every rank, or None for one that is not known to have exited."""
+        return dict.fromkeys(self._commands) | {rank: status.code for rank, status in self._result.ended.items()}
+
+    def abort(self) -> None:
+        """Makes `wait_ended` terminate all ranks and return, as after a failure."""
+        self._is_aborted = True
 
     def start(self, rank: int, command: RankCommand) -> None:
         """Starts an additional rank under an unused rank number. Does nothing if the ranks are stopping."""

@@ -7,6 +7,7 @@ import functools
 import signal
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from rich.console import Console
@@ -20,11 +21,13 @@ from lasgd.lab.emulation.network_namespaces import ShapedNetwork
 from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.lighthouse import Lighthouse, LighthouseOptions
 from lasgd.launcher.local_ranks import RankLauncher, torchrun_environment
+from lasgd.launcher.machine_registry import MachineRegistry
+from lasgd.launcher.rank_outcomes import MachineResult, describe_script_failure
 from lasgd.network.secret import Secret
 from lasgd.network.store_server import StoreServer
 from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.safe_output import print_line
-from lasgd.processes.supervisor import RankCommand, RankExit
+from lasgd.processes.supervisor import RankCommand, RankExit, SupervisorResult
 from lasgd.recipe.display.live import ProgressDisplay, RunWatcher, print_summary
 from lasgd.recipe.settings import TrainSettings, resume_options
 from lasgd.rendezvous.membership_service import MembershipService
@@ -80,12 +83,12 @@ def launch(
             lighthouse, rank_command, settings.world_size, stack, settings.max_restarts, grace_s, node_size
         )
         ranks.on_lost = lambda _, message: notes.append(message)
-        with ranks.supervisor as supervisor:
+        with ranks.supervisor as supervisor, contextlib.ExitStack() as displays:
             supervisor.forwards_sigterm = join is not None
             if not settings.policy.survives_lost_rank:
                 supervisor.tolerate_failure = lambda _: False
             if shows_progress:
-                display = stack.enter_context(ProgressDisplay(str(out)))
+                display = displays.enter_context(ProgressDisplay(str(out)))
                 supervisor.poll_callbacks.append(RunWatcher(out, display, notes).poll)
             if settings.faults:
                 injector = FaultInjector(settings.faults, out, supervisor, network, ranks.start_rank)
@@ -93,6 +96,8 @@ def launch(
             outcome = supervisor.wait_ended()
         if outcome.cause and isinstance(lighthouse, Lighthouse):  # the full report follows when the others are done
             print_line(f"rank {outcome.cause.rank} {outcome.cause.description}")
+        result = _machine_result(ranks, outcome)
+        run_failure = ranks.wait_run_ended(result) if join is not None else ""
 
     for status in outcome.ended.values():
         _clean_up_after(status, out)
@@ -100,6 +105,8 @@ def launch(
     interrupted = outcome.interrupted or any(status.code == INTERRUPTED for status in outcome.ended.values())
     if outcome.cause is not None:
         error = _rank_error(outcome.cause, settings.world_size, faults)
+    elif result.state == "left" and result.failure:  # another machine has kept the run from starting
+        error = LasgdError(result.failure)
     else:
         error = None if interrupted else missed_faults_error(faults)
     try:
@@ -113,13 +120,27 @@ def launch(
         print(escape_controls(f"lasgd: {write_error}"), file=sys.stderr)  # must not hide the run's own error
     if error is not None:
         raise error if outcome.cause is None else _add_hints(error, settings, out, outcome.cause.rank, resume)
+    if run_failure:
+        raise LasgdError(run_failure)
     if shows_progress:
         run = read_json(out / "run.json")
         if run["error"] == DEPARTED_MESSAGE:
             print_line(DEPARTED_MESSAGE)
         else:
             print_summary(run, out=str(out))
+    if (status := ranks.script_failure) is not None:  # the other ranks have continued, and the record is theirs
+        raise LasgdError(f"{describe_script_failure(status)}\nSee {log_path(out, status.rank)}")
     return INTERRUPTED if interrupted else 0
+
+
+def _machine_result(ranks: RankLauncher, outcome: SupervisorResult) -> MachineResult:
+    """Returns this machine's result without a leader, because every machine writes its own copy of the results."""
+    result = ranks.wait_judged(outcome)
+    if outcome.cause is None and result.leader is not None:  # if the writing rank was lost, the next has taken over
+        return MachineResult("finished", 0)
+    if result.state == "lost":
+        return MachineResult("failed", 1, "its ranks were lost")
+    return replace(result, leader=None)
 
 
 def log_path(out: Path, rank: int) -> Path:
@@ -132,7 +153,8 @@ def _host_store(
 ) -> Invitation:
     """Hosts the store of a single-host run, which other hosts cannot reach, and adds it to the ranks' `environment`."""
     secret, service = Secret.generate(), MembershipService(settings.replicas, is_new=True)
-    server = stack.enter_context(StoreServer(network.host_address if network else "127.0.0.1", 0, secret, [service]))
+    host = network.host_address if network else "127.0.0.1"
+    server = stack.enter_context(StoreServer(host, 0, secret, [service, MachineRegistry(service)]))
     loopback = "lo0" if sys.platform == "darwin" else "lo"  # the host name may not resolve
     environment |= {"LASGD_LIGHTHOUSE": settings.policy.lighthouse(server.address), "GLOO_SOCKET_IFNAME": loopback}
     if settings.elastic_node_size == 1:  # otherwise each node has a store of its own

@@ -33,8 +33,8 @@ class LauncherLink(RuntimeComponent):
             self._after_iteration()
 
     def wait_finalized(self) -> None:
-        """Reports that training has finished, after which a failed rank is not replaced."""
-        self._report("finished")
+        """Reports that training has finished, after which a failed rank is not replaced, and names the leader."""
+        self._report("finished", leader=self._averaging.run_state.members[0])
         self.close()
 
     def close(self) -> None:
@@ -65,7 +65,7 @@ class LauncherLink(RuntimeComponent):
                 self._averaging.close()
                 raise SystemExit(INTERRUPTED if self._signal == signal.SIGINT else 0)
 
-    def _report(self, state: str) -> None:
+    def _report(self, state: str, leader: int | None = None) -> None:
         self._state = state
         with contextlib.suppress(OSError):
-            self._state_file.write_text(state)
+            self._state_file.write_text(state if leader is None else f"{state} {leader}")

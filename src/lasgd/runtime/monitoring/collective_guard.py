@@ -20,13 +20,13 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
-import torch
 import torch.distributed as dist
 from torch import nn
 
 from lasgd.core.status_header import RankStatusField
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.protocol import decode_text
+from lasgd.runtime.lifecycle.fallback_model import save_fallback_model
 from lasgd.runtime.monitoring.stall_detector import user_frames
 from lasgd.runtime.rank_runtime import RankRuntime
 
@@ -135,11 +135,7 @@ class CollectiveGuard:
         path, rank = self.model_file, context.group.rank
         is_writer = context.group.policy.survives_lost_rank or rank == context.group.members[0]
         if path is None and is_writer and not context.is_follower:
-            path = Path(f"lasgd-model-{time.strftime('%Y%m%d-%H%M%S')}-rank-{rank}.pt").absolute()
-            try:
-                torch.save(self._model.state_dict(), path)
-            except (OSError, RuntimeError):
-                path = None
+            path = save_fallback_model(self._model, rank)
         # Waiting for the file also keeps the launcher from ending its writer when another rank exits.
         saved = self._wait_gathered("saved model", f" and in {path} on rank {rank}" if path else "")
         raise ConfigurationError(

@@ -1,0 +1,229 @@
+"""The lighthouse's record of the launchers of a run, from which it decides whether the run has succeeded.
+
+The membership service knows only the ranks that have connected. A launcher also knows those that failed before that,
+and how their scripts ended afterwards. Like the membership service, the registry is rebuilt after a restart.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import astuple, dataclass, field, replace
+from typing import Annotated, Literal
+
+from msgspec import Meta
+
+from lasgd.errors import MalformedMessageError, escape_controls
+from lasgd.network.key_value_service import ReplyCallback, RequestRejected
+from lasgd.protocol import RandomId, Rank, decode, decode_text, encode
+from lasgd.rendezvous.membership_messages import MAX_RANKS, Ranks
+from lasgd.rendezvous.membership_service import MembershipService
+
+MachineState = Literal["running", "finished", "left", "failed", "lost"]
+"""Whether a machine has ranks, or else how they have ended. One that stops reporting while running is lost too."""
+
+SILENT_TIMEOUT_S = 120.0
+"""How long the lighthouse waits for a machine that is silent, because the network may recover."""
+CLOSED_TIMEOUT_S = 4.0
+"""The same if its connection was closed, which usually means that its command was killed."""
+MAX_REPORT_INTERVAL_S = 15.0
+"""A connected launcher reports at least this often, so the lighthouse stays this long for it to learn the outcome."""
+MAX_FAILURE_LENGTH, MAX_MACHINES = 500, 4096
+
+_Failure = Annotated[str, Meta(max_length=MAX_FAILURE_LENGTH)]
+_QuotedFailure = Annotated[str, Meta(max_length=2 * MAX_FAILURE_LENGTH)]
+_ExitCodes = Annotated[list[tuple[Rank, int | None]], Meta(max_length=MAX_RANKS)]
+_Report = tuple[RandomId, MachineState, _ExitCodes, _Failure, Rank | None]
+_Status = tuple[bool, bool, bool, _QuotedFailure, Ranks]
+
+
+@dataclass(frozen=True)
+class MachineReport:
+    """What a launcher tells the lighthouse about its machine."""
+
+    name: str
+    """The random name of the launcher's connection."""
+    state: MachineState = "running"
+    exit_codes: dict[int, int | None] = field(default_factory=dict)
+    """The exit code of every rank that the launcher has started, or None for one that is running."""
+    failure: str = ""
+    leader: int | None = None
+    """The rank whose script is expected to save the model, if this machine has finished the run."""
+
+    def encode(self) -> bytes:
+        """Returns the argument of a request."""
+        failure = escape_controls(self.failure)[:MAX_FAILURE_LENGTH]
+        return encode([self.name, self.state, list(self.exit_codes.items()), failure, self.leader])
+
+    @staticmethod
+    def decode(payload: bytes) -> MachineReport:
+        """Parses the result of `encode`. Raises MalformedMessageError for anything else."""
+        name, state, exit_codes, failure, leader = decode(payload, "a launcher", "its report", schema=_Report)
+        return MachineReport(name, state, dict(exit_codes), failure, leader)
+
+
+@dataclass(frozen=True)
+class RunStatus:
+    """The lighthouse's reply to a report."""
+
+    has_started: bool = False
+    has_ended: bool = False
+    """Whether training has finished. The scripts may still be running."""
+    is_decided: bool = False
+    """Whether `failure` is the outcome of the run."""
+    failure: str = ""
+    host_ranks: tuple[int, ...] = ()
+    """The ranks that are running on the machine of the lighthouse, and would be lost with it."""
+
+    def encode(self) -> bytes:
+        """Returns the result of a request."""
+        return encode(astuple(self))
+
+    @staticmethod
+    def decode(payload: bytes) -> RunStatus:
+        """Parses the result of `encode`. Raises MalformedMessageError for anything else."""
+        *fields, host_ranks = decode(payload, "the lighthouse", "the status of the run", schema=_Status)
+        return RunStatus(*fields, host_ranks=tuple(host_ranks))
+
+
+def judge_run(machines: Sequence[MachineReport], missing_for_start: int) -> str | None:
+    """Returns why the run has failed, "" if it has not, or None while that is open.
+
+    Args:
+        machines: The latest reports. Those of machines that are no longer running are in the order of their ends.
+        missing_for_start: How many more running machines the run needs to start. It is 0 once it has started.
+    """
+    failures = [machine.failure for machine in machines if machine.state == "failed"]
+    if missing_for_start > 0 and failures:
+        return f"the run cannot start, because a machine has failed: {failures[0]}"
+    leaders = [machine.leader for machine in machines if machine.leader is not None]
+    if leaders:
+        verdicts = {"running": None, "succeeded": "", "failed": leader_failure(leaders[-1])}
+        return verdicts[script_state(machines, leaders[-1])]
+    states = [machine.state for machine in machines]
+    if "finished" in states:
+        return ""
+    if "running" in states:
+        return None
+    if not machines or states[-1] == "left":
+        return ""
+    return f"no machine has finished the run. The last one has failed: {machines[-1].failure or 'its ranks were lost'}"
+
+
+def script_state(machines: Sequence[MachineReport], rank: int) -> Literal["running", "succeeded", "failed"]:
+    """Returns what has become of the script of `rank`. One that no launcher knows is not held against the run."""
+    machine = next((each for each in reversed(machines) if rank in each.exit_codes), None)
+    if machine is None or machine.exit_codes[rank] == 0:
+        return "succeeded"
+    if machine.exit_codes[rank] is None and machine.state == "running":
+        return "running"
+    return "failed"
+
+
+def leader_failure(leader: int) -> str:
+    """Returns the message for a run whose leader has not completed its script."""
+    return f"training has finished, but the leader, rank {leader}, did not reach the end of its script"
+
+
+@dataclass
+class _Machine:
+    report: MachineReport
+    seen_s: float
+    ended_s: float = math.inf  # when it first reported that its ranks have exited
+    closed_s: float = math.inf  # when its connection was closed
+
+    @property
+    def lost_s(self) -> float:
+        return min(self.seen_s + SILENT_TIMEOUT_S, self.closed_s + CLOSED_TIMEOUT_S)
+
+    @property
+    def end_s(self) -> float:
+        return min(self.ended_s, self.closed_s, self.lost_s)
+
+    def report_at(self, now_s: float) -> MachineReport:
+        if self.report.state == "running" and now_s > self.lost_s:
+            return replace(self.report, state="lost", failure="its command was killed or has lost its connection")
+        return self.report
+
+
+class MachineRegistry:
+    """Collects the reports of the launchers. Runs on the store server's thread; any thread may read the attributes."""
+
+    operations: Collection[str] = ("machine", "script_state", "disconnected")
+
+    def __init__(self, membership: MembershipService, machines: int = 1, now_s: Callable[[], float] = time.monotonic):
+        """The run whose ranks `membership` tracks starts when `machines` machines are ready."""
+        self.host = ""
+        """The name of the launcher in whose process the lighthouse runs, if any."""
+        self.status = RunStatus()
+        self.others: tuple[MachineReport, ...] = ()
+        """The latest reports of all machines except the host."""
+        self.is_needed = False
+        """Whether another machine is still running, or waits for the outcome of the run."""
+        self._membership, self._required, self._now_s = membership, machines, now_s
+        self._machines: dict[str, _Machine] = {}
+        self._undecided_s = now_s()  # when the outcome was last open
+
+    def handle_request(self, operation: str, arguments: list[bytes], answer: ReplyCallback) -> None:
+        """Handles a launcher's report, a rank's question about the leader, or the relay's notice of a disconnection."""
+        if len(arguments) != 1:
+            raise RequestRejected(f"{operation} takes one argument")
+        try:
+            answer([self._reply(operation, arguments[0], self._now_s())])
+        except MalformedMessageError as error:
+            raise RequestRejected(str(error)) from error
+
+    def _reply(self, operation: str, argument: bytes, now_s: float) -> bytes:
+        if operation == "script_state":
+            rank = decode(argument, "a rank", operation, schema=Rank)
+            return script_state(self._reports(now_s), rank).encode()
+        if operation == "machine":
+            self._record(MachineReport.decode(argument), now_s)
+        elif machine := self._machines.get(decode_text(argument)):
+            # After a longer silence, it is the lighthouse that has given up on the connection, during an outage.
+            is_sudden = now_s - machine.seen_s < MAX_REPORT_INTERVAL_S
+            machine.closed_s = now_s if is_sudden else math.inf
+        self.tick(now_s)
+        return self.status.encode()
+
+    def _record(self, report: MachineReport, now_s: float) -> None:
+        previous = self._machines.get(report.name)
+        if previous is None and not self.host and self.status.is_decided and not self.status.has_ended:
+            self._machines.clear()  # a lighthouse of its own serves the next attempt, whatever the last one did
+        if previous is None and len(self._machines) >= MAX_MACHINES:
+            raise RequestRejected(f"{MAX_MACHINES:,} machines are registered already")
+        machine = self._machines[report.name] = _Machine(report, now_s)
+        if report.state != "running":
+            machine.ended_s = now_s if previous is None else min(now_s, previous.ended_s)
+
+    def _reports(self, now_s: float) -> list[MachineReport]:
+        machines = sorted(self._machines.values(), key=lambda machine: machine.end_s)
+        return [machine.report_at(now_s) for machine in machines]
+
+    def tick(self, now_s: float) -> None:
+        """Updates the attributes, and tells the membership service which ranks have exited."""
+        reports = self._reports(now_s)
+        running = [report for report in reports if report.state == "running"]
+        membership = self._membership
+        membership.exited = frozenset(
+            rank
+            for report in reports
+            for rank, code in report.exit_codes.items()
+            if code is not None or report.state == "lost"
+        )
+
+        missing_for_start = 0 if membership.has_started else self._required - len(running)
+        failure = judge_run(reports, missing_for_start)
+        if failure is None:
+            self._undecided_s = now_s
+        host_codes = self._machines[self.host].report.exit_codes if self.host in self._machines else {}
+        host_ranks = tuple(rank for rank, code in host_codes.items() if code is None)
+        self.status = RunStatus(
+            membership.has_started, membership.has_ended, failure is not None, failure or "", host_ranks
+        )
+
+        others = [machine for machine in self._machines.values() if machine.report.name != self.host]
+        is_connected = any(machine.closed_s > now_s and machine.lost_s > now_s for machine in others)
+        self.others = tuple(report for report in reports if report.name != self.host)
+        self.is_needed = failure is None or (is_connected and now_s < self._undecided_s + MAX_REPORT_INTERVAL_S)

@@ -1,0 +1,102 @@
+"""Two real `lasgd run` commands, whose exit codes and files must tell what has happened to the model."""
+
+from __future__ import annotations
+
+import re
+from contextlib import ExitStack
+
+import pytest
+import torch
+
+from training_runs import Command, running, wait_until
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+
+SCRIPT = """
+import os, signal, time, torch, lasgd
+
+def reach(point):
+    if f"{os.environ['LASGD_RANK']} {point}" in os.environ["FAILS"]:
+        raise ValueError("no bananas")
+    if f"{os.environ['LASGD_RANK']} {point}" in os.environ["IS_KILLED"]:
+        signal.raise_signal(signal.SIGKILL)
+
+reach("import")
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+averaging = lasgd.attach(model, optimizer, seconds=600, batch_size=1)
+reach("attach")
+for step, x in enumerate(averaging.batches([torch.ones(1, 1)])):
+    model(x).sum().backward()
+    optimizer.step()
+    time.sleep(0.01)
+    if step >= 5:
+        reach("training")
+        if eval(os.environ["STOPS_IF"]):
+            averaging.stop(final_average=True)
+reach("end")
+print("weight", model.weight.item())
+if eval(os.environ["SAVES_IF"]):
+    torch.save(model.state_dict(), f"final-{averaging.rank}.pt")
+"""
+IS_RANK_0_LOST = "0 not in averaging.run_state.members"
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Returns a function that runs rank 0 and rank 1 on a machine each, and returns both commands."""
+    (tmp_path / "train.py").write_text(SCRIPT)
+    defaults = {"FAILS": "", "IS_KILLED": "", "STOPS_IF": "True", "SAVES_IF": "averaging.is_leader"}
+    defaults |= {"XDG_CACHE_HOME": str(tmp_path / "cache"), "TMPDIR": str(tmp_path)}
+    with ExitStack() as stack:
+
+        def start(options: str, environment: dict[str, str]) -> Command:
+            words = ("run", *options.split(), "train.py")
+            command = Command(*words, cwd=tmp_path, command=("-m", "lasgd"), **defaults | environment)
+            return stack.enter_context(running(command))
+
+        def run_both(**environment: str) -> tuple[Command, Command]:
+            first = start("--machines 2 --host 127.0.0.1 --port 0 --invitation-file invitation", environment)
+            wait_until(lambda: "starting rank 0" in first.out, "the first machine", 60)
+            return first, start("--join invitation", environment)
+
+        yield run_both
+
+
+def models(tmp_path) -> list[str]:
+    return [path.name for path in tmp_path.glob("*.pt")]
+
+
+def assert_has_fallback_model(command: Command) -> None:
+    [path] = re.findall(r"The final model is in (\S+)", command.err)
+    assert f"weight {torch.load(path)['weight'].item()}" in command.out
+
+
+@pytest.mark.parametrize("fails", ["0 attach, 1 attach", "1 import"])
+def test_both_commands_fail_and_end_if_no_rank_can_train(run, fails):
+    for command in run(FAILS=fails):
+        assert command.wait(60) == 1
+        assert "no bananas" in command.err
+
+
+def test_a_command_fails_with_its_script_although_the_next_leader_saves_the_model(run, tmp_path):
+    first, second = run(FAILS="0 training", STOPS_IF=IS_RANK_0_LOST)
+    assert (first.wait(), second.wait()) == (1, 0), first.err + second.err
+    assert first.err.endswith("lasgd: the script of rank 0 failed: no bananas\n")
+    assert models(tmp_path) == ["final-1.pt"]
+
+
+@pytest.mark.slow
+def test_a_script_that_saves_on_a_lost_rank_0_gets_its_model_and_a_warning(run):
+    first, second = run(IS_KILLED="0 training", STOPS_IF=IS_RANK_0_LOST, SAVES_IF="averaging.rank == 0")
+    assert (first.wait(), second.wait()) == (0, 0), first.err + second.err
+    assert "averaging.is_leader" in second.err
+    assert_has_fallback_model(second)
+
+
+@pytest.mark.slow
+def test_a_leader_that_is_killed_after_training_fails_both_commands_but_costs_no_model(run):
+    first, second = run(IS_KILLED="0 end")
+    assert (first.wait(), second.wait()) == (1, 1), first.err + second.err
+    assert "the leader, rank 0, did not reach the end of its script" in second.err
+    assert_has_fallback_model(second)
