@@ -67,6 +67,6 @@ for epoch in averaging.epochs(args.epochs):
         loss.backward()
         optimizer.step()
     top1 = accuracy(averaging.mean_model())  # collective within a node, whose first rank holds the mean
-    if averaging.rank == 0:
+    if averaging.is_leader:
         print(f"epoch {epoch + 1}: {top1:.1%} test accuracy")
 dist.destroy_process_group()

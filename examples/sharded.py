@@ -77,12 +77,12 @@ for epoch in averaging.epochs(args.epochs):
     }
     checkpoint.save(saved, **node_checkpoint)
     torch.save(averaging.state_dict(), averaging_path)
-    if dist.get_rank() == 0:
+    if averaging.is_leader:
         print(f"epoch {epoch + 1} is saved")
 
 x, y = test_data[:]
 with torch.no_grad():
     top1 = (model(x.to(device)).argmax(1) == y.to(device)).double().mean().item()
-if dist.get_rank() == 0:
+if averaging.is_leader:
     print(f"at the end: {top1:.1%} test accuracy")
 dist.destroy_process_group()

@@ -31,15 +31,17 @@ def test_the_guide_to_writing_an_algorithm_is_among_them():
 
 
 @pytest.fixture
-def ordinary_loop(monkeypatch):
+def ordinary_loop(monkeypatch, tmp_path):
     """Returns the variables that the README's loop needs, for a single rank with a reduced budget."""
     monkeypatch.delenv("RANK", raising=False)
     monkeypatch.delenv("WORLD_SIZE", raising=False)
+    monkeypatch.chdir(tmp_path)
     model = small_model()
     original = lasgd.attach
     monkeypatch.setattr(lasgd, "attach", lambda *given, **options: original(*given, **{**options, "samples": 320}))
     return {
         "lasgd": lasgd,
+        "torch": torch,
         "model": model,
         "optimizer": torch.optim.SGD(model.parameters(), lr=0.1),
         "loss_fn": torch.nn.functional.mse_loss,
@@ -53,12 +55,13 @@ def readme_diff() -> Block:
     return block
 
 
-def test_the_readmes_diff_turns_an_ordinary_loop_into_one_that_averages(ordinary_loop):
+def test_the_readmes_diff_turns_an_ordinary_loop_into_one_that_averages(ordinary_loop, tmp_path):
     block = readme_diff()
     after = [line[1:] for line in block.text.splitlines() if not line.startswith("-")]
     run(block, "\n".join(after), ordinary_loop)
     assert ordinary_loop["averaging"].counters.local_steps > 0
     assert ordinary_loop["averaging"].finished
+    assert (tmp_path / "model.pt").exists()
 
 
 def test_the_loop_without_the_readmes_diff_is_an_ordinary_one(ordinary_loop):
