@@ -1,8 +1,9 @@
 """The state transition at a membership change, as a pure function that real and simulated ranks share.
 
-A rank that has completed the same rounds as the majority continues unchanged. Any other rank adopts the majority's
-state and receives the average of the whole model before it contributes again. A returning rank keeps the progress that
-it made while disconnected. A joining rank, which is new or was away for too long, replaces its model by the mean.
+The source is the rank whose model holds the most training, however many ranks have another one. A rank that has
+completed the same rounds as the source continues unchanged. Any other rank adopts the source's state and receives the
+average of the whole model before it contributes again. A returning rank keeps the progress that it made while
+disconnected. A joining rank, which is new or was away for too long, replaces its model by the mean.
 """
 
 from __future__ import annotations
@@ -33,6 +34,10 @@ class MemberSyncState:
     """The number of local steps since the rank's latest round."""
     has_ended: bool = False
     """Whether the rank knows that training has finished."""
+    samples: Count = 0
+    """The samples of all ranks in the latest mean that the rank has received completely."""
+    samples_alone: Count = 0
+    """The samples of its `steps_alone`."""
 
     @property
     def has_model(self) -> bool:
@@ -43,6 +48,13 @@ class MemberSyncState:
     def keeps_progress(self) -> bool:
         """Whether the rank adds its local steps to the mean if it has missed rounds."""
         return self.has_model and self.health != Health.NOT_FINITE and self.steps_alone <= MAX_STEPS_ALONE
+
+    @property
+    def samples_at_stake(self) -> int:
+        """The samples of the model that this rank gives up if it has to adopt another rank's."""
+        if self.keeps_progress:
+            return self.samples
+        return self.samples + self.samples_alone
 
 
 @dataclass(frozen=True)
@@ -62,36 +74,38 @@ class MembershipTransition:
         return bool(self.health)
 
 
-def plan_transition(members: Sequence[MemberSyncState], replays: bool = False) -> MembershipTransition | None:
-    """Decides which rank the members synchronize with, and how. Returns None if no member has the model.
-
-    The source is a rank that knows that training has finished, if there is one. Otherwise it belongs to the largest
-    set of ranks with equal state, and has finite weights and is not catching up if that can be avoided. Ties go to the
-    latest round, then to a healthy rank, then to the first one listed. If the run `replays` missed rounds, which is
-    cheap, the ranks of a generation count as one set.
-    """
+def plan_transition(members: Sequence[MemberSyncState]) -> MembershipTransition | None:
+    """Decides which rank the members synchronize with, and how. Returns None if no member has the model."""
     candidates = [member for member in members if member.has_model]
     if not candidates:
         return None
-    votes = Counter((member.generation, replays or member.round) for member in candidates)
-    source = min(
-        candidates,
-        key=lambda m: (
-            not m.has_ended,
-            m.health == Health.NOT_FINITE,
-            m.health >= Health.JOINING,
-            -votes[m.generation, replays or m.round],
-            -m.round,
-            m.health,
-        ),
-    )
-    rejoining = {
-        member.rank: Health.RETURNING if member.keeps_progress else Health.JOINING
-        for member in members
-        if (member.generation, member.round) != (source.generation, source.round)
-    }
+    source = _choose_source(candidates)
+    # A source that was catching up has the run state of the others, but not their latest mean.
+    shares_mean = source.health < Health.JOINING or source.has_ended
+    rejoining = {}
+    for member in members:
+        has_same_rounds = (member.generation, member.round) == (source.generation, source.round)
+        if member is not source and not (has_same_rounds and shares_mean):
+            rejoining[member.rank] = Health.RETURNING if member.keeps_progress else Health.JOINING
     health = {member.rank: Health(member.health) for member in members if member.health >= Health.JOINING} | rejoining
-    if source.rank in health and not source.has_ended:  # no other rank is left from which it could get the mean
-        health = {member.rank: Health.JOINING for member in members if member.health == Health.NOT_FINITE} | health
+    if not shares_mean:
         health[source.rank] = Health.HEALTHY
     return MembershipTransition(source.rank, rejoining, health)
+
+
+def _choose_source(candidates: Sequence[MemberSyncState]) -> MemberSyncState:
+    """Returns the rank whose model the run continues with. Ties go to the first one listed."""
+    set_sizes = Counter((member.generation, member.round) for member in candidates)
+
+    def preference(member: MemberSyncState) -> tuple[int, ...]:
+        return (
+            member.has_ended,  # some ranks may have parts of the final average already
+            member.health != Health.NOT_FINITE,
+            member.samples_at_stake,
+            member.health < Health.JOINING,
+            member.round,  # a round can add earlier steps to the mean without counting new samples
+            set_sizes[member.generation, member.round],  # the fewest ranks have to catch up
+            -member.health,
+        )
+
+    return max(candidates, key=preference)

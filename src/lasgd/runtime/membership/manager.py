@@ -74,6 +74,7 @@ class MembershipManager:
         self._mean_transfer, self._timeout_s = mean_transfer, timeout_s
         self._generation = group.rendezvous.generation  # of the latest completed round
         self._steps_at_round = 0
+        self._samples_in_mean = 0
         self._rounds_after_last_step = 0
         self._ended_between_rounds = False
         self._final_offsets: list[int] = []  # for each member, how many elements of the final average it has
@@ -220,17 +221,31 @@ class MembershipManager:
                 if self._group.is_connected:
                     raise
 
+    def _own_status(self) -> MemberSyncState:
+        run_state, counters, health = self._run_state, self._replica.counters, self._replica.health
+        if not health.is_joining:  # otherwise the run state is another rank's, and ahead of this rank's model
+            self._samples_in_mean = max(0, run_state.samples)
+        steps_alone = counters.local_steps - self._steps_at_round
+        return MemberSyncState(
+            rank=self._group.rank,
+            generation=self._generation,
+            round=run_state.round,
+            health=health,
+            steps_alone=steps_alone,
+            has_ended=run_state.end is not None,
+            samples=self._samples_in_mean,
+            samples_alone=steps_alone * counters.batch_size,
+        )
+
     def _synchronize(self, final_offset: int) -> None:
         group, run_state, replica, counters = self._group, self._run_state, self._replica, self._replica.counters
-        steps_alone, has_ended = counters.local_steps - self._steps_at_round, run_state.end is not None
-        status = MemberSyncState(group.rank, self._generation, run_state.round, replica.health, steps_alone, has_ended)
+        status = self._own_status()
         rate = max((link.bytes_per_s for link in group.links().values()), default=0.0)
         state, layout = run_state.state_dict(), [replica.layout.added, replica.lacks_mean]
         payload = encode([asdict(status), replica.cycle_position, state, final_offset, rate, *layout])
         reports = decode_reports(group.wait_exchange("member status", payload, EXCHANGE_TIMEOUT_S), group.members)
         statuses, positions, states, final_offsets, rates, additions, lack_mean = zip(*reports, strict=True)
-        replays = all(state["controller"]["wire"] == "sparse" for state in states)
-        if (transition := plan_transition(statuses, replays)) is None:
+        if (transition := plan_transition(statuses)) is None:
             raise PeerError(MODEL_LOST_MESSAGE)
         source = group.members.index(transition.source)
         self._extend(additions[source])
