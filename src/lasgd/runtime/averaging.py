@@ -40,6 +40,7 @@ from lasgd.runtime.seeding import reseed_after_resume, restore_common_seed, seed
 from lasgd.runtime.state_dict import AveragingStateSaver
 
 CLOSED_MESSAGE = "this averaging is closed; call lasgd.attach again for another run"
+JOIN_POLL_INTERVAL_S = 0.01
 
 _attached: weakref.WeakKeyDictionary[Optimizer, weakref.ref[Averaging]] = weakref.WeakKeyDictionary()
 """The Averaging to which each optimizer was attached most recently."""
@@ -324,18 +325,25 @@ class Averaging:
         self._error_at_start = sys.exception()
 
     def wait_joined(self, timeout_s: float) -> None:
-        """Waits until this joining rank has received the model. Raises PeerError after `timeout_s` without progress."""
+        """Waits until the model of this joining rank is the run's. Raises PeerError after `timeout_s` of silence."""
         if not self._context.is_follower:  # which gets the model from its leader afterwards
             self.replica.rejoin(self.replica.cycle_position, Health.JOINING)
         self.start()
         self._runtime.communicator.begin()
         idle_timer = NoProgressTimeout(timeout_s, self.run_state.round)
-        while self.replica.is_recovering:
+        # Only the merge makes the replica healthy. It is deferred while the communicator holds the replica's lock.
+        while not self.replica.is_healthy:
+            has_ended = self._runtime.communicator.ended.wait(JOIN_POLL_INTERVAL_S)
             self._lifecycle.raise_failure()
-            if idle_timer.has_expired(self.run_state.round):
+            self.replica.merge()
+            if self.replica.is_healthy:
+                break
+            if has_ended and not self.run_state.has_final_average:
+                raise PeerError(f"{self._lifecycle.where}: the run was stopped before this rank had received its model")
+            if has_ended:
+                self._mean.apply_final_average()
+            elif idle_timer.has_expired(self.run_state.round):
                 raise PeerError(f"{self._lifecycle.where}: no fragment of the model has arrived for {timeout_s:g} s")
-            time.sleep(0.01)
-        self.replica.merge()
         self.has_joined = True
         self._skip_evaluations()
         self.counters.start_clock(time.monotonic())

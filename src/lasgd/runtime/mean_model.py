@@ -42,6 +42,11 @@ class MeanModelProvider:
         load(self._copy, self._state_of(plain, vector))
         return self._copy
 
+    def apply_final_average(self) -> None:
+        """Writes the final average, which the communicator has completed, into the model before the loop has ended."""
+        self._context.replica.apply_final_average()
+        self._final_average = self._context.replica.layout.state_dict(self._model, None, False)
+
     def undo_late_step(self) -> None:
         """Restores the final average if the training loop has taken another optimizer step after it was applied."""
         if self._final_average is not None:
