@@ -24,7 +24,7 @@ from msgspec import Meta
 from torch import Tensor
 
 from lasgd.core.algorithm_requests import AllReduceResult, FailedResponse
-from lasgd.core.codecs import Codec
+from lasgd.core.codecs import Codec, find_codec
 from lasgd.core.communication_controller import (
     QUANTIZE_STEPS,
     CommunicationController,
@@ -95,6 +95,10 @@ END_SHARE, MIN_END_S, MAX_FLUSH_CYCLES = 0.04, 2.0, 16
 """The end of a run with sparse rounds may take this share of its duration, or at least this many seconds. If an exact
 final average does not fit, the time is spent on up to that many more sparse cycles."""
 
+MAX_DEPARTURE_S = 20.0
+"""The time in which a rank that leaves a run with sparse rounds sends the rest of its progress. Most clouds announce
+a preemption at least 30 seconds ahead."""
+
 BUFFER_SHARE = 0.2
 """Sparse rounds spend this share of their payload on the model's buffers, which are not compressed."""
 
@@ -119,6 +123,7 @@ class _SharedAttributes(TypedDict):
     buffer_debt_bytes: Amount
     sends_buffers: bool
     _is_local: bool
+    _has_time_for_dense_cycle: bool
 
 
 class RunStateDict(_SharedAttributes):
@@ -130,6 +135,7 @@ class RunStateDict(_SharedAttributes):
     controller: ControllerState
     shares: list[tuple[Rank, Annotated[int, Meta(ge=1, le=MAX_PERIOD)], Seconds]]
     unhealthy: list[Rank]
+    leaving: list[Rank]
     sample_schedule: ScheduleState | None
     end: str | None
 
@@ -222,6 +228,8 @@ class SharedRunState:
         self._step_s = 0.0
         self._header: Tensor | None = None  # allocated lazily: algorithms that never communicate do not need it
         self._unhealthy: frozenset[int] = frozenset()
+        self._leaving: frozenset[int] = frozenset()  # members that send the rest of their progress before they leave
+        self._has_time_for_dense_cycle = False
         self._last_outcome: AllReduceResult | None = None
         self._member_samples: Any = ()  # samples of each member, as of the latest round
         self._departed: dict[int, int] = {}  # samples of former members, by rank
@@ -252,8 +260,12 @@ class SharedRunState:
 
     @property
     def codec(self) -> Codec | None:
-        """The codec of the next round. It is None, for fp32, while that is the only way for a rank to get the mean."""
-        return None if self.has_joining_ranks and not self.transfers_mean else self.controller.codec
+        """The codec of the next round, or None for fp32."""
+        if self.has_joining_ranks and not self.transfers_mean:
+            return None  # the only way for those ranks to get the mean
+        if self._leaving and self._has_time_for_dense_cycle and self.controller.wire == "sparse":
+            return find_codec("int8")  # sparse rounds would leave most of their progress behind
+        return self.controller.codec
 
     @property
     def wire(self) -> str:
@@ -264,12 +276,22 @@ class SharedRunState:
     def periods(self) -> list[int]:
         """The `RoundShares.periods` of the next round."""
         periods = [self.shares.periods.get(rank, 0) for rank in self.members]
-        if self._unhealthy and self.wire == "sparse":  # most of a chunk stays with its owner, who would discard it
+        without_chunk = set(self._leaving)
+        if self.wire == "sparse":
+            without_chunk |= self._unhealthy
+        if without_chunk:  # the error of a chunk's mean stays with its owner, who would discard it or take it along
             spared = [
-                period or int(rank in self._unhealthy) for rank, period in zip(self.members, periods, strict=True)
+                1 if rank in self._leaving else period or int(rank in without_chunk)
+                for rank, period in zip(self.members, periods, strict=True)
             ]
             periods = spared if 0 in spared else periods
         return periods if self.allows_parts else [min(1, period) for period in periods]
+
+    @property
+    def needs_leaving_ranks(self) -> bool:
+        """Whether some ranks stay, and all of them are still receiving the model from those that are leaving."""
+        staying = set(self.members) - self._leaving
+        return bool(staying) and staying <= self._unhealthy
 
     @property
     def has_final_average(self) -> bool:
@@ -348,6 +370,7 @@ class SharedRunState:
         self.durable_checkpoint = int(table[:, RankStatusField.SAVED].min())
         self._update_schedule(table)
         self._update_shares(table)
+        self._leaving = frozenset()  # the end of the run is planned without them
         if self.shard_weighting is not None:
             self.shard_weighting.update(self.members, table)
         if _is_requested(table, RankRequestFlags.NO_PAUSE):
@@ -359,6 +382,8 @@ class SharedRunState:
         if self.end is None and not self.extension_due:  # the final average must include the new parameters
             self.end = self._reason_to_end(table)
             self.flush_cycles = self._plan_flush() if self.has_final_average else 0
+        if self.end is None:
+            self._update_leaving(table)
         # Without a mean, a membership change makes a returning rank the source for the others.
         lacks_source = not table[:, RankStatusField.WEIGHT].any() and _has_health(table, Health.RETURNING)
         self.change_due = self.end is None and (lacks_source or _is_requested(table, RankRequestFlags.CHANGE))
@@ -372,6 +397,7 @@ class SharedRunState:
             "controller": self.controller.state_dict(),
             "shares": self.shares.state_dict(),
             "unhealthy": sorted(self._unhealthy),
+            "leaving": sorted(self._leaving),
             "sample_schedule": self.sample_schedule and self.sample_schedule.state_dict(),
             "end": None if self.end is None else self.end.name,
         }
@@ -387,6 +413,7 @@ class SharedRunState:
             MembershipChange(round_, tuple(joined), tuple(lost)) for round_, joined, lost in state["changes"]
         ]
         self._unhealthy, self.shares = frozenset(state["unhealthy"]), UploadShares(state["shares"])
+        self._leaving = frozenset(state["leaving"])
         self.sample_schedule = state["sample_schedule"] and SampleSchedule.from_state_dict(state["sample_schedule"])
         self.end = EndReason[state["end"]] if state["end"] else None
         self.controller.load_state_dict(state["controller"])
@@ -412,6 +439,7 @@ class SharedRunState:
         )
         self.has_joining_ranks, self.change_due, self.extension_due = has_joining_ranks, False, False
         self.shares.set_members(members)
+        self._leaving = self._leaving.intersection(members)
         self._size_ratio, self.flush_cycles = 0.0, 0  # after a loss, ranks may have different parts of the final model
 
     def count_sparse_round(self, payload_bytes: int, buffer_bytes: int, ends_cycle: bool) -> None:
@@ -489,11 +517,25 @@ class SharedRunState:
         controller, budget_s = self.controller, max(MIN_END_S, END_SHARE * self.elapsed_s)
         if self.wire != "sparse" or self.has_joining_ranks or controller.is_probing:
             return 0
-        exact_s, cycle_s = (
-            self.fragments * controller.times.duration(ratio / self.fragments) * self._step_s
-            for ratio in (1.0, controller.size_ratio(self.codec))
+        if self._cycle_s(None) <= budget_s:
+            return 0
+        return min(MAX_FLUSH_CYCLES, max(1, int(budget_s / self._cycle_s(self.codec))))
+
+    def _cycle_s(self, codec: Codec | None) -> float:
+        """Returns the expected seconds in which all fragments are averaged once with `codec`."""
+        load = self.controller.size_ratio(codec) / self.fragments
+        return self.fragments * self.controller.times.duration(load) * self._step_s
+
+    def _update_leaving(self, table: np.ndarray) -> None:
+        """Finds the ranks that are leaving and have taken their last step, and decides how they send the rest."""
+        if not _is_requested(table, RankRequestFlags.NO_PAUSE):
+            return
+        rows = zip(self.members, table[:, RankStatusField.REQUESTS], table[:, RankStatusField.LEFT], strict=True)
+        self._leaving = frozenset(
+            rank for rank, requests, has_left in rows if has_left and int(requests) & RankRequestFlags.NO_PAUSE
         )
-        return 0 if exact_s <= budget_s else min(MAX_FLUSH_CYCLES, max(1, int(budget_s / cycle_s)))
+        is_link_known = not self.controller.is_probing
+        self._has_time_for_dense_cycle = is_link_known and self._cycle_s(find_codec("int8")) <= MAX_DEPARTURE_S
 
     def _update_shares(self, table: np.ndarray) -> None:
         if table.shape[1] <= UPLOAD_COLUMN or not table[:, UPLOAD_COLUMN].all():

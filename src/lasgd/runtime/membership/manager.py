@@ -17,11 +17,12 @@ from lasgd.core.flat_layout import FlatLayout, ModelFragment
 from lasgd.core.membership_transition import MAX_STEPS_ALONE, MemberSyncState, plan_transition
 from lasgd.core.replica import Replica
 from lasgd.core.replica_health import Health
-from lasgd.core.run_state import EndReason, RunStateDict, SharedRunState, check_run_state
+from lasgd.core.run_state import MAX_DEPARTURE_S, EndReason, RunStateDict, SharedRunState, check_run_state
 from lasgd.errors import PeerError
 from lasgd.protocol import Amount, Count, decode_all, encode, malformed, require
 from lasgd.rendezvous.group import RankGroup
 from lasgd.rendezvous.lighthouse_client import MODEL_LOST_MESSAGE
+from lasgd.runtime.membership.departure import Departure
 from lasgd.runtime.membership.mean_transfer import MeanTransfer
 
 EXCHANGE_TIMEOUT_S = 10.0
@@ -75,7 +76,7 @@ class MembershipManager:
         self._generation = group.rendezvous.generation  # of the latest completed round
         self._steps_at_round = 0
         self._samples_in_mean = 0
-        self._rounds_after_last_step = 0
+        self._departure = Departure(replica, run_state)
         self._ended_between_rounds = False
         self._final_offsets: list[int] = []  # for each member, how many elements of the final average it has
         group.rendezvous.has_model = not group.is_joining
@@ -85,18 +86,23 @@ class MembershipManager:
         """Applies a pending membership change, which may be this rank's own departure. Raises PeerError."""
         if self._group.is_connected and self._run_state.extension_due:
             self._wait_extended()
-        if self._group.is_connected and not self._run_state.change_due:
-            return
-        try:
-            if not (departs := self._run_state.change_due and self._may_depart):
+        if self._run_state.change_due and self._departure.is_due:
+            self._depart(f"the link is too slow to carry it within {MAX_DEPARTURE_S:g} s")
+        elif self._run_state.change_due or not self._group.is_connected:
+            try:
                 self.wait_reconfigured()
-        except PeerError:
-            if not (departs := self._replica.counters.is_leaving):  # a preempted rank leaves without the others
-                raise
-        if departs:
-            self._run_state.end = EndReason.DEPARTED
-            self._group.leave()
+            except PeerError as error:
+                if not self._replica.counters.is_leaving:
+                    raise
+                self._depart(str(error))  # a preempted rank leaves without the others
         self._ended_between_rounds = self._run_state.end is not None
+        self._departure.before_snapshot()
+
+    def _depart(self, obstacle: str) -> None:
+        """Leaves the run. `obstacle` says why the other ranks lack some of this rank's progress, if they do."""
+        self._departure.warn_if_incomplete(obstacle)
+        self._run_state.end = EndReason.DEPARTED
+        self._group.leave()
 
     def _wait_extended(self) -> None:
         """Adds the parameters that any rank has unfrozen to the layout. Collective."""
@@ -118,14 +124,9 @@ class MembershipManager:
     def _extend(self, added: Mapping[str, bool]) -> None:
         if added != self._replica.layout.added:
             self._replica.extend(added)
-            self._rounds_after_last_step = 0
+            self._departure.restart()
             for callback in self.layout_callbacks:
                 callback(self._replica.layout)
-
-    @property
-    def _may_depart(self) -> bool:
-        """Whether this rank wants to leave and every fragment has been averaged since its last local step."""
-        return self._replica.counters.is_leaving and self._rounds_after_last_step >= len(self._replica.fragments)
 
     def wait_mean(self, request: AllReduceMean, run_round: RoundFunction) -> AllReduceResult | FailedResponse:
         """Runs one round. If a rank is lost, raises PeerError or returns FailedResponse, as the policy says.
@@ -137,16 +138,15 @@ class MembershipManager:
         if self._ended_between_rounds:
             return FailedResponse(PeerError("training has finished in a round that this rank missed"))
         counters = self._replica.counters
-        has_left = counters.has_left
         self._unfrozen = self.find_unfrozen()
         counters.wants_extension, counters.lacks_mean = bool(self._unfrozen), self._replica.lacks_mean
-        counters.wants_change = self._rendezvous.is_change_requested or self._may_depart
+        counters.wants_change = self._rendezvous.is_change_requested or self._departure.is_due
         try:
             mean = run_round(request)
         except PeerError as error:
             self._group.policy.on_lost_rank(error)
             return FailedResponse(error)
-        self._rounds_after_last_step += has_left
+        self._departure.count_round(request.sent, mean)
         self._generation = self._rendezvous.generation
         if self._replica.health is not Health.RETURNING or mean.values is not None:
             self._steps_at_round = counters.local_steps
@@ -251,6 +251,7 @@ class MembershipManager:
         self._extend(additions[source])
         if group.rank in transition.rejoining:
             run_state.load_state_dict(states[source])
+            self._departure.restart()
             counters.saved_checkpoint = run_state.checkpoint
             if not self._generation:
                 counters.earlier_s = run_state.elapsed_s
