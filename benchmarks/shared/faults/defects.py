@@ -1,0 +1,70 @@
+"""Mistakes that the library once had. Putting one back must break an invariant, or the checks are too weak."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Sequence
+from unittest import mock
+
+from lasgd.core import membership_transition
+from lasgd.core.membership_transition import MemberSyncState
+from lasgd.core.replica import Replica
+from lasgd.core.run_state import SharedRunState
+from lasgd.runtime.averaging import Averaging
+from lasgd.runtime.membership.departure import Departure
+
+Patch = contextlib.AbstractContextManager
+
+
+def majority_wins() -> Patch:
+    """After a membership change, the largest set of ranks with equal state overrules ranks with more training."""
+    choose_source = membership_transition._choose_source
+
+    def choose_by_size(candidates: Sequence[MemberSyncState]) -> MemberSyncState:
+        sizes = Counter((member.generation, member.round) for member in candidates)
+        ended = [member for member in candidates if member.has_ended]
+        largest = [member for member in candidates if sizes[member.generation, member.round] == max(sizes.values())]
+        return choose_source(ended or largest)
+
+    return mock.patch.object(membership_transition, "_choose_source", choose_by_size)
+
+
+@contextlib.contextmanager
+def leaves_after_one_cycle():
+    """A rank leaves after one cycle of rounds, even if they are sparse."""
+    has_sent_a_cycle = property(lambda self: self._rounds >= len(self._replica.fragments))
+    with (
+        mock.patch.object(Departure, "is_complete", has_sent_a_cycle),
+        mock.patch.object(SharedRunState, "_update_leaving", lambda self, table: None),
+    ):
+        yield
+
+
+def joins_before_merge() -> Patch:
+    """A joining rank stops waiting once all fragments have arrived, even if their merge has been deferred."""
+    wait_joined, is_healthy = Averaging.wait_joined, Replica.is_healthy.fget
+    waiting: set[Replica] = set()
+
+    def wait_arrived(averaging: Averaging, timeout_s: float) -> None:
+        waiting.add(averaging.replica)
+        try:
+            wait_joined(averaging, timeout_s)
+            averaging.replica.merge()
+        finally:
+            waiting.remove(averaging.replica)
+
+    def seems_healthy(replica: Replica) -> bool:
+        return not replica.is_recovering if replica in waiting else is_healthy(replica)
+
+    patches = contextlib.ExitStack()
+    patches.enter_context(mock.patch.object(Averaging, "wait_joined", wait_arrived))
+    patches.enter_context(mock.patch.object(Replica, "is_healthy", property(seems_healthy)))
+    return patches
+
+
+DEFECTS: dict[str, Callable[[], Patch]] = {
+    "majority-wins": majority_wins,
+    "leaves-after-one-cycle": leaves_after_one_cycle,
+    "joins-before-merge": joins_before_merge,
+}

@@ -1,0 +1,192 @@
+"""The training script of every rank, in virtual time and in real processes. Its model records the steps that it holds.
+
+Every step of every process adds 1 to an element that no other step touches. Averaging dilutes that value, and no wire
+format turns a zero into anything else. So the nonzero elements are the set of steps that a model holds. Such sets are
+integers with one bit per step.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+import lasgd
+from lasgd.checkpoint.storage import list_shards, load_shard
+
+MAX_PROCESSES = 32
+BATCH_SIZE = 2
+ZERO, NONZERO = 1e-5, 0.02
+"""A model lacks a step below the first magnitude, which allows for rounding. Above the second it certainly holds it."""
+STRIDE = 1237
+"""An odd distance between the elements of consecutive steps, which spreads them over all fragments."""
+
+LIBRARY_CONSTANTS = {"WARM_UP_STEPS": math.inf}
+"""During its warm-up, a rank is reset only for NaN or Inf. Afterwards, a step that changes a single element would look
+like divergence whenever its fragment has been still for a while."""
+
+Record = Callable[..., None]
+"""Adds an event of this process to the history: `record(kind, **details)`."""
+
+
+@dataclass(frozen=True)
+class Workload:
+    """The settings of a run, which are equal on all ranks."""
+
+    wire: str = "fp32"
+    fragments: int = 2
+    steps_per_round: float = 1.0
+    momentum: float = 0.0
+    samples: int | None = 300
+    """The budget, or None if it is `seconds`."""
+    seconds: float | None = None
+    shares_data: bool = True
+    """Whether the ranks divide one epoch of a dataset. Otherwise each has endless data of its own."""
+    saves: bool = True
+    """Whether the run has a folder, with checkpoints."""
+    transport: str = "zeromq"
+    max_steps: int = 128
+    """The steps of one process that have an element, a power of two. Later ones change nothing."""
+
+
+class StepSetModel(torch.nn.Module):
+    def __init__(self, max_steps: int, process: int):
+        super().__init__()
+        size = MAX_PROCESSES * max_steps
+        self.steps = torch.nn.Parameter(torch.zeros(size))
+        self.origin = torch.nn.Parameter(torch.tensor([100.0 + process]))  # tells initial weights from each other
+        self.elements = np.arange(size) * STRIDE % size
+
+    def describe(self) -> dict[str, Any]:
+        """Returns the steps that the model may hold and certainly holds, and its extreme values."""
+        values = self.steps.detach().numpy()[self.elements]
+        magnitudes = np.abs(values)
+        return {
+            "possible": _to_set(magnitudes > ZERO),
+            "certain": _to_set(magnitudes > NONZERO),
+            "origin": self.origin.item() - 100.0,
+        }
+
+    def weights_by_step(self) -> dict[int, float]:
+        values = self.steps.detach().numpy()[self.elements]
+        return {step: float(values[step]) for step in np.flatnonzero(values).tolist()}
+
+    def digest(self) -> str:
+        return hashlib.sha256(b"".join(each.detach().numpy().tobytes() for each in self.parameters())).hexdigest()[:12]
+
+
+def _to_set(mask: np.ndarray) -> int:
+    return int.from_bytes(np.packbits(mask, bitorder="little").tobytes(), "little")
+
+
+def train(
+    workload: Workload,
+    process: int,
+    folder: Path,
+    record: Record,
+    compute: Callable[[], None],
+    on_attached: Callable[[lasgd.Averaging], None] = lambda averaging: None,
+) -> None:
+    """Trains until the run has finished or this rank has left it, and records how that has ended.
+
+    `process` is a number below MAX_PROCESSES that no other process of the run has. `compute` takes the time of a step.
+    """
+    model = StepSetModel(workload.max_steps, process)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0, momentum=workload.momentum)
+    config = lasgd.AveragingConfig(
+        wire=workload.wire,
+        fragments=workload.fragments,
+        steps_per_round=workload.steps_per_round,
+        transport=workload.transport,
+        checkpoints=4 if workload.saves else 0,
+    )
+    budget = {"samples": workload.samples, "seconds": workload.seconds, "batch_size": BATCH_SIZE}
+    try:
+        averaging = lasgd.attach(model, optimizer, **budget, run=folder if workload.saves else None, config=config)
+        with averaging:
+            _observe(averaging, model, record)
+            on_attached(averaging)
+            _take_steps(workload, process, averaging, model, optimizer, record, compute)
+    except SystemExit:  # how a rank of `lasgd run` leaves
+        record("left")
+        raise
+    except Exception as error:
+        record("failed", error=type(error).__name__, message=str(error))
+        raise
+    if not averaging.run_state.has_final_average:
+        record("left")
+        return
+    record(
+        "finished",
+        progress=averaging.progress,
+        digest=model.digest(),
+        weights=model.weights_by_step(),
+        is_exact=not averaging.run_state.flush_cycles,
+        **model.describe(),
+    )
+
+
+def _observe(averaging: lasgd.Averaging, model: StepSetModel, record: Record) -> None:
+    def on_interval(kind: str, begin_s: float, end_s: float) -> None:
+        if kind == "round":
+            generation, members = averaging.group.rendezvous.generation, list(averaging.group.members)
+            record("round", generation=generation, members=members, wire=averaging.run_state.wire)
+
+    record(
+        "attached",
+        number=averaging.rank,
+        has_joined=averaging.has_joined,
+        resumed_samples=averaging.run_state.resumed_samples,
+        **model.describe(),
+    )
+    averaging.on_record(on_interval)
+
+
+def _take_steps(
+    workload: Workload,
+    process: int,
+    averaging: lasgd.Averaging,
+    model: StepSetModel,
+    optimizer: torch.optim.Optimizer,
+    record: Record,
+    compute: Callable[[], None],
+) -> None:
+    if workload.shares_data:
+        dataset = list(range(workload.samples))
+        sampler = lasgd.ElasticSampler(dataset)
+        loader = torch.utils.data.DataLoader(dataset, BATCH_SIZE, sampler=sampler, collate_fn=list)
+    else:
+        loader = ([process, number] for number in itertools.count())
+    model.steps.grad = torch.zeros_like(model.steps)
+    for number, batch in enumerate(averaging.batches(loader)):
+        compute()
+        step = process * workload.max_steps + number if number < workload.max_steps else None
+        model.steps.grad.zero_()
+        if step is not None:
+            model.steps.grad.numpy()[model.elements[step]] = -1.0
+        record("computed", step=step, samples=batch if workload.shares_data else [])
+        optimizer.step()
+        record(
+            "stepped",
+            step=step,
+            is_late=averaging.run_state.end is not None,  # the final average discards such a step
+            is_healthy=averaging.replica.is_healthy,
+            **model.describe(),
+        )
+
+
+def describe_checkpoint(workload: Workload, folder: Path) -> dict[str, int]:
+    """Returns the samples and the steps of the newest readable checkpoint in a run folder, or zeros."""
+    files = [file for file in list_shards(folder / "checkpoints") if not file.problem]
+    if not files:
+        return {"samples": 0, "certain": 0}
+    newest, model = max(files, key=lambda file: file.samples), StepSetModel(workload.max_steps, 0)
+    model.load_state_dict(load_shard(newest.path(folder / "checkpoints"))["model"])
+    return {"samples": newest.samples, "certain": model.describe()["certain"]}
