@@ -534,8 +534,10 @@ class SharedRunState:
         self._leaving = frozenset(
             rank for rank, requests, has_left in rows if has_left and int(requests) & RankRequestFlags.NO_PAUSE
         )
-        is_link_known = not self.controller.is_probing
-        self._has_time_for_dense_cycle = is_link_known and self._cycle_s(find_codec("int8")) <= MAX_DEPARTURE_S
+        # A sparse round may be too short to tell latency from bandwidth, so all its time counts as transfer time.
+        controller = self.controller
+        growth = controller.size_ratio(find_codec("int8")) / controller.size_ratio(controller.codec)
+        self._has_time_for_dense_cycle = 0 < growth * self._cycle_s(controller.codec) <= MAX_DEPARTURE_S
 
     def _update_shares(self, table: np.ndarray) -> None:
         if table.shape[1] <= UPLOAD_COLUMN or not table[:, UPLOAD_COLUMN].all():
