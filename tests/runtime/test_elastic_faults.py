@@ -53,7 +53,7 @@ def test_a_rank_leaves_a_link_that_is_too_slow_for_that_after_a_deadline_and_say
     (warning,) = [each["message"] for each in events(outcome, "warning", 1) if "leaves" in each["message"]]
     assert "too slow to carry it within 20 s" in warning
     times_s = {event.kind: event.time_s for event in outcome.events if event.process == 1}
-    assert 20 < times_s["left"] - times_s["sigterm"] < 30
+    assert 20 < times_s["left"] - times_s["sigterm"] < 35  # a few rounds of 3 s precede and follow the deadline
 
 
 def test_the_only_rank_with_the_model_leaves_only_after_a_joining_rank_has_it():
