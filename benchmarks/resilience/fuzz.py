@@ -86,6 +86,14 @@ def fuzz(target: Target, inputs: int, seed: int) -> dict[str, Any]:
     }
 
 
+def bars(figures: dict[str, Any], is_quick: bool) -> list[Bar]:
+    result = [Bar("decoders with a failing input", sum(each["failed"] for each in figures.values()), at_most=0)]
+    for name in TARGETS:
+        count = figures[name]["inputs"] if name in figures else None
+        result.append(Bar(f"inputs of `{name}`", count, at_least=QUICK_INPUTS if is_quick else INPUTS))
+    return result
+
+
 def main() -> int:
     parser = make_parser("fuzz", __doc__)
     parser.add_argument("--decoders", nargs="+", choices=TARGETS, default=TARGETS, metavar="NAME", help="default: all")
@@ -94,14 +102,15 @@ def main() -> int:
     inputs, path = QUICK_INPUTS if arguments.quick else arguments.inputs, result_path("fuzz", arguments)
     figures = json.loads(path.read_text())["figures"] if path and path.exists() else {}
     settings = {"inputs": inputs, "timeout_s": TIMEOUT_S, "max_growth_bytes": MAX_GROWTH_BYTES}
-    report = Report("fuzz", run_card(settings, [arguments.seed]), figures)
+    card = run_card(settings, [arguments.seed])
     for name in arguments.decoders:
-        figures[name] = fuzz(TARGETS[name], inputs, arguments.seed)
+        figures[name] = fuzz(TARGETS[name], inputs, arguments.seed) | {"commit": card["commit"]}
         print(f"{name}: {figures[name]}", flush=True)
-    report.add(Bar("decoders with a failing input", sum(each["failed"] for each in figures.values()), at_most=0))
-    for name in TARGETS:
-        count = figures[name]["inputs"] if name in figures else None
-        report.add(Bar(f"inputs of `{name}`", count, at_least=QUICK_INPUTS if arguments.quick else INPUTS))
+        if path is not None:  # so that an interrupted measurement keeps what it has
+            Report("fuzz", card, figures, bars(figures, arguments.quick)).store(path)
+    report = Report("fuzz", card, figures)
+    for bar in bars(figures, arguments.quick):
+        report.add(bar)
     return report.finish(path)
 
 
