@@ -94,7 +94,7 @@ def wait_copied(
     digests = split_digests(listing)
     sizes = np.array([int.from_bytes(each[:4]) for each in digests], dtype=np.int64)
     is_valid = len(listing) % DIGEST_BYTES == 0 and ((sizes > 0) & (sizes <= PIECE_BYTES)).all()
-    if pieces.views:
+    if pieces.views or is_source:
         is_valid = is_valid and sizes.tolist() == [len(view) for view in pieces.views]
     require(is_valid, f"rank {source}", f"the pieces of {what}", "they do not have the expected sizes")
     with contextlib.ExitStack() as stack:
