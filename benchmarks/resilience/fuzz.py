@@ -53,6 +53,7 @@ def run_libfuzzer(target: Target, inputs: int, seed: int, scratch: Path) -> None
         os.dup2(log, stream.fileno())
     tempfile.tempdir = str(scratch)  # libFuzzer exits without any cleanup
     corpus = tempfile.mkdtemp()
+    FOUND.mkdir(exist_ok=True)
     for index, data in enumerate([*target.seeds(), *target.found()]):
         Path(corpus, f"seed-{index}").write_bytes(data)
     options = {"runs": inputs, "seed": seed + 1, "max_len": MAX_INPUT_BYTES, "timeout": TIMEOUT_S}
