@@ -113,19 +113,25 @@ def store_request_seeds() -> list[bytes]:
 
 @contextlib.contextmanager
 def membership_requests() -> Process:
-    """Each message is an operation of the membership service with its arguments. Any other lets ten seconds pass."""
+    """Each message is a request to a service of the lighthouse. One with an unknown operation lets ten seconds pass."""
 
     def process(data: bytes) -> None:
         now_s = 0.0
-        service = MembershipService(2, lambda: now_s, is_new=True)
+        membership = MembershipService(2, lambda: now_s, is_new=True)
+        registry = MachineRegistry(membership, 2, lambda: now_s)
         for request in messages_of(data):
             operation, *arguments = frames_of(request)
-            if (name := operation.decode(errors="replace")) in service.operations:
+            name = operation.decode(errors="replace")
+            services = [service for service in (membership, registry) if name in service.operations]
+            for service in services:
                 with contextlib.suppress(RequestRejected):
                     service.handle_request(name, arguments, lambda results: None)
-            else:
+            if not services:
                 now_s += 10.0
-            service.tick(now_s)
+                membership.tick(now_s)
+                registry.tick(now_s)
+        membership.tick(now_s)
+        assert_printable(registry.status.failure)
 
     yield process
 
@@ -139,7 +145,10 @@ def membership_request_seeds() -> list[bytes]:
     status = {"generation": "g", "has_model": True, "timeout_s": 25.0, "usual_timeout_s": 1.5, "max_rank": 1}
     heartbeat = request(b"heartbeat", 0, heard=[1], **status)
     change = request(b"next_generation", 0, failed="g", **status)
+    finished = message(b"machine", MachineReport(OWN.name, "finished", {0: 0, 2: None}, leader=0).encode())
+    failed = message(b"machine", MachineReport(PEER.name, "failed", {1: 1}, "rank 1 has failed").encode())
     return [
+        sequence(failed, finished, message(b"script_state", 0), message(b"disconnected", OWN.name.encode()), b"wait"),
         sequence(b"allocate_rank", first, second, b"contacts"),
         sequence(heartbeat, second, b"wait", request(b"unreachable", 0, ranks=[1]), change),
         sequence(heartbeat, message(b"disconnected", OWN.name.encode()), b"wait", second),
@@ -221,7 +230,7 @@ def store_reply_seeds() -> list[bytes]:
 
 @contextlib.contextmanager
 def lighthouse_replies() -> Process:
-    """Each message is a reply to a rank that reserves its number and then asks for the first generation."""
+    """The messages are replies to a launcher that reports and reserves a rank, and to that rank when it starts."""
     client = _ScriptedClient("127.0.0.1:9", SECRET)
 
     def connect(store: Any, index: int, world_size: int, timeout_s: float, options: Any) -> None:
@@ -236,6 +245,7 @@ def lighthouse_replies() -> Process:
 
     def process(data: bytes) -> None:
         client.replies = (message(OK, reply) for reply in messages_of(data))
+        assert_printable(RunStatus.decode(client.request_values(1, "machine", timeout_s=0.0)[0]).failure)
         lighthouse_client.allocate_rank(client)
         rendezvous.wait_initial(math.inf)
         for contact in rendezvous.contacts.values():
@@ -250,7 +260,8 @@ def lighthouse_reply_seeds() -> list[bytes]:
     assignment = {"generation": "g", "rank": 1, "members": [0, 1], "contacts": [PEER, OWN]}
     running = {"is_running": True, "rank": 1, "members": [0], "contacts": [PEER]}
     refusal = {"is_early": True, "is_lost": False, "is_complete": False, "protocol": PROTOCOL_VERSION}
-    return [sequence(allocation, assignment), sequence(allocation, refusal, running)]
+    status = RunStatus(has_started=True, host_ranks=(0,)).encode()
+    return [sequence(status, allocation, assignment), sequence(status, allocation, refusal, running)]
 
 
 @contextlib.contextmanager
