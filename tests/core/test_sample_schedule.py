@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import random
 from collections import Counter
 from dataclasses import dataclass, field
 
@@ -31,7 +32,11 @@ class Rank:
 
 
 def simulate(ranks, size, epochs=1, round_s=0.01, outage_s=(0.0, 0.0), trained=(), stops_s=math.inf, window=0):
-    """Returns the last schedule and the time at which the run ended. No round begins or ends during `outage_s`."""
+    """Returns the last schedule and the time at which the run ended. No round begins or ends during `outage_s`.
+
+    `round_s` is the duration of all rounds, or a function of the time at which one begins.
+    """
+    duration_s = round_s if callable(round_s) else lambda _: round_s
     sizes = {index: rank.batch_size for index, rank in enumerate(ranks) if not rank.joins_s}
     latest = [SampleSchedule.create((size, 1), (size, 1), size * epochs, sizes, trained, window)]
     counters = [RankCounters(rank.batch_size, index) for index, rank in enumerate(ranks)]
@@ -59,7 +64,7 @@ def simulate(ranks, size, epochs=1, round_s=0.01, outage_s=(0.0, 0.0), trained=(
         if outage_s[0] <= now_s < outage_s[1]:
             reports = None
         elif reports is None:
-            reports, arrives_s = {index: cursors[index].report(now_s) for index in alive}, now_s + round_s
+            reports, arrives_s = {index: cursors[index].report(now_s) for index in alive}, now_s + duration_s(now_s)
         elif now_s >= arrives_s:
             latest[0], reports = latest[0].updated(reports), None
             if count(latest[0].trained) == size * epochs or now_s >= stops_s:
@@ -121,6 +126,38 @@ def test_ranks_neither_wait_nor_repeat_during_an_outage_of_many_epochs():
     simulate(ranks, 200, epochs=60, outage_s=(0.5, 4.0))
     assert seen(ranks) == Counter(range(200 * 60))
     assert max(rank.done_s for rank in ranks) <= ideal_s(ranks, 200 * 60) * 1.05
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_no_sample_is_repeated_while_no_round_takes_twice_as_long_as_the_previous_ones(seed):
+    rng = random.Random(seed)
+    ranks = [Rank(rng.randint(1, 16), rng.choice([0.002, 0.01, 0.05])) for _ in range(rng.randint(2, 4))]
+    size, epochs, round_s = rng.randint(4, 400), rng.randint(1, 6), rng.choice([0.01, 0.03, 0.2])
+    simulate(ranks, size, epochs, lambda _: round_s * rng.uniform(1.0, 1.8))
+    assert seen(ranks) == Counter(range(size * epochs))
+
+
+def test_a_late_round_skips_nothing_and_repeats_only_samples_that_were_drawn_during_it():
+    repeats = []
+    for begin_s in (0.01, 0.02, 0.1, 0.15, 0.2, 0.25, 0.3):
+        ranks = [Rank(8, 0.01), Rank(8, 0.04)]
+        simulate(ranks, 200, 6, lambda now_s, begin_s=begin_s: 0.5 if 0 <= now_s - begin_s < 0.012 else 0.01)
+        assert seen(ranks).keys() == set(range(1200))
+        steps = [rank.batches[int(begin_s / rank.step_s) : math.ceil((begin_s + 0.52) / rank.step_s)] for rank in ranks]
+        drawn_meanwhile = {position for batches in steps for _, positions in batches for position in positions}
+        repeats.append({position for position, times in seen(ranks).items() if times > 1})
+        assert repeats[-1] <= drawn_meanwhile
+    assert any(repeats)  # the price of never waiting, which the documentation states
+
+
+def test_a_rank_reserves_for_its_largest_step_and_for_what_its_loader_prefetches():
+    schedule = SampleSchedule.create((1000, 1), (1000, 1), 1000, {0: 2})
+    cursor = SampleCursor(RankCounters(2), lambda: schedule)
+    cursor.draw(150)
+    cursor.mark_trained(150)
+    cursor.expect_step(50)
+    assert cursor.report(0.0)[:2] == (150, 1000)  # the duration of the first round is unknown
+    assert cursor.report(0.0)[:2] == (150, 150 + 150 + 2 * 50)
 
 
 def test_the_others_train_on_the_rest_of_a_lost_rank_and_repeat_only_its_last_steps():

@@ -4,6 +4,9 @@ The training thread draws samples and marks them as trained, and the communicato
  1. Each thread replaces the immutable values that it owns, and only reads those of the other.
  2. The cursor remembers positions, not offsets into a queue, so it stays correct when a round changes the queue.
  3. A report that misses the latest step only delays its effect until the next round.
+
+A reservation is an estimate, and `draw` does not stop at its end. To make it binding, a rank would have to wait for a
+late round (docs/design/0023-sample-schedule.md).
 """
 
 from __future__ import annotations
@@ -38,6 +41,7 @@ class SampleCursor:
         self._shared: SampleSchedule | None = None
         self._extended: SampleSchedule | None = None  # with the future epochs that this rank has needed
         self._reported_s, self._round_s = math.inf, 0.0
+        self._max_step_samples = self._max_untrained = 0
 
     # Training thread
 
@@ -45,6 +49,10 @@ class SampleCursor:
     def untrained(self) -> int:
         """The number of positions that were drawn and are not marked as trained yet."""
         return count(self._untrained)
+
+    def untrained_after(self, positions: int) -> Ranges:
+        """Returns the positions that were drawn and are not marked as trained, except the oldest `positions`."""
+        return split(self._untrained, positions)[1]
 
     def next_position(self) -> int | None:
         """Returns the position that `draw` would return first, or None if no sample is left for this rank."""
@@ -61,7 +69,12 @@ class SampleCursor:
         drawn = self.peek(samples, end)
         self._available = split(self._available, count(drawn))[1]
         self._drawn, self._untrained = union(self._drawn + drawn), self._untrained + drawn
+        self._max_untrained = max(self._max_untrained, self.untrained)
         return drawn
+
+    def expect_step(self, samples: int) -> None:
+        """Makes reservations allow for optimizer steps of `samples` positions, if that exceeds the batch size."""
+        self._max_step_samples = max(self._max_step_samples, samples)
 
     def mark_trained(self, samples: int) -> None:
         """Marks the oldest `samples` positions that were drawn and not yet marked as trained."""
@@ -95,6 +108,7 @@ class SampleCursor:
         """Returns this rank's report for a round that begins at `now_s`."""
         counters, rank, schedule = self._counters, self._rank, self._latest()
         trained, drawn, size, step_s = self.trained, self._drawn, counters.batch_size, counters.step_s
+        is_first = self._reported_s == math.inf
         self._round_s, self._reported_s = max(now_s - self._reported_s, ROUND_TIME_DECAY * self._round_s), now_s
         while drawn and schedule.frontier < drawn[-1][1] and rank in schedule.speeds:
             schedule = schedule.extended(rank, count(schedule.queue(rank)) + 1)
@@ -102,7 +116,13 @@ class SampleCursor:
         num_trained, reserved = covered_prefix(queue, trained), covered_prefix(queue, drawn)
         if counters.has_left:
             return SamplerReport(num_trained, num_trained)
+        if is_first:  # nothing tells how long this round takes, so it must not reassign anything
+            return SamplerReport(num_trained, count(queue), size)
+        # A loader that prefetches draws many batches at once when an epoch begins.
+        reserved = max(reserved, num_trained + self._max_untrained)
         is_idle = schedule.is_exhausted and num_trained == count(queue)
         paused_s = max(0.0, now_s - counters.boundary_s - 2 * step_s) if step_s and not is_idle else 0.0
-        reserved += size * max(1, math.ceil(RESERVED_ROUNDS * self._round_s / step_s) if step_s else 1)
+        steps_per_round = self._round_s / step_s if step_s else 1.0  # an unfinished first step has lasted a round
+        steps = math.ceil(RESERVED_ROUNDS * steps_per_round)
+        reserved += max(1, steps) * max(size, self._max_step_samples)
         return SamplerReport(num_trained, reserved, size, step_s, paused_s)

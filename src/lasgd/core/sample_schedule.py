@@ -162,7 +162,10 @@ class SampleSchedule:
             unassigned=tuple(sorted([*schedule.unassigned, *returned])),
         )
         active = {rank: r._replace(trained=0, reserved=r.reserved - r.trained) for rank, r in active.items()}
-        return schedule._with_unassigned_divided(active)._rebalanced(active)
+        schedule = schedule._with_unassigned_divided(active)
+        if not any(report.step_s for report in active.values()):  # no reservation rests on a measurement yet
+            return schedule
+        return schedule._rebalanced(active)
 
     def _with_unassigned_divided(self, reports: Mapping[int, SamplerReport]) -> SampleSchedule:
         """Divides the samples of lost ranks, which then precede those of later epochs even if these are reserved."""
