@@ -321,7 +321,7 @@ def test_a_schedule_that_runs_ahead_of_the_other_ranks_is_reported(lag, warns):
             check.step_done()
 
 
-def test_a_subclass_of_distributed_sampler_is_shared_unless_it_has_its_own_order(caplog):
+def test_a_subclass_of_distributed_sampler_is_shared_unless_it_has_its_own_order():
     class Renamed(DistributedSampler):
         pass
 
@@ -329,6 +329,5 @@ def test_a_subclass_of_distributed_sampler_is_shared_unless_it_has_its_own_order
         def __iter__(self):
             return reversed(list(super().__iter__()))
 
-    assert SharedLoader.find(DataLoader(DATA, sampler=Renamed(DATA, 2, 0)), 2).size == N and not caplog.text
+    assert SharedLoader.find(DataLoader(DATA, sampler=Renamed(DATA, 2, 0)), 2).size == N
     assert SharedLoader.find(DataLoader(DATA, sampler=Reversed(DATA, 2, 0)), 2) is None
-    assert "Reversed gives every rank a fixed shard" in caplog.text

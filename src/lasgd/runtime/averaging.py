@@ -282,20 +282,22 @@ class Averaging:
                 ...                                # an ordinary training step
 
         If the loader has an `ElasticSampler` or a DistributedSampler, the ranks divide each pass over the dataset
-        according to their speeds, so that every sample is seen once. Train on each batch before requesting the next.
+        according to their speeds, so that every sample is seen once. That sampler may be inside a batch sampler, and
+        the loader inside a wrapper that holds it as an attribute. Train on each batch before requesting the next.
 
         Any other loader is this rank's own data. Before each pass, `set_epoch` is called on the loader, its samplers
         and its dataset if they define it. After a checkpoint has been loaded, it resumes where it stopped.
 
         Inside `epochs`, iteration stops at the end of the epoch and continues from there in the next one. Raises
-        ConfigurationError if the loader is empty or cannot be restarted, and DataError if the dataset does not match
-        that of the other ranks or of the checkpoint.
+        ConfigurationError if the loader is empty, cannot be restarted, or has shards that cannot be rebalanced, and
+        DataError if the dataset does not match that of the other ranks or of the checkpoint.
         """
         return self.collective_guard.watch(self._hooks.iterate(self._loop.batches(loader)))
 
     def epoch_batches(self, loader: Iterable[Batch], epoch: int, epoch_samples: int) -> Iterator[Batch]:
         """Like `batches` within `epochs`, for a caller that counts epochs of `epoch_samples` samples of all ranks."""
         self._schedule_check.is_enabled = False  # such a caller drives its schedulers by the progress of all ranks
+        self._loop.accepts_fixed_shards = True  # it has planned its epochs for the loader as it is
         with self._loop.within_epoch(epoch, epoch_samples, 1, self.run_state.budget):
             yield from self.batches(loader)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import time
 import warnings
@@ -12,7 +13,10 @@ from typing import Any, TypeVar
 from lasgd.core.rank_counters import RankCounters
 from lasgd.core.run_state import EndReason, SharedRunState
 from lasgd.errors import ConfigurationError
+from lasgd.runtime.data.loader_wrapper import REMEDY, find_hidden_sharding, find_wrapped
 from lasgd.runtime.data.local_loader import LocalLoaderCycle
+from lasgd.runtime.data.sampler import ElasticSampler
+from lasgd.runtime.data.sampler_tree import count_shards, is_plain_distributed
 from lasgd.runtime.data.shared_data import SharedData
 from lasgd.runtime.data.shared_loader import SharedLoader
 
@@ -52,6 +56,8 @@ class BatchIterator:
         self.end_callbacks: list[Callable[[], None]] = []
         self.is_used = False
         """Whether the training loop gets its batches from this object."""
+        self.accepts_fixed_shards = False
+        """If True, wrapped loaders are not shared, and shards that cannot be rebalanced cause only a warning."""
         self._epochs_done = self._resumed_epochs = 0
         self._is_within_epoch = False
         self._epoch: tuple[int, int] | None = None  # the samples per epoch, as a fraction
@@ -122,7 +128,8 @@ class BatchIterator:
         """Yields batches from `loader`, restarting it as needed, until the current epoch or the run ends."""
         bar: Any = loader if hasattr(loader, "iterable") and hasattr(loader, "update") else None  # tqdm(loader)
         loader = loader if bar is None else bar.iterable
-        dataset, self.is_used = getattr(loader, "dataset", loader), True
+        inner = loader if self.accepts_fixed_shards else find_wrapped(loader)
+        dataset, self.is_used = getattr(inner, "dataset", inner), True
         # An iterator over the same dataset has been abandoned rather than being used at the same time.
         slot = next((i for i, other in enumerate(self._active) if other is dataset), len(self._active))
         if not slot and self._exhausted:
@@ -130,7 +137,7 @@ class BatchIterator:
         self._active[slot : slot + 1] = [dataset]
         without_step, steps = 0, self._counters.local_steps
         try:
-            with contextlib.closing(self._source(loader, slot)) as source:
+            with contextlib.closing(self._source(loader, inner, slot)) as source:
                 for batch in source:
                     yield batch
                     if bar is not None:
@@ -174,41 +181,80 @@ class BatchIterator:
         if self._run_state.end not in (EndReason.STOP, EndReason.DEPARTED):
             warnings.warn(message, stacklevel=5)
 
-    def _source(self, loader: Any, slot: int) -> Any:
-        """Returns a generator of batches. Only the first of several simultaneous loaders (`slot` 0) can be shared."""
+    def _source(self, loader: Any, inner: Any, slot: int) -> Any:
+        """Returns a generator of the batches of `loader`, which is `inner` or a wrapper around it.
+
+        Only the first of several simultaneous loaders (`slot` 0) can be shared.
+        """
         shared = None if slot or self.shared is None or self.shared.is_too_late else self.shared
-        if slot not in self._wrapped or self._wrapped[slot][0] is not loader:
+        wrapper = None if inner is loader else loader
+        is_new = slot not in self._wrapped or self._wrapped[slot][0] is not inner
+        if is_new:
             # A DistributedSampler is taken over only if samples can be rebalanced, and if it spans the run. In an
             # elastic run it cannot, and would give every machine the same batches.
             world_size = 0 if shared is None else None if shared.schedule or shared.is_elastic else self.shard()[1]
             if (previous := self._wrapped.get(slot, (None, None))[1]) is not None:
                 previous.close()
-            self._wrapped[slot] = loader, SharedLoader.find(loader, world_size)
+            self._wrapped[slot] = inner, SharedLoader.find(inner, world_size)
         if (wrapped := self._wrapped[slot][1]) is not None:
             wrapped.shard = self.shard()
             if shared is not None:
                 shared.bind(wrapped, self._epoch)
-                return self._shared_batches(shared)
+                return self._shared_batches(shared, wrapper)
         elif shared is not None and shared.schedule is not None:
             raise ConfigurationError(
                 "this run divides one dataset among its ranks, so every training loader needs that sampler: "
                 "DataLoader(dataset, sampler=lasgd.ElasticSampler(dataset), ...)"
             )
         self._cycles += [LocalLoaderCycle() for _ in range(len(self._cycles), slot + 1)]
-        return self._local_batches(self._cycles[slot].iterator(loader if wrapped is None else wrapped))
+        if wrapped is None or wrapper is not None:
+            return self._local_batches(self._cycles[slot].iterator(loader), is_new, could_share=shared is not None)
+        if is_new and wrapped.has_own_batches and not slot:
+            logging.getLogger("lasgd").warning(
+                "this run cannot rebalance samples, so it counts every step as batch_size samples, whatever the sizes "
+                "of the batch sampler's batches. Its epochs are therefore only approximately passes over the dataset"
+            )
+        return self._local_batches(self._cycles[slot].iterator(wrapped))
 
-    def _local_batches(self, cycle: Iterator[Batch]) -> Iterator[Batch]:
+    def _local_batches(
+        self, cycle: Iterator[Batch], checks: bool = False, could_share: bool = False
+    ) -> Iterator[Batch]:
+        """Yields batches from `cycle` until the epoch ends. With `checks`, it inspects the source of the first."""
         while not self._is_epoch_over:
             batch = next(cycle)
+            if checks:
+                self._check_sharding(cycle, could_share)
+                checks = False
             self._on_batch(batch)
             yield batch
 
-    def _shared_batches(self, shared: SharedData) -> Iterator[Any]:
+    def _check_sharding(self, cycle: Iterator[Any], could_share: bool) -> None:
+        """Reports a loader that divides a dataset among the ranks in a way that this run cannot take over."""
+        for source in find_hidden_sharding(cycle):
+            name, shards = type(source).__name__, count_shards(source)
+            if isinstance(source, ElasticSampler | SharedLoader):
+                raise ConfigurationError(f"averaging.batches cannot reach the {name} of this loader. {REMEDY}")
+            if not could_share or shards == 1:
+                continue
+            spans_run = shards == self.shard()[1]
+            remedy = "Use lasgd.ElasticSampler, or build the sampler for one rank and pass lasgd.SharedLoader(loader)"
+            if spans_run and is_plain_distributed(source) and not self.accepts_fixed_shards:
+                remedy = REMEDY
+            message = (
+                f"{name} gives every rank a fixed shard that averaging.batches cannot rebalance, so in each epoch fast "
+                f'ranks repeat samples and slow ranks omit some. {remedy}. To keep fixed shards, pass weighting="shard"'
+            )
+            if spans_run and not self.accepts_fixed_shards:
+                raise ConfigurationError(message)
+            logging.getLogger("lasgd").warning(message)
+            return
+
+    def _shared_batches(self, shared: SharedData, wrapper: Iterable[Any] | None) -> Iterator[Any]:
         def is_over() -> bool:  # with a time budget, epochs end by progress instead of by position
             return self._is_epoch_over if self._epoch_end == math.inf else self._is_over
 
         while not is_over() and self._wait_position(shared) < self._epoch_end:
-            with contextlib.closing(shared.batches(self._epoch_end, self._on_batch)) as batches:  # type: ignore
+            with contextlib.closing(shared.batches(self._epoch_end, self._on_batch, wrapper)) as batches:
                 for batch in batches:
                     yield batch
                     if is_over():

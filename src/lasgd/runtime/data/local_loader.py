@@ -14,7 +14,6 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from lasgd.errors import ConfigurationError, DataError
 from lasgd.runtime.data.random_state import get_random_state, use_random_state
-from lasgd.runtime.data.sampler import is_local_pass
 
 
 class LocalLoaderCycle:
@@ -130,12 +129,8 @@ class _Skipping:
 
 def _start(loader: Iterable[Any], skip: int = 0) -> tuple[list[Any], Iterator[Any]]:
     """Starts a pass. Returns a list of its first batch after `skip` batches, if there is one, and the iterator."""
-    token = is_local_pass.set(True)
-    try:
-        batches = iter(loader)
-        return list(islice(batches, skip, skip + 1)), batches
-    finally:
-        is_local_pass.reset(token)
+    batches = iter(loader)
+    return list(islice(batches, skip, skip + 1)), batches
 
 
 def replace_in_loader(loader: DataLoader[Any], **attributes: Any) -> Any:

@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Sized
-from contextvars import ContextVar
 from typing import Any
 
 import torch.distributed as dist
 from torch.utils.data import DistributedSampler
 
-from lasgd.errors import ConfigurationError, DataError
-
-is_local_pass: ContextVar[bool] = ContextVar("is_local_pass", default=False)
-"""True while `Averaging.batches` starts a loader in which it has found no sampler to take over."""
+from lasgd.errors import DataError
 
 
 class ElasticSampler(DistributedSampler):
@@ -25,7 +21,8 @@ class ElasticSampler(DistributedSampler):
 
     Each epoch is one permutation, of which faster ranks take a larger part. The samples of a lost rank go to the other
     ranks, and checkpoints record which samples are done, so that any number of ranks can resume within an epoch. Every
-    rank must have the same dataset. Batch sizes may differ, and `set_epoch` need not be called.
+    rank must have the same dataset. Batch sizes may differ, and `set_epoch` need not be called. No sample is skipped,
+    but a lost rank or an unusually late round may cause a few batches to be repeated.
 
     Outside of `Averaging.batches`, it behaves like a DistributedSampler over the ranks that torchrun has started.
 
@@ -47,11 +44,6 @@ class ElasticSampler(DistributedSampler):
         super().__init__(dataset, ranks, rank % ranks, shuffle, seed)  # pyright: ignore[reportArgumentType]
 
     def __iter__(self) -> Iterator[int]:
-        if is_local_pass.get():
-            raise ConfigurationError(
-                "averaging.batches cannot reach the ElasticSampler of this loader. Pass the DataLoader itself, with "
-                "sampler=ElasticSampler(...), and put any wrapper around averaging.batches(loader) instead"
-            )
         indices = super().__iter__()
         self.epoch += 1
         return indices

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
+import threading
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from typing import Any
 
 from lasgd.core.ranges import Ranges, count, subtract, union
@@ -12,8 +14,9 @@ from lasgd.core.rank_counters import RankCounters
 from lasgd.core.run_state import SharedRunState
 from lasgd.core.sample_cursor import SampleCursor
 from lasgd.core.sample_schedule import SamplerReport, SampleSchedule, check_datasets
-from lasgd.errors import DataError, format_count
+from lasgd.errors import ConfigurationError, DataError, format_count
 from lasgd.runtime.data.fingerprint import differs
+from lasgd.runtime.data.loader_wrapper import through_wrapper
 from lasgd.runtime.data.local_loader import set_epoch
 from lasgd.runtime.data.shared_loader import SharedLoader
 from lasgd.runtime.membership.multi_gpu_node import MultiGpuNode
@@ -28,7 +31,11 @@ REMEDY = "Resume with the original data and seed, or start a new run in another 
 
 
 class SharedData:
-    """This rank's access to the dataset that all ranks share. The training thread owns it."""
+    """This rank's access to the dataset that all ranks share. The training thread owns it.
+
+    A loader may prefetch on a thread of its own. That thread only draws from the cursor, and only during `batches`.
+    `_lock` keeps it apart from the training thread, and is never held while data is loaded.
+    """
 
     def __init__(
         self,
@@ -48,7 +55,9 @@ class SharedData:
         self._loader: SharedLoader | None = None
         self._summaries: list[list[float]] | None = None
         self._saved: Mapping[str, Any] = {}
-        self._yielded = 0  # samples that were yielded since the latest optimizer step
+        self._yielded = self._yielded_samples = 0  # the positions and the samples since the latest optimizer step
+        self._lock = threading.Lock()
+        self._training_thread = self._loop_thread = threading.get_ident()  # the latter iterates over `batches`
 
     @property
     def schedule(self) -> SampleSchedule | None:
@@ -93,43 +102,87 @@ class SharedData:
             self._summaries = None
         self._loader = loader
 
-    def batches(self, end: float, on_batch: Callable[[Any], None]) -> Iterator[Any]:
-        """Yields this rank's batches below position `end`, but no further than the end of the current epoch."""
+    def batches(
+        self, end: float, on_batch: Callable[[Any], None], wrapper: Iterable[Any] | None = None
+    ) -> Generator[Any, None, None]:
+        """Yields this rank's batches below position `end`, but no further than the end of the current epoch.
+
+        They pass through `wrapper`, if the loader has one. Raises ConfigurationError if that loses track of them.
+        """
         loader, cursor, schedule = self._loader, self.cursor, self.schedule
         assert loader is not None and cursor is not None and schedule is not None
-        self._yielded *= bool(self._counters.local_steps)  # a batch that the script has only looked at comes again
+        if not self._counters.local_steps:  # a batch that the script has only looked at comes again
+            self._yielded = self._yielded_samples = 0
         cursor.rewind(keep=self._yielded)
         if loader.size and (position := cursor.next_position()) is not None:
             end = min(end, schedule.epoch_end(position))
             set_epoch(loader.dataset, position // loader.size)
+            cursor.expect_step(loader.prepare(position))
+        self._loop_thread = loop_thread = threading.get_ident()
+        # The ranks of a node draw collectively, and a stream borrows the global random state.
+        needs_one_thread = self._node is not None or not loader.size
+        is_open, has_wrong_thread = True, False
+
+        def draw(positions: int) -> Ranges:
+            nonlocal has_wrong_thread  # an exception on the prefetcher's thread could leave the loop waiting
+            has_wrong_thread |= needs_one_thread and threading.get_ident() != loop_thread
+            with self._lock:
+                return cursor.draw(positions, end) if is_open and not has_wrong_thread else ()
+
+        loaded = loader.batches(draw, self._oldest_position)
         try:
-            for batch, samples in loader.batches(lambda n: cursor.draw(n, end), self._oldest_position):
-                on_batch(batch)
-                self._yielded += samples
-                yield batch
+            with contextlib.closing(loaded if wrapper is None else through_wrapper(wrapper, loaded)) as batches:
+                for batch, positions, samples in batches:
+                    on_batch(batch)
+                    self._yielded += positions
+                    self._yielded_samples += samples
+                    yield batch
+            if has_wrong_thread:
+                raise ConfigurationError(
+                    "the loader prefetches on another thread, which is not supported for a stream or on a multi-GPU "
+                    "node. Prefetch with the DataLoader's num_workers instead"
+                )
         except BaseException:
-            cursor.rewind(keep=self._yielded)
+            with self._lock:
+                is_open = False
+                cursor.rewind(keep=self._yielded)
             raise
         # No step may follow for the rest: it was dropped by drop_last, or began an incomplete gradient accumulation.
-        self._counters.samples += self._yielded
-        self._yielded = 0
+        self._counters.samples += self._yielded_samples
+        self._yielded = self._yielded_samples = 0
         cursor.mark_trained(cursor.untrained)
 
     def has_batch(self, end: float) -> bool:
         """Returns whether this rank has another batch below position `end`, as of the latest round."""
-        assert self._loader is not None and self.cursor is not None
-        needed = self._loader.draw_size if self._loader.drop_last else 1
-        return self.cursor.untrained - self._yielded + count(self.cursor.peek(needed, end)) >= needed
+        loader, cursor = self._loader, self.cursor
+        assert loader is not None and cursor is not None
+        wanted = loader.draw_size
+        while True:  # the next batch of a batch sampler may start far ahead
+            with self._lock:
+                prefetched, queued = cursor.untrained_after(self._yielded), cursor.peek(wanted, end)
+            if loader.holds_batch(prefetched + queued):
+                return True
+            if count(queued) < wanted:
+                return False
+            wanted *= 2
 
     def step_done(self, skipped: int) -> None:
         """Marks the batches that were yielded since the previous optimizer step as trained.
 
         It replaces the full batch that the step has counted, minus `skipped` ones, by their actual size.
         """
-        if self.cursor is not None:
+        if self.cursor is None:
+            return
+        if threading.get_ident() == self._training_thread != self._loop_thread:
+            raise ConfigurationError(
+                "averaging.batches is iterated on another thread than the one that steps the optimizer. Put a "
+                "prefetcher around the loader instead, as in averaging.batches(Prefetcher(loader))"
+            )
+        with self._lock:
             self.cursor.mark_trained(self._yielded)
-            self._counters.samples += self._yielded - (1 - skipped) * self._counters.batch_size
-            self._yielded = 0
+        self.cursor.expect_step(self._yielded)
+        self._counters.samples += self._yielded_samples - (1 - skipped) * self._counters.batch_size
+        self._yielded = self._yielded_samples = 0
 
     def report(self, now_s: float) -> tuple[float, ...]:
         """Returns this rank's header columns for a round. Called by the communicator."""

@@ -2,46 +2,47 @@
 
 from __future__ import annotations
 
-import copy
 import functools
 import json
-import logging
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator
 from itertools import count as count_from
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
-from torch.utils.data import (
-    BatchSampler,
-    DataLoader,
-    DistributedSampler,
-    IterableDataset,
-    RandomSampler,
-    SequentialSampler,
-)
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, RandomSampler, SequentialSampler
 from torch.utils.data._utils.pin_memory import pin_memory
 
 from lasgd.core.ranges import Ranges, count, split
 from lasgd.errors import DataError
+from lasgd.runtime.data.batch_order import BatchOrder
 from lasgd.runtime.data.fingerprint import summarize
-from lasgd.runtime.data.local_loader import empty_loader_error, replace_in_loader, set_epoch
+from lasgd.runtime.data.local_loader import empty_loader_error, replace_in_loader
 from lasgd.runtime.data.random_state import seeded_random_state, use_random_state
 from lasgd.runtime.data.sampler import ElasticSampler
+from lasgd.runtime.data.sampler_tree import copy_for_pass, index_sampler, is_plain_distributed, sharding_samplers
 from lasgd.runtime.data.stream_reader import StreamReader
 
 Draw = Callable[[int], Ranges]
 """Returns the next positions of this rank: as many as requested, or fewer at the end of a pass."""
 
 
+class LoadedBatch(NamedTuple):
+    """A batch, and what training on it counts for."""
+
+    batch: Any
+    positions: int  # how many of the drawn positions it completes
+    samples: int  # differs from `positions` if the ranges of a rank cut through the batches of a batch sampler
+
+
 class SharedLoader:
     """Wraps a DataLoader that is not sharded, so that `Averaging.batches` divides its samples among the ranks.
 
     The loader's sampler or batch sampler defines the order of each pass. It is evaluated with a random state that
-    depends only on `seed` and the number of the pass. A custom batch sampler's batches stay intact, so it must be the
-    same on all ranks. Raises DataError for an empty dataset.
+    depends only on `seed` and the number of the pass. A custom batch sampler must be the same on all ranks. Its
+    batches stay intact, and their sizes and their number may vary. Raises DataError for an empty dataset.
     """
 
     def __init__(self, loader: DataLoader[Any], seed: int = 0):
@@ -55,41 +56,44 @@ class SharedLoader:
         self._pass = 0
         self._order = functools.lru_cache(maxsize=2)(self._compute_order)  # a batch may span two passes
         self._stream = StreamReader(loader, seed) if isinstance(loader.dataset, IterableDataset) else None
-        self._sampler: Any = _index_sampler(loader)
-        self._item_size = 1  # the samples per item of the order, which is a whole batch with a custom batch sampler
+        self._sampler: Any = index_sampler(loader)
         batch_sampler: Any = loader.batch_sampler
-        self._is_batched = batch_sampler is not None and self._sampler is batch_sampler
+        self.has_own_batches = batch_sampler is not None and self._sampler is batch_sampler
+        """Whether the sampler yields whole batches instead of single indices."""
         self.batch_size: int = getattr(batch_sampler, "batch_size", None) or 1
-        self.drop_last = not self._is_batched and getattr(batch_sampler, "drop_last", False)
+        """The samples per batch. With a custom batch sampler, it is their rounded mean in the first pass."""
+        self.drop_last = not self.has_own_batches and getattr(batch_sampler, "drop_last", False)
         self.size = 0
-        """The samples per pass, or 0 for a stream. With a custom batch sampler, its batches times their mean size."""
+        """The samples of the first pass, or 0 for a stream."""
+        self._first_size = 0  # remains if a framework lowers `size` to shorten the passes
         if self._stream is None:
             if not len(order := self._order(0)) or (self.drop_last and len(order) < self.batch_size):
                 raise DataError(str(empty_loader_error(loader)))
-            if self._is_batched:
-                self._item_size = self.batch_size = max(1, round(sum(map(len, order)) / len(order)))
-            self.size = len(order) * self._item_size
+            self.size = self._first_size = order.positions if self.has_own_batches else len(order)
+            if self.has_own_batches:
+                self.batch_size = round(self.size / len(order))
             self._indices = _IndexQueue()
             name = "sampler" if batch_sampler is None else "batch_sampler"
             self._copy = replace_in_loader(loader, in_order=True, **{name: self._indices})
 
     @classmethod
     def find(cls, loader: Any, world_size: int | None) -> SharedLoader | None:
-        """Wraps a DataLoader with an ElasticSampler, or a DistributedSampler over `world_size` ranks (None: any)."""
+        """Wraps a DataLoader with an ElasticSampler, or a DistributedSampler over `world_size` ranks (None: any).
+
+        That sampler may be inside other samplers, unless these shard the data too.
+        """
         if isinstance(loader, SharedLoader):
             return loader
-        sampler: Any = _index_sampler(loader) if isinstance(loader, DataLoader) else None
-        if isinstance(sampler, ElasticSampler) or (
-            _is_distributed(sampler) and world_size in (None, sampler.num_replicas)
-        ):
-            return cls(loader, sampler.seed)
-        samplers = (sampler, getattr(sampler, "sampler", None))
-        if world_size and any(isinstance(each, DistributedSampler) and each.num_replicas > 1 for each in samplers):
-            logging.getLogger("lasgd").warning(
-                f"{type(sampler).__name__} gives every rank a fixed shard, so in each epoch fast ranks repeat samples "
-                "and slow ranks omit some. Use lasgd.ElasticSampler, or lasgd.SharedLoader around an unsharded loader"
-            )
-        return None
+        if not isinstance(loader, DataLoader):
+            return None
+
+        def can_replace(sampler: Any) -> bool:
+            if isinstance(sampler, ElasticSampler):
+                return True
+            return is_plain_distributed(sampler) and world_size in (None, sampler.num_replicas)
+
+        samplers = sharding_samplers(index_sampler(loader))
+        return cls(loader, samplers[0].seed) if samplers and all(map(can_replace, samplers)) else None
 
     @property
     def is_shuffled(self) -> bool:
@@ -97,7 +101,7 @@ class SharedLoader:
         sampler = self._sampler
         if type(sampler) is RandomSampler:
             return not sampler.replacement and len(sampler) == len(sampler.data_source)
-        return _is_distributed(sampler) and sampler.shuffle
+        return is_plain_distributed(sampler) and sampler.shuffle
 
     @property
     def draw_size(self) -> int:
@@ -110,23 +114,41 @@ class SharedLoader:
         if self._stream is not None:
             head = [self.loader.num_workers, [f"{value:.2g}" for sample in self.summaries(0) for value in sample]]
         else:
-            head = [item.tolist() if hasattr(item, "tolist") else item for item in self._order(0)[:64]]
+            head = [item.tolist() if hasattr(item, "tolist") else item for item in self._items(0)[:64]]
         return zlib.crc32(json.dumps(head, default=str).encode())
 
     def summaries(self, seed: int) -> list[list[float]]:
         """Reads two samples with the random `seed`, and returns numbers that summarize each."""
         if self._stream is not None:
             return list(map(summarize, StreamReader(self.loader, self._seed + seed).read(((0, 2),), 0)))
-        items = [self._order(0)[position] for position in (0, -1)]
-        indices = [[_to_index(item[0] if self._is_batched else item)] for item in items]
+        items = [self._items(0)[position] for position in (0, -1)]
+        if self.has_own_batches and self.loader.batch_sampler is not None:
+            items = [batch[0] for batch in items]
+        indices = [[_to_index(item)] for item in items]
         # A worker reads them if the loader has workers, because a dataset may open files that must not be inherited.
         options = {"num_workers": min(1, self.loader.num_workers), "worker_init_fn": self.loader.worker_init_fn}
         options |= {"multiprocessing_context": self.loader.multiprocessing_context}
         with use_random_state(seeded_random_state(seed)):
             return list(DataLoader(self.dataset, batch_sampler=indices, collate_fn=summarize, **options))
 
-    def batches(self, draw: Draw, oldest: Callable[[], int] = int) -> Iterator[tuple[Any, int]]:
-        """Yields each batch with its number of positions, until `draw` returns none. Workers draw ahead.
+    def prepare(self, position: int) -> int:
+        """Evaluates the order of the pass that contains `position`, and returns how many positions a batch may draw.
+
+        Call it on the training thread, because it borrows the global random state.
+        """
+        order = self._order(position // self.size)
+        if not self.has_own_batches:
+            return self.draw_size
+        return order.max_positions * self.part[1] + self.draw_size - 1  # positions are drawn in whole `draw_size`s
+
+    def holds_batch(self, ranges: Ranges) -> bool:
+        """Returns whether drawing the positions in `ranges` yields at least one batch."""
+        if self.has_own_batches:
+            return any(self._batches_starting_in(ranges))
+        return count(ranges) >= (self.draw_size if self.drop_last else 1)
+
+    def batches(self, draw: Draw, oldest: Callable[[], int] = int) -> Generator[LoadedBatch, None, None]:
+        """Yields batches until `draw` returns no position. Workers draw ahead.
 
         `oldest` returns the lowest position that may still be drawn.
         """
@@ -137,17 +159,58 @@ class SharedLoader:
                 samples = self._stream.read(self._own_part(ranges), oldest())
                 batch = self.loader.collate_fn(samples[0] if self.loader.batch_sampler is None else samples)
                 pins = self.loader.pin_memory and torch.cuda.is_available()
-                yield pin_memory(batch) if pins else batch, count(ranges)
-            return
-        sizes: deque[int] = deque()
-        self._indices.items = (sizes.append(count(each)) or self._index(self._own_part(each)) for each in draws)
+                yield LoadedBatch(pin_memory(batch) if pins else batch, count(ranges), count(ranges))
+        elif self.has_own_batches:
+            yield from self._load(self._own_batches(draws))
+        else:
+            yield from self._load((self._index(self._own_part(each)), count(each), count(each)) for each in draws)
+
+    def _load(self, requests: Iterable[tuple[Any, int, int]]) -> Iterator[LoadedBatch]:
+        """Loads the batch of each request, which consists of the indices and the counts of a `LoadedBatch`."""
+        counts: deque[tuple[int, int]] = deque()
+
+        def indices() -> Iterator[Any]:
+            for index, positions, samples in requests:
+                counts.append((positions, samples))
+                yield index
+
+        self._indices.items = indices()
         for batch in self._copy:
-            yield batch, sizes.popleft()
+            yield LoadedBatch(batch, *counts.popleft())
+
+    def _own_batches(self, draws: Iterable[Ranges]) -> Iterator[tuple[Any, int, int]]:
+        """Yields a request for each batch that starts in `draws`. The ranks of a node each take one of a group."""
+        index, parts = self.part
+        batches = self._batches_with_positions(draws)
+        while group := list(islice(batches, parts)):
+            own = group[index if index < len(group) else 0]  # all ranks of a node must take the step
+            yield own[0], sum(positions for _, positions in group), sum(len(batch) for batch, _ in group)
+
+    def _batches_with_positions(self, draws: Iterable[Ranges]) -> Iterator[tuple[Any, int]]:
+        """Yields each batch that starts in `draws`, and how many more of the drawn positions are done after it."""
+        drawn = done = 0
+        for ranges in draws:
+            batches = list(self._batches_starting_in(ranges))
+            ends = [drawn + offset for offset, _ in batches[1:]]  # each ends where the next one starts
+            drawn += count(ranges)
+            for (_, batch), end in zip(batches, [*ends, drawn], strict=False):
+                yield batch, end - done
+                done = end
+
+    def _batches_starting_in(self, ranges: Ranges) -> Iterator[tuple[int, Any]]:
+        """Yields each batch that starts in `ranges`, after the number of positions in `ranges` that precede it."""
+        preceding = 0
+        for begin, end in ranges:
+            for number in range(begin // self.size, (end - 1) // self.size + 1):
+                first = number * self.size
+                for start, batch in self._order(number).starting_in(begin - first, min(end - first, self.size)):
+                    yield preceding + first + start - begin, batch
+            preceding += end - begin
 
     def _own_part(self, ranges: Ranges) -> Ranges:
         """Returns this rank's part of a node's positions. If there are too few, it repeats the first part."""
         index, parts = self.part
-        size = -(-count(ranges) // (parts * self._item_size)) * self._item_size
+        size = -(-count(ranges) // parts)
         return split(split(ranges, index * size)[1] or ranges, size)[0]
 
     def close(self) -> None:
@@ -163,9 +226,17 @@ class SharedLoader:
 
     def __iter__(self) -> Iterator[Any]:
         """Yields this rank's fixed shard of one pass, in as many batches as every other rank. A stream never ends."""
-        skip, self.skip, steps = self.skip, 0, self._shard_steps(self.shard[1]) or None
-        ranges = (self._shard_ranges(self.shard, self._pass, step) for step in islice(count_from(), skip, steps))
-        return (batch for batch, _ in self.batches(lambda _: next(ranges, ()), lambda: 2**62))
+        skip, self.skip = self.skip, 0
+        if self.has_own_batches:
+            index, shards = self.shard
+            batches = [batch for _, batch in self._order(self._pass).starting_in(0, self.size)]
+            steps = range(skip, -(-len(batches) // shards))
+            loaded = self._load((batches[(step * shards + index) % len(batches)], 0, 0) for step in steps)
+        else:
+            steps = islice(count_from(), skip, self._shard_steps(self.shard[1]) or None)
+            ranges = (self._shard_ranges(self.shard, self._pass, step) for step in steps)
+            loaded = self.batches(lambda _: next(ranges, ()), lambda: 2**62)
+        yield from (each.batch for each in loaded)
 
     def shard_batch(self, shard: tuple[int, int], step: int) -> tuple[int, Any]:
         """Returns the pass and the indices of a fixed shard's batch number `step`, counted over all passes."""
@@ -181,7 +252,7 @@ class SharedLoader:
 
     def _index(self, ranges: Ranges) -> Any:
         """Returns the index or the list of indices with which the DataLoader loads the positions in `ranges`."""
-        if self._is_batched or self.loader.batch_sampler is None:
+        if self.loader.batch_sampler is None:
             return self._item(ranges[0][0])
         positions = [position for begin, end in ranges for position in range(begin, end)]
         if len(positions) == 1 < self.batch_size:  # BatchNorm cannot train on one sample
@@ -189,19 +260,33 @@ class SharedLoader:
         return list(map(self._item, positions))
 
     def _item(self, position: int) -> Any:
-        order = self._order(position // self.size)
-        return _to_index(order[position % self.size // self._item_size % len(order)])
+        number, offset = divmod(position, self.size)
+        return _to_index(self._order(number)[offset])
 
-    def _compute_order(self, number: int) -> Sequence[Any]:
+    def _items(self, number: int) -> Any:
+        """Returns what the sampler yields in a pass: indices or batches."""
+        return self._order(number).batches if self.has_own_batches else self._order(number)
+
+    def _compute_order(self, number: int) -> Any:
+        """Returns the indices of a pass, or its `BatchOrder`. Raises DataError if that has an unexpected length."""
         sampler, seed = self._sampler, self._seed + number
-        generator = torch.Generator().manual_seed(seed)
-        if self.is_shuffled or type(sampler) is SequentialSampler or _is_distributed(sampler):
-            size = len(sampler.dataset if isinstance(sampler, DistributedSampler) else sampler)  # type: ignore
-            return torch.randperm(size, generator=generator).numpy() if self.is_shuffled else range(size)  # type: ignore
-        sampler = _with_generator(sampler, generator)
-        set_epoch(sampler, number)
+        if self.is_shuffled or type(sampler) is SequentialSampler or is_plain_distributed(sampler):
+            source: Any = sampler.dataset if isinstance(sampler, DistributedSampler) else sampler
+            if not self.is_shuffled:
+                return range(len(source))
+            return torch.randperm(len(source), generator=torch.Generator().manual_seed(seed)).numpy()
         with use_random_state(seeded_random_state(seed)):
-            return list(sampler)
+            items = list(copy_for_pass(sampler, self.dataset, number, seed))
+        if self.loader.batch_sampler is None and items and _is_index_list(items[0]):
+            self.has_own_batches = True  # DataLoader(dataset, batch_size=None, sampler=BatchSampler(...))
+        if self.has_own_batches:
+            return BatchOrder(items, self._first_size)
+        if self._first_size not in (0, len(items)):
+            raise DataError(
+                f"{type(sampler).__name__} yields {self._first_size:,} samples in the first pass and {len(items):,} in "
+                f"pass {number + 1}. Ranks can divide only passes of equal length. Yield the same number in each pass"
+            )
+        return items
 
 
 class _IndexQueue:
@@ -213,27 +298,8 @@ class _IndexQueue:
         yield from self.items
 
 
-def _is_distributed(sampler: Any) -> bool:
-    """Returns whether the sampler is a DistributedSampler or an ElasticSampler whose order is unchanged."""
-    return getattr(type(sampler), "__iter__", None) in (DistributedSampler.__iter__, ElasticSampler.__iter__)
-
-
-def _index_sampler(loader: DataLoader[Any]) -> Any:
-    """Returns the loader's sampler of single indices, or its batch sampler if that does more than group them."""
-    batches: Any = loader.batch_sampler
-    if batches is None:
-        return loader.sampler
-    return batches.sampler if loader.batch_size is not None or type(batches) is BatchSampler else batches
-
-
-def _with_generator(sampler: Any, generator: torch.Generator) -> Any:
-    """Returns a copy of a sampler in which it and the sampler that it wraps use `generator` instead of their own."""
-    sampler = copy.copy(sampler)
-    if isinstance(getattr(sampler, "generator", None), torch.Generator):
-        sampler.generator = generator
-    if hasattr(sampler, "sampler"):
-        sampler.sampler = _with_generator(sampler.sampler, generator)
-    return sampler
+def _is_index_list(item: Any) -> bool:
+    return isinstance(item, list) or getattr(item, "ndim", 0) == 1
 
 
 def _to_index(item: Any) -> Any:
