@@ -111,8 +111,9 @@ def attach(
             batches show that their data differs (docs/how-to/different-data.md).
         timeout_s: The timeout of one averaging round.
         run: The folder for the checkpoints and the records of the run. If any rank's folder has a checkpoint, all ranks
-            resume from the newest. Hosts need not share the folder. `Averaging.register_state` adds further
-            objects to the checkpoints. A `Recorder` instead of a path records the run without checkpoints.
+            resume from the newest. A larger budget extends a finished run. Hosts need not share the folder.
+            `Averaging.register_state` adds further objects to the checkpoints. A `Recorder` instead of a path records
+            the run without checkpoints.
         trackers: Where to log metrics: "tensorboard", "wandb", or objects with `log(numbers, samples)` and `close()`.
         config: All other options.
         group: The result of `connect`, or a connected transport. The averaging takes ownership of it.
@@ -179,6 +180,8 @@ def attach(
         settings = schedule | _shared_settings(spec, config, adapt_steps) | {"weighting": weighting}
         run_settings = _training_settings(model, optimizers, batch_size) | settings
         if recorder is not None:
+            if saves:
+                recorder.extend(samples, seconds)
             recorder.open(group, node.rank if node else group.rank, config.lighthouse or "", run_settings)
             _on_error(cleanup, lambda _: recorder.release())
         settings["run"] = "checkpoints" if saves else run is not None

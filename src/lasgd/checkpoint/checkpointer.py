@@ -16,7 +16,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from lasgd.checkpoint import node_state
 from lasgd.checkpoint.selection import CheckpointSelector
-from lasgd.checkpoint.stateful import RngState, as_stateful, cpu_bytes, plain_state
+from lasgd.checkpoint.stateful import RngState, as_stateful, cpu_bytes, follows_steps, plain_state, replay_scheduler
 from lasgd.checkpoint.storage import ShardStorage, list_shards, load_shard
 from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, LasgdError
@@ -35,6 +35,9 @@ CLOSE_TIMEOUT_S = 600.0
 
 MAX_COPIED_BYTES = 128 * 2**20
 """A larger state in CPU memory is written to the page cache instead of being copied first."""
+
+RESERVED_NAMES = ("averaging", "rng", "version", "attempt", "writer", "initial_lrs", "run_budget", "followers")
+"""The entries of a checkpoint that are not the states of the user's objects."""
 
 
 class Checkpointer:
@@ -119,11 +122,13 @@ class Checkpointer:
     def register(self, objects: Mapping[str, Any]) -> None:
         """Adds objects to all later checkpoints. After `resume`, it restores them. Call it before the first step."""
         for name, value in objects.items():
-            if name in ("averaging", "rng", "version", "attempt", "writer", "initial_lrs", "followers", *self._objects):
+            if name in RESERVED_NAMES or name in self._objects:
                 raise ConfigurationError(f"the name {name!r} is already used in checkpoints; choose another one")
             self._objects[name] = as_stateful(name, value)
-        if self._loaded is not None:
-            self._restore(self._loaded, list(objects))
+        if self._loaded is None:
+            return
+        self._restore(self._loaded, list(objects))
+        if not self._has_other_budget(self._loaded):
             for name, optimizer in self._optimizers():  # creating a scheduler has changed the learning rates
                 for group, saved in zip(optimizer.param_groups, self._loaded[name]["param_groups"], strict=False):
                     group.update({key: value for key, value in saved.items() if key != "params"})
@@ -155,7 +160,20 @@ class Checkpointer:
         has_departed = averaging.run_state.end is EndReason.DEPARTED  # a node has saved when it agreed to leave
         if (trigger := self._trigger()) == self._last_trigger or (has_departed and self._node is not None):
             return
-        self._last_trigger, number = trigger, trigger[0]
+        self._last_trigger = trigger
+        self._save(trigger[0])
+
+    def save_final(self) -> None:
+        """Saves the state after the final average, from which a run with a larger budget can continue.
+
+        Call it once on all ranks, after the training loop. It does nothing unless the run has finished.
+        """
+        run_state = self._averaging.run_state
+        if run_state.has_final_average and not run_state.is_aborted:  # an aborted run has saved when it stopped
+            self._save(self._averaging.checkpoint_due + 1, is_final=True)
+
+    def _save(self, number: int, is_final: bool = False) -> None:
+        averaging = self._averaging
         overrides = {"checkpoint": number}
         collected = {} if self._node is None else node_state.wait_collected(self._node, averaging, self._objects)
         if self._is_follower:
@@ -171,7 +189,7 @@ class Checkpointer:
         timeout_s = FINAL_QUEUE_TIMEOUT_S if averaging.finished else 0.0
         try:
             if (timeout_s or not self._writer.is_full) and self._writer.wait_submit(
-                self._prepare_write(storage, number, overrides, collected), timeout_s
+                self._prepare_write(storage, number, overrides, collected, is_final), timeout_s
             ):
                 return
             self._warn(f"checkpoint {number} was skipped: the disk is still busy with earlier ones")
@@ -183,15 +201,17 @@ class Checkpointer:
         return self._averaging.checkpoint_due, self._averaging.counters.is_leaving
 
     def _prepare_write(
-        self, storage: ShardStorage, number: int, overrides: dict[str, Any], collected: dict[str, Any]
+        self, storage: ShardStorage, number: int, overrides: dict[str, Any], collected: dict[str, Any], is_final: bool
     ) -> Callable[[], None]:
         """Copies the state or writes it to the page cache, and returns the job that completes the checkpoint."""
         averaging, begin_s = self._averaging, time.monotonic()
         states = {name: stateful.state_dict() for name, stateful in self._objects.items()} | collected
         copies, durable = cpu_bytes(states) <= MAX_COPIED_BYTES, averaging.durable_checkpoint
         shard = plain_state(states, copies) | {"attempt": self._attempt, "writer": averaging.rank}
-        shard["initial_lrs"] = self._initial_lrs
-        shard["averaging"] = averaging.state_dict(buffers=copies) | overrides
+        shard["initial_lrs"], shard["run_budget"] = self._initial_lrs, self._budget
+        shard["averaging"] = averaging.state_dict(buffers=copies and not is_final) | overrides
+        if is_final:  # the model is the newest mean, and its distance from an older one would count as an update
+            shard["averaging"].pop("latest_mean", None)
         complete, healthy = None, True
         if not copies:
             complete, healthy, shard = storage.start_save(number, shard), is_healthy(shard, self._averaged), {}
@@ -289,21 +309,36 @@ class Checkpointer:
         loaders = state["loaders"] if is_own else estimate_states([state["loaders"]], 1)
         return shard | {"averaging": state | {"loaders": loaders}} if is_healthy(shard) else {}
 
+    @property
+    def _budget(self) -> list[float | None]:
+        return [self._averaging.run_state.budget, self._averaging.run_state.budget_s]
+
+    def _has_other_budget(self, shard: Mapping[str, Any]) -> bool:
+        return shard.get("run_budget", self._budget) != self._budget
+
     def _restore(self, shard: Mapping[str, Any], names: Sequence[str]) -> None:
-        for name in names:
+        """Loads the states of the objects with these `names`. With another budget, schedulers keep their new length."""
+        has_other_budget = self._has_other_budget(shard)
+        for name in sorted(names, key=lambda name: follows_steps(self._objects[name])):  # after their optimizers
             if name not in shard:
                 raise ConfigurationError(
                     f"the checkpoint has no state for {name!r}. Register the same objects as when it was saved, and "
                     "do so before the first step"
                 )
             try:
-                self._objects[name].load_state_dict(self._without_later_groups(name, shard[name]))
+                if has_other_budget and follows_steps(self._objects[name]):
+                    replay_scheduler(self._objects[name], shard[name])
+                else:
+                    self._objects[name].load_state_dict(self._without_later_groups(name, shard[name]))
             except (KeyError, RuntimeError, ValueError) as error:
                 detail = f"{type(error).__name__}: {error}".splitlines()[-1].strip("\t .")
                 raise ConfigurationError(
                     f"the checkpoint in {self._folder} does not fit {name}: {detail}. Resume with the original script, "
                     "or start a new run in another folder"
                 ) from error
+            if has_other_budget and isinstance(optimizer := self._objects[name], Optimizer):
+                for group in optimizer.param_groups:  # a scheduler that is created later starts from this value
+                    group["lr"] = group.get("initial_lr", group["lr"])
 
     def _without_later_groups(self, name: str, state: Any) -> Any:
         """Returns an optimizer's `state` without the parameter groups that the script adds only during the run."""
@@ -338,8 +373,9 @@ class AutomaticCheckpoints(RuntimeComponent):
         self._checkpointer.save_if_due()
 
     def wait_finalized(self) -> None:
-        """Saves the checkpoint of a run that was stopped early, and waits for the disk."""
+        """Saves the checkpoint of a run that has finished or was stopped early, and waits for the disk."""
         self._checkpointer.save_if_due()
+        self._checkpointer.save_final()
         self._checkpointer.close()
 
     def wait_closed(self, timeout_s: float) -> None:

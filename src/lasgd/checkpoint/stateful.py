@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import copy
+import warnings
 from collections import Counter
 from collections.abc import Mapping, MutableMapping
 from typing import Any
 
 import numpy as np
 import torch
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.averaging import Averaging
@@ -65,6 +67,22 @@ def as_stateful(name: str, value: Any) -> Any:
         f"{name!r} needs the methods state_dict and load_state_dict to be part of a checkpoint. Put plain values into "
         "a dict, and register that"
     )
+
+
+def follows_steps(value: Any) -> bool:
+    """Returns whether `value` is a scheduler whose learning rates depend only on its arguments and its steps."""
+    return isinstance(value, LRScheduler) and not isinstance(value, ReduceLROnPlateau)
+
+
+def replay_scheduler(scheduler: Any, state: Mapping[str, Any]) -> None:
+    """Steps a new scheduler as often as the one that saved `state`, so that it keeps its own length."""
+    while "last_epoch" not in state:  # a ChainedScheduler has only the counts of its parts
+        state = state["_schedulers"][0]
+    for group, lr in zip(scheduler.optimizer.param_groups, scheduler.get_last_lr(), strict=False):
+        group["lr"] = lr  # most schedulers derive the next value from this one
+    with warnings.catch_warnings(action="ignore", category=UserWarning):  # that the optimizer has not stepped
+        for _ in range(state["last_epoch"]):
+            scheduler.step()
 
 
 def cpu_bytes(state: Any) -> int:

@@ -473,6 +473,8 @@ class SharedRunState:
         self.round, self.samples, self.elapsed_s = round_, samples, elapsed_s
         self.resumed_samples = samples
         self.checkpoint, self.evaluation, self.durable_checkpoint = checkpoint, evaluation, checkpoint
+        if self._evaluations:  # with a larger budget, fewer of them have passed
+            self.evaluation = min(evaluation, self._completed_intervals(self._evaluations))
         self._passed_checkpoints = self._completed_intervals(self._checkpoints)
         self._checkpoint_due_s = self._next_checkpoint_s()
 

@@ -19,6 +19,7 @@ from lasgd.core.run_state import EndReason
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.recording.rank_reports import RankReport, WarningLog, build_record, rank_record
 from lasgd.rendezvous.group import RankGroup
+from lasgd.run_folder.extension import has_smaller_budget, reopen_finished
 from lasgd.run_folder.lock import RankFolderLock
 from lasgd.run_folder.model_file import save_model
 from lasgd.run_folder.progress import ProgressWriter, progress_line
@@ -87,6 +88,13 @@ class Recorder(RuntimeComponent):
         self._record: RunRecord | None = None  # the run.json that this rank has written
         self._is_complete = False
         self._write_lock = threading.Lock()  # the logging thread and the training thread both write to the folder
+
+    def extend(self, samples: int | None, seconds: float | None) -> None:
+        """Reopens a finished run in the folder if this budget exceeds its own. `attach` calls it before `open`."""
+        if has_smaller_budget(self.folder, samples, seconds) and (subfolder := reopen_finished(self.folder)):
+            logging.getLogger("lasgd").warning(
+                f"{self.folder}: extending the finished run to the larger budget. Its model is kept in {subfolder}"
+            )
 
     def open(self, group: RankGroup, rank: int, run_id: str, settings: Mapping[str, Any]) -> None:
         """Registers this rank in the run folder. `attach` calls it before the ranks synchronize their models.

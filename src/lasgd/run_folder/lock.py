@@ -60,16 +60,19 @@ def _in_use_error(path: Path) -> ConfigurationError:
 
 
 @contextlib.contextmanager
-def prepare_run_folder(out: Path, resume: Path | None, multi_host: bool = False) -> Iterator[None]:
+def prepare_run_folder(
+    out: Path, resume: Path | None, multi_host: bool = False, extends: bool = False
+) -> Iterator[None]:
     """Creates the run folder of a command such as `lasgd train`, and locks it for the duration of the block.
 
-    `resume` is the folder of the run to continue, if any. Raises ConfigurationError if the run would overwrite the
-    contents of `out`, if another run is using it, or if there is no checkpoint to resume from.
+    `resume` is the folder of the run to continue, if any. It may be finished only if the command `extends` it. Raises
+    ConfigurationError if the run would overwrite the contents of `out`, if another run is using it, or if there is no
+    checkpoint to resume from.
     """
-    if resume is not None and is_finished(resume):
+    if resume is not None and is_finished(resume) and not extends:
         raise ConfigurationError(
             f"--resume: the run in {resume} is finished, there is nothing to continue. Its model is "
-            f"{resume / 'model.safetensors'}. To train longer, start a new run with a larger --samples or --epochs."
+            f"{resume / 'model.safetensors'}. To train longer, add a larger total of --epochs, --samples or --seconds."
         )
     if resume is not None and not (multi_host or has_checkpoint(resume)):  # another host may send one
         raise ConfigurationError(f"--resume: {resume} holds no checkpoint to continue from. Start a new run.")
@@ -165,7 +168,8 @@ class RankFolderLock:
 
 def _check_reusable(folder: Path) -> None:
     if is_finished(folder):
-        raise ConfigurationError(f"run: {folder} holds a finished run. Choose another folder or remove it.")
+        hint = ", or pass a larger budget to extend it" if has_checkpoint(folder) else ""
+        raise ConfigurationError(f"run: {folder} holds a finished run. Choose another folder or remove it{hint}.")
     has_files = any(path.name != "checkpoints" for path in folder.iterdir())
     if has_files and (not (folder / PROGRESS_FILE).exists() or (folder / "settings.json").exists()):
         raise ConfigurationError(f"run: {folder} is not empty and was not written by attach. Choose another folder.")

@@ -10,6 +10,7 @@ ranks/             the lock file and the latest report of each rank (lock.py)
 checkpoints/       the state needed to resume the run
 model.safetensors  the final averaged model
 classifier.json    its class names and preprocessing (recipe/classifier.py)
+finished-at-N/     the results that the run had after N samples, if it was then extended (extension.py)
 means/, replicas/  model snapshots to evaluate, which are deleted when the run has finished
 """
 
@@ -153,6 +154,8 @@ class RunRecord(_JsonRecord):
     """The membership changes of an elastic run."""
     faults: list[FaultRecord] = []
     """The faults requested with `--faults`, in the given order."""
+    augmentation: str | None = None
+    """The random transformations of the training images, in the words that `lasgd train` has printed."""
     skipped_images: list[str] = []
     """The images that could not be decoded, each named once."""
     notes: list[str] = []
