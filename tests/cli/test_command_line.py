@@ -17,6 +17,7 @@ import pytest
 import lasgd
 import lasgd.cli.train
 import lasgd.recipe
+import lasgd.recipe.data.dataset
 import lasgd.recipe.launcher.launch
 from lasgd.algorithms import registry
 from lasgd.cli.app import main
@@ -205,10 +206,45 @@ def test_a_finished_run_is_not_resumed_and_stays_as_it_is(launched, capsys, tmp_
         said = refused(capsys, "--resume", "run", *options)
         assert "the run in run is finished" in said
         assert "Its model is run/model.safetensors" in said
-        assert "start a new run" in said
+        assert "add a larger total of --epochs" in said
     assert {path: path.stat().st_mtime_ns for path in run.rglob("*")} == before
     assert not (tmp_path / "elsewhere").exists()
     assert launched.calls == []
+
+
+def finished_run(folder: Path, **settings) -> Path:
+    run = started_run(folder, TrainSettings(ranks=3, **settings))
+    fields = {"algorithm": "lasgd", "condition": "fast", "settings": {}, "environment": {}, "world_size": 3}
+    write_run(run, RunRecord(status="finished", samples=77, **fields))
+    (run / "model.safetensors").write_text("trained")
+    return run
+
+
+@pytest.mark.parametrize("stored, option", [({}, "epochs"), ({"samples": 600}, "samples"), ({"seconds": 6}, "seconds")])
+def test_a_larger_budget_extends_a_finished_run_and_keeps_its_model(launched, capsys, tmp_path, stored, option):
+    run = finished_run(tmp_path / "run", warmup=0.0, **stored)
+    budget = 2 * stored.get(option, 60)
+    assert main(["train", "--resume", "run", f"--{option}", str(budget)]) == 0
+    said, settings = capsys.readouterr().out, launched.calls[0][0]
+    assert settings == TrainSettings(ranks=3, warmup=0.0, **{option: budget})
+    assert f"to {budget:,} {option}" in said and "continues at 0.05 and decays to zero" in said
+    assert "the finished model is kept in run/finished-at-77" in said
+    assert sorted(path.name for path in (run / "finished-at-77").iterdir()) == ["model.safetensors", "run.json"]
+    assert (run / "model.safetensors").read_text() == "trained" and not (run / "run.json").exists()
+
+
+def test_extending_into_another_folder_leaves_the_finished_run_as_it_is(launched, tmp_path):
+    run = finished_run(tmp_path / "run")
+    before = {path: path.stat().st_mtime_ns for path in run.rglob("*")}
+    assert main(["train", "--resume", "run", "--epochs", "70", "--out", "longer"]) == 0
+    assert {path: path.stat().st_mtime_ns for path in run.rglob("*")} == before
+
+
+@pytest.mark.parametrize("budget", ["--epochs=5", "--seconds=100"])
+def test_a_smaller_or_different_budget_is_refused_with_a_total_that_would_do(launched, capsys, tmp_path, budget):
+    run = finished_run(tmp_path / "run", epochs=10)
+    assert "larger total, such as --epochs 20." in refused(capsys, "--resume", "run", budget)
+    assert (run / "run.json").exists()
 
 
 def test_a_start_that_failed_does_not_block_the_next_attempt(launched, capsys, tmp_path):
@@ -372,8 +408,9 @@ def test_ctrl_c_ends_the_command_at_once_but_raises_where_cleanup_is_needed(laun
         seen["check"] = signal.getsignal(signal.SIGINT)
         check_settings(*arguments)
 
-    def open_data(*_, **__) -> None:
+    def open_data(*_, **__):
         seen["open_data"] = signal.getsignal(signal.SIGINT)
+        return lasgd.recipe.data.dataset.open_data("digits")
 
     monkeypatch.setattr(lasgd.cli.train, "check_settings", noting)
     monkeypatch.setattr("lasgd.recipe.setup.open_data", open_data)

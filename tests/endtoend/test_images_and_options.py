@@ -65,8 +65,8 @@ def test_a_truncated_jpeg_is_skipped_counted_and_named_in_both_splits(tmp_path):
     ("damage", "expected"),
     [
         (lambda root: [file.unlink() for file in (root / "train" / "dog").iterdir()], "train/dog: this class is empty"),
-        (lambda root: (root / "val" / "dog").rename(root / "val" / "dgo"), "val lacks 'dog'; train lacks 'dgo'"),
-        (lambda root: (root / "val").rename(root / "test"), "expected train/<class>/<images> and val/<class>/<images>"),
+        (lambda root: (root / "val" / "dog").rename(root / "val" / "dgo"), "train lacks 'dgo'"),
+        (lambda root: (root / "train").rename(root / "test"), "expected train/<class>/<images>"),
         (lambda root: root.rename(root.parent / "elsewhere"), "no file or folder 'pictures'"),
     ],
 )

@@ -46,6 +46,16 @@ def test_evaluate_reproduces_the_results_of_the_run(run, data, capsys, folder):
     assert (result["top1"], result["images"], result["loss"]) == (final.top1, 30, pytest.approx(final.loss, rel=1e-5))
 
 
+def test_a_run_on_class_folders_states_its_data_and_is_evaluated_on_the_held_out_images(data, tmp_path, capsys):
+    run = train(tmp_path, data / "val", "--model", "cnn4", "--image-size", "16", "--mirror=false")
+    said, record = capsys.readouterr().out, read_run(run)
+    assert "24 images for training and 6 held out for validation" in said
+    assert f"augmentation: {record.augmentation}\n" in said and record.augmentation.endswith("no mirroring")
+    for options in ([], ["--data", data / "val"]):
+        result = run_json(capsys, "evaluate", run, "--workers", 0, *options)
+        assert (result["images"], result["loss"]) == (6, pytest.approx(record.final.loss, rel=1e-5))
+
+
 def test_the_loaded_model_and_its_transform_reproduce_the_results_of_the_run(run, data):
     model, transform = lasgd.load_classifier(run)
     assert_reproduces_run(run, data, lambda image: model(transform(image)[None]), model.classes)

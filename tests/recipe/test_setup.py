@@ -58,10 +58,10 @@ def test_a_run_trains_on_larger_parts_if_its_budget_is_a_short_one(tmp_path):
 
     def kind(**budget):
         settings = TrainSettings(data=str(tmp_path), image_size=16, ranks=1, batch_size=1, **budget)
-        return open_dataset(settings).augmentation
+        return open_dataset(settings).augmentation.kind
 
-    assert kind(samples=10) == "large crop and flip"
-    assert kind(epochs=90) == kind(seconds=5) == "crop and flip"
+    assert kind(samples=10) == "large crop"
+    assert kind(epochs=90) == kind(seconds=5) == "crop"
 
 
 def test_the_gpu_of_a_rank_becomes_the_current_device(monkeypatch):

@@ -13,12 +13,10 @@ from pydantic import ValidationError
 from lasgd.errors import ConfigurationError, unknown_name_error
 from lasgd.lab.cluster.faults import FaultPlan
 from lasgd.recipe import presets
-from lasgd.recipe.settings import MAY_DIFFER, PRETRAINED_LR, TrainSettings, is_import_path, option
+from lasgd.recipe.settings import BUDGETS, MAY_DIFFER, PRETRAINED_LR, TrainSettings, is_import_path, option
 from lasgd.run_folder.records import read_json
 
 SettingsT = TypeVar("SettingsT", bound=TrainSettings)
-
-_BUDGETS = ("samples", "epochs", "seconds")
 
 
 def read_config(path: Path, schema: type[TrainSettings] = TrainSettings) -> dict[str, Any]:
@@ -62,7 +60,10 @@ def combine_settings(
     requested = validate_settings(values, schema)
     if stored is None:
         return requested
-    for name in values:
+    if any(name in values for name in BUDGETS) and requested.budget != stored.budget:
+        _check_extension(stored, requested)
+        stored = stored.model_copy(update=dict([requested.budget]))
+    for name in (name for name in values if name not in BUDGETS):
         old, new = getattr(stored, name), getattr(requested, name)
         if old != new and name not in MAY_DIFFER:
             raise ConfigurationError(
@@ -79,10 +80,19 @@ def combine_settings(
     return stored.model_copy(update={name: getattr(requested, name) for name in values if name in MAY_DIFFER})
 
 
+def _check_extension(stored: TrainSettings, requested: TrainSettings) -> None:
+    (old_unit, old), (new_unit, new) = stored.budget, requested.budget
+    if new_unit != old_unit or new < old:
+        raise ConfigurationError(
+            f"{option(new_unit)}: the resumed run has a budget of {old:,.12g} {old_unit}. Omit the option, or "
+            f"extend the run with a larger total, such as {option(old_unit)} {2 * old:.12g}."
+        )
+
+
 def _override(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
     """Merges two dicts of settings. Any budget (samples, epochs or seconds) in `overrides` replaces that in `base`."""
-    has_budget = any(name in overrides for name in _BUDGETS)
-    return {name: value for name, value in base.items() if not (has_budget and name in _BUDGETS)} | dict(overrides)
+    has_budget = any(name in overrides for name in BUDGETS)
+    return {name: value for name, value in base.items() if not (has_budget and name in BUDGETS)} | dict(overrides)
 
 
 def resolve_settings(

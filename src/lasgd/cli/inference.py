@@ -13,7 +13,7 @@ from cyclopts import Parameter, validators
 from lasgd.errors import ConfigurationError, DataError, format_count
 from lasgd.processes.safe_output import print_error, print_line
 from lasgd.processes.signals import raise_on_sigint
-from lasgd.run_folder.records import EvalResult, as_json
+from lasgd.run_folder.records import EvalResult, as_json, read_run
 
 PREDICT_HELP = "Classify pictures with the model of a finished run."
 EVALUATE_HELP = "Measure the accuracy of the model of a finished run on labeled images."
@@ -81,14 +81,14 @@ def evaluate(
     from lasgd.recipe.classifier import load_classifier
     from lasgd.recipe.data.dataset import open_validation
     from lasgd.recipe.setup import pick_device
-    from lasgd.run_folder.records import read_run
 
     classifier, transform = load_classifier(run, model=model)
     record = None if data else read_run(run)
     source = str(data if record is None else record.settings.get("data"))
+    was_trained_on = record is not None or _is_dataset_of_run(source, run)
     try:
         with raise_on_sigint():  # so that Ctrl-C removes a partially unpacked archive
-            images = open_validation(source, vars(classifier)["classes"], transform)
+            images = open_validation(source, vars(classifier)["classes"], transform, was_trained_on=was_trained_on)
     except DataError as error:
         if record is None:
             raise
@@ -106,9 +106,15 @@ def evaluate(
         print(dumps(result.model_dump() | {"images": num_images, "skipped_images": skipped}))
     else:
         loss = "not finite" if result.loss is None else f"{result.loss:.4f}"
-        print_line(
-            f"top-1 {result.top1:.2%}, top-5 {result.top5:.2%}, loss {loss} on {format_count(num_images, 'image')}"
-        )
+        counted = format_count(num_images, "held-out image" if images.is_val_held_out else "image")
+        print_line(f"top-1 {result.top1:.2%}, top-5 {result.top5:.2%}, loss {loss} on {counted}")
+
+
+def _is_dataset_of_run(source: str, run: Path) -> bool:
+    try:
+        return os.path.samefile(os.path.expanduser(source), str(read_run(run).settings.get("data")))
+    except (OSError, ConfigurationError):  # the model is usable without its dataset and its run.json
+        return False
 
 
 def _is_same_result(first: EvalResult, second: EvalResult) -> bool:

@@ -23,7 +23,7 @@ EMULATION = Group.create_ordered("Emulation and fault injection")
 _FIELDS_BY_GROUP = (
     (COMMON, "data model pretrained algorithm ranks samples epochs seconds batch_size lr seed"),
     (CLUSTER, "network compute all_reduce no_gradients model_bytes"),
-    (DATA, "image_size augmentation workers norm"),
+    (DATA, "image_size augmentation mirror workers norm"),
     (OPTIMIZER, "momentum weight_decay decay_biases label_smoothing warmup"),
     (OUTPUT, "ema evaluations checkpoints checkpoint_every_s"),
     (HARDWARE, "device nodes within_node precision channels_last compile averages_on"),

@@ -59,13 +59,14 @@ def _check_elastic_options(settings: TrainSettings, supports_elastic: bool, laun
             raise ConfigurationError(message.format(option))
 
 
-def check_data_and_model(settings: TrainSettings) -> None:
+def check_data_and_model(settings: TrainSettings) -> str:
     """Opens the dataset and builds a custom model once, so that errors appear before the ranks start.
 
-    This also unpacks a dataset archive and downloads pretrained weights. Raises ConfigurationError or DataError.
+    This also unpacks a dataset archive and downloads pretrained weights. Returns the description of the data to
+    print. Raises ConfigurationError or DataError.
     """
     from lasgd.recipe.models import BUILT_IN, build_model, check_model
-    from lasgd.recipe.setup import check_device, open_images
+    from lasgd.recipe.setup import check_device, open_dataset
 
     check_device(settings.device)
     if Path(settings.data).is_file():
@@ -74,22 +75,27 @@ def check_data_and_model(settings: TrainSettings) -> None:
         name, model = settings.model, None
         if name not in BUILT_IN or settings.pretrained:
             model = build_model(name, num_classes=10, channels=3, norm=settings.norm, pretrained=settings.pretrained)
-        data = open_images(settings)
+        data = open_dataset(settings)
         if model is not None and is_library_model(name):  # some architectures have a fixed image size
             check_model(model, channels=3, image_size=data.image_size, num_classes=10)
+    return data.describe()
 
 
-def check_simulation(settings: SimulationSettings) -> None:
-    """Validates the options, dataset, model, cluster and memory requirements of a simulation. Raises LasgdError."""
+def check_simulation(settings: SimulationSettings) -> str | None:
+    """Validates the options, dataset, model, cluster and memory requirements of a simulation. Raises LasgdError.
+
+    Returns the description of the data to print, if it trains on any.
+    """
     check_settings(settings)
     from lasgd.lab.simulator import recipe_setup
 
     recipe_setup.check_memory(settings.world_size)
     if settings.model_bytes is None:
         recipe_setup.build_cluster_models(settings, recipe_setup.DEFAULT_STEP_S)
-        check_data_and_model(settings)
-        return
+        description = check_data_and_model(settings)
+        return None if settings.no_gradients else description
     if not settings.no_gradients:
         raise ConfigurationError("--model-bytes works only with --no-gradients, because gradients need a model.")
     workload = recipe_setup.load_workload(settings)
     recipe_setup.build_simulation(settings, workload)
+    return None

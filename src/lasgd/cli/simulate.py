@@ -57,13 +57,15 @@ def simulate(
         return 0
     if run is not None:
         raise ConfigurationError("--run works only with --advise, which reads the measurements of that run.")
-    check_simulation(resolved)
+    data_description = check_simulation(resolved)
     out = out or new_run_path(run_name(resolved))
     with prepare_run_folder(out, None):
         print_line(
             f"simulating {resolved.algorithm} on {format_count(resolved.world_size, 'virtual rank')}: "
             f"{describe_cluster(resolved)}; results go to {out}"
         )
+        if data_description:
+            print_line(data_description)
         with report_unexpected_errors(out), fail_safe_output():
             from lasgd.lab.simulator.recipe_run import run_simulation
 

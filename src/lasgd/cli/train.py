@@ -21,7 +21,8 @@ from lasgd.launcher.lighthouse import LighthouseOptions
 from lasgd.processes.rank_process import INTERRUPTED, record_error
 from lasgd.processes.safe_output import fail_safe_output, print_error, print_line
 from lasgd.processes.signals import raise_on_sigint
-from lasgd.recipe.settings import TrainSettings, resume_options, run_name
+from lasgd.recipe.settings import BUDGETS, TrainSettings, resume_options, run_name
+from lasgd.run_folder.extension import reopen_finished
 from lasgd.run_folder.lock import new_run_path, prepare_run_folder
 from lasgd.run_folder.records import LinkEmulation, has_checkpoint, is_finished, write_json_atomically, write_unfinished
 
@@ -47,7 +48,8 @@ def train(
 
     Args:
         out: Run folder for the results, new or empty. Default: runs/DATA-MODEL-ALGORITHM-TIME.
-        resume: Resume from the latest checkpoint in this run folder, with the same settings. --ranks may change.
+        resume: Resume from the latest checkpoint in this run folder, with the same settings. --ranks may change. A
+            larger total of --epochs, --samples or --seconds extends the run, even if it has finished.
         trackers: Experiment trackers to log metrics to, separated by commas: tensorboard, wandb.
         join: Invitation to an elastic run, or a file that holds it. Default: $LASGD_INVITATION.
     """
@@ -68,22 +70,29 @@ def train(
         from lasgd.recording.trackers import check_trackers
 
         check_trackers(tracker_names)
+    data_description = None
     if rank is None:
-        check_data_and_model(settings)  # under torchrun each rank does this itself
+        data_description = check_data_and_model(settings)  # under torchrun each rank does this itself
     elif out is None and resume is None:
         raise ConfigurationError("under torchrun all ranks need the same run folder: give --out DIR.")
     out = out or resume or new_run_path(run_name(settings))
     is_multi_host = int(environment.get("LOCAL_WORLD_SIZE") or settings.world_size) < settings.world_size
+    extends = stored is not None and any(getattr(stored, name) != getattr(settings, name) for name in BUDGETS)
 
     with contextlib.ExitStack() as stack:
         if rank in (None, 0):
-            stack.enter_context(prepare_run_folder(out, resume, is_multi_host))
+            stack.enter_context(prepare_run_folder(out, resume, is_multi_host, extends))
             nodes = "" if settings.nodes is None else f" on {format_count(settings.nodes, 'node')}"
             print_line(
                 f"training {settings.model} on {settings.data} with {settings.algorithm}: "
                 f"{format_count(settings.world_size, 'rank')}{nodes}, condition {settings.condition}; "
                 f"results go to {out}"
             )
+        if data_description:
+            print_line(data_description)
+        if extends and environment.get("LOCAL_RANK", "0") == "0":  # every host may have a folder of its own
+            assert stored is not None and resume is not None
+            _prepare_extension(stored, settings, resume, out)
         stack.enter_context(report_unexpected_errors(out))
         stack.enter_context(fail_safe_output())
         if rank is None:
@@ -98,6 +107,15 @@ def train(
         if code == INTERRUPTED and rank in (None, 0):
             print_error(_resume_hint(resume_options(settings, out), out, is_multi_host))
         return code
+
+
+def _prepare_extension(stored: TrainSettings, settings: TrainSettings, resume: Path, out: Path) -> None:
+    """Says how the run in `resume` is extended, and keeps its finished model if `out` is the same folder."""
+    from lasgd.recipe.resume import describe_extension  # imports torch
+
+    print_line(describe_extension(stored, settings, is_finished(resume)))
+    if out.exists() and out.samefile(resume) and (subfolder := reopen_finished(out)):
+        print_line(f"the finished model is kept in {subfolder}")
 
 
 def _resolve_ranks(settings: TrainSettings, stored: TrainSettings | None, torchrun_size: int | None) -> TrainSettings:

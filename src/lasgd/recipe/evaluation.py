@@ -29,7 +29,7 @@ from lasgd.recipe.settings import TrainSettings
 from lasgd.recipe.setup import make_model
 from lasgd.run_folder.disk_space import FullDiskFallbackWriter
 from lasgd.run_folder.model_file import save_model
-from lasgd.run_folder.records import EvalResult, RunRecord, append_metrics, write_run
+from lasgd.run_folder.records import EvalResult, RunRecord, append_metrics, truncate_metrics, write_run
 from lasgd.run_folder.timeline import Timeline, write_chrome_trace
 
 BATCH_SIZE = 250
@@ -122,6 +122,8 @@ class ResultWriter:
         begin_s = time.monotonic()
         warn = functools.partial(record.notes.insert, 0)  # the summary prints only the first notes
         writer = FullDiskFallbackWriter(self.out, warn)
+        if self.data is not None and self.models:
+            record.augmentation = str(self.data.augmentation)
         if record.status == "finished" and self.models:
             self._save_models(writer, warn)
             self._evaluate_all(writer, record, final_point)
@@ -169,7 +171,9 @@ class ResultWriter:
         if not (final := run_pass(self.models, 0)):
             return
         record.final, record.moving_average = final[0], final[1] if len(final) > 1 else None
-        (self.out / "metrics.jsonl").unlink(missing_ok=True)
+        # The lines before the first snapshot remain. They are those of a finished run that this one extends.
+        first_samples = next((snapshot.samples for snapshot in store), record.samples)
+        truncate_metrics(self.out / "metrics.jsonl", max(0, first_samples - 1))
         per_pass = max(1, min(MAX_MODELS_PER_PASS, MAX_BYTES_PER_PASS // (layout.size * layout.dtype.itemsize)))
         untrained = self.settings.model_copy(update={"pretrained": False})
         clones = [make_model(untrained, data).to(device) for _ in range(min(per_pass, len(store)))]

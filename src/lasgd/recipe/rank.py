@@ -27,7 +27,7 @@ from lasgd.errors import ConfigurationError
 from lasgd.lab.emulation.fault_injection import RankFaultInjector
 from lasgd.lab.emulation.slow_steps import SlowStepEmulator
 from lasgd.processes.rank_process import INTERRUPTED, SUPERVISOR_PID_VARIABLE
-from lasgd.processes.safe_output import fail_safe_output
+from lasgd.processes.safe_output import fail_safe_output, print_line
 from lasgd.processes.signals import STOP_SIGNALS, graceful_stop
 from lasgd.recipe import intra_node_ddp, setup
 from lasgd.recipe.data.batches import TrainingLoader
@@ -82,6 +82,8 @@ class RankTrainingRun:
 
         self.display.status("opening data and model")
         self.device, self.data = setup.pick_device(settings.device), setup.open_dataset(settings)
+        if os.environ.get("RANK") == "0" and SUPERVISOR_PID_VARIABLE not in os.environ:  # else the launcher has
+            print_line(self.data.describe())
         self.model = setup.make_model(settings, self.data).to(self.device)
         self.optimizer, samples = setup.make_optimizer(settings, self.model), setup.budget(settings, self.data)
 
@@ -198,6 +200,8 @@ class RankTrainingRun:
                 averaging.start()
             self.display.status("")
             trainer.run()
+        if settings.checkpoints:
+            self.checkpointer.save_final()
         self.checkpointer.close()
         if not self.snapshots.writer.wait_written(WRITE_TIMEOUT_S):
             self.warn(f"an evaluation snapshot was not written within {WRITE_TIMEOUT_S:g} s")

@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from lasgd import Averaging, Checkpointer, ConfigurationError
-from lasgd.recipe.settings import MAY_DIFFER, TrainSettings
+from lasgd.recipe.local_step import lr_factor
+from lasgd.recipe.settings import BUDGETS, MAY_DIFFER, TrainSettings
 
 
 @dataclass(frozen=True)
@@ -17,6 +18,18 @@ class ResumePoint:
 
     wall_s: float = 0.0
     samples: int | None = None  # of all ranks together; None unless the rank resumed from a checkpoint
+
+
+def describe_extension(stored: TrainSettings, settings: TrainSettings, is_finished: bool) -> str:
+    """Returns the line that tells the user how a resumed run with the `stored` settings trains for its new budget."""
+    (unit, old), (_, new) = stored.budget, settings.budget
+    text = (
+        f"extending the run from {old:,.12g} to {new:,.12g} {unit}. The learning rate follows the schedule of the "
+        "longer run"
+    )
+    if not is_finished:
+        return text
+    return f"{text}: it continues at {settings.lr * lr_factor(old / new, settings.warmup):.2g} and decays to zero"
 
 
 class RecipeCheckpointState:
@@ -48,9 +61,10 @@ class RecipeCheckpointState:
         return {"settings": self._settings.model_dump(mode="json"), "wall_s": wall_s}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restores the elapsed time. Raises ConfigurationError if the settings have changed."""
-        saved, current = state["settings"], self._settings.model_dump(mode="json")
-        for name in sorted((saved.keys() | current.keys()) - MAY_DIFFER):
+        """Restores the elapsed time. Raises ConfigurationError if a setting other than the budget has changed."""
+        current = self._settings.model_dump(mode="json")
+        saved = TrainSettings().model_dump(mode="json") | state["settings"]  # it may predate a setting
+        for name in sorted((saved.keys() | current.keys()) - MAY_DIFFER - set(BUDGETS)):
             if saved.get(name) != current.get(name):
                 raise ConfigurationError(
                     f"the checkpoint was saved with {name}={saved.get(name)!r}, but this run has "

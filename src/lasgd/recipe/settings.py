@@ -21,6 +21,10 @@ Timeout = Annotated[float, Field(ge=0.001, le=30 * 86400)]
 
 DEFAULT_RANKS = 4
 PRETRAINED_LR = 0.01
+DIGITS_EPOCHS, DEFAULT_EPOCHS = 60.0, 10.0  # the default budget
+
+BUDGETS = ("samples", "epochs", "seconds")
+"""The settings of which at most one gives the length of a run. It may grow when the run is resumed."""
 
 _ALGORITHM = (
     "Distributed training algorithm: ad_psgd, cocod_sgd, d_psgd, diloco, easgd, independent, lasgd, local_sgd, osgp, "
@@ -51,11 +55,14 @@ class TrainSettings(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
 
     data: str = "digits"
-    """Dataset: `digits` (built in), a folder or tar archive with train/<class>/* and val/<class>/*, or WebDataset."""
+    """Dataset: `digits` (built in), a folder or tar archive with train/<class>/* and val/<class>/*, or WebDataset.
+    Without val, or with only <class>/*, a fifth of each class is held out for validation."""
     image_size: Annotated[int, Field(ge=4)] | None = None
     """Input resolution in pixels. Default: 224, or the native size if all images are equal squares of up to 96."""
-    augmentation: Literal["auto", "shift", "crop"] = "auto"
-    """Data augmentation: random `shift` by up to 1/8, or random resized `crop`. `auto` crops large images."""
+    augmentation: Literal["auto", "shift", "crop", "none"] = "auto"
+    """Data augmentation: random `shift` by up to 1/8, random resized `crop`, or `none`. `auto` crops large images."""
+    mirror: bool = True
+    """Also mirror half of the training images. Disable with --mirror=false if left and right matter, as in text."""
     workers: Annotated[int, Field(ge=0)] = 1
     """Number of DataLoader worker processes per rank. 0 loads data in the training process."""
 
@@ -196,6 +203,14 @@ class TrainSettings(BaseModel):
     @property
     def _param_group(self) -> dict[str, float]:
         return {"lr": self.lr, "momentum": self.momentum, "dampening": 0.0}
+
+    @property
+    def budget(self) -> tuple[str, float]:
+        """The name and the value of the setting that gives the length of the run, with the default filled in."""
+        for name in BUDGETS:
+            if (value := getattr(self, name)) is not None:
+                return name, value
+        return "epochs", DIGITS_EPOCHS if self.data == "digits" else DEFAULT_EPOCHS
 
     @property
     def world_size(self) -> int:

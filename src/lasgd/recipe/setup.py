@@ -25,8 +25,6 @@ from lasgd.recipe.settings import MAY_DIFFER, TrainSettings, is_library_model
 from lasgd.run_folder.records import LinkEmulation
 from lasgd.transport.base import TransportFactory
 
-DIGITS_EPOCHS, DEFAULT_EPOCHS = 60.0, 10.0  # the default budget
-
 
 def check_device(name: str) -> None:
     """Raises ConfigurationError if `--device` asks for a GPU and there is none. Creates no CUDA context."""
@@ -88,6 +86,7 @@ def open_images(settings: TrainSettings) -> ImageSplits:
     name, is_library = settings.model, is_library_model(settings.model)
     return open_data(
         *(settings.data, settings.image_size, settings.augmentation),
+        mirror=settings.mirror,
         needs_rgb=is_library,
         rounds_crop_down=is_library and isinstance(find_model(name), TransformersModel),
         pretrained=pretrained_preprocessing(name) if is_library and settings.pretrained else None,
@@ -113,7 +112,7 @@ def budget(settings: TrainSettings, data: ImageSplits | None) -> int | None:
     elif data is None:
         raise ConfigurationError("--model-bytes: without data there are no epochs; give --samples or --seconds.")
     else:
-        epochs = settings.epochs or (DIGITS_EPOCHS if data.name == "digits" else DEFAULT_EPOCHS)
+        _, epochs = settings.budget
         samples = math.ceil(epochs * len(data.train))
         subject = f"--epochs: {epochs:g} times {len(data.train):,} images"
     check_budget(subject, samples, settings.world_size, settings.batch_size)

@@ -4,11 +4,11 @@ import torch
 from PIL import Image
 
 from lasgd.recipe.data import augment
-from lasgd.recipe.data.augment import build_transform, seeded_rng, stack_images
+from lasgd.recipe.data.augment import Augmentation, build_transform, seeded_rng, stack_images
 from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.data.preprocessing import Preprocessing
 
-KINDS = ["shift", "shift and flip", "crop and flip", "large crop and flip"]
+KINDS = [Augmentation("shift"), *(Augmentation(kind, mirrors=True) for kind in ("shift", "crop", "large crop"))]
 
 
 def pictures(count: int, side: int, channels: int = 3) -> list[np.ndarray]:
@@ -43,7 +43,7 @@ def test_a_failure_inside_gives_the_generator_back_too():
     assert torch.equal(torch.get_rng_state(), before)
 
 
-@pytest.mark.parametrize(("kind", "flips"), [("shift", {False}), ("shift and flip", {False, True})])
+@pytest.mark.parametrize(("kind", "flips"), [(KINDS[0], {False}), (KINDS[1], {False, True})])
 def test_a_shifted_image_is_a_window_of_the_zero_padded_one(kind, flips):
     images = pictures(64, 8, 1)
     with seeded_rng(3):
@@ -65,10 +65,24 @@ def test_a_shifted_image_is_a_window_of_the_zero_padded_one(kind, flips):
     assert {(top, left) for top, left, _ in seen} == {(top, left) for top in range(3) for left in range(3)}
 
 
+@pytest.mark.parametrize("mirror", [False, True])
+@pytest.mark.parametrize("kind", ["shift", "crop", "none"])
+def test_images_are_mirrored_exactly_if_the_description_says_so(tmp_path, kind, mirror):
+    ramp = np.tile(np.arange(10, 250, 5, dtype=np.uint8), (48, 1))  # brighter on the right
+    for name in ("a/0.png", "a/1.png", "b/0.png"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        Image.fromarray(ramp).save(tmp_path / name)
+    data = open_data(str(tmp_path), 32, kind, mirror=mirror)
+    with seeded_rng(0):
+        batch = build_transform(data.augmentation, 32)([data.train[0][0]] * 32)
+    is_mirrored = bool((batch[:, 0, 16, 8] > batch[:, 0, 16, 24]).any())
+    assert is_mirrored == (mirror and kind != "none") == ("--mirror=false" in data.describe())
+
+
 def test_images_of_different_shapes_become_crops_of_one_size():
     images = [np.full((height, width, 3), 200, np.uint8) for height, width in ((50, 70), (90, 40), (64, 64))]
     with seeded_rng(0):
-        result = build_transform("crop and flip", 32)(images)
+        result = build_transform(Augmentation("crop", mirrors=True), 32)(images)
     assert result.shape == (3, 3, 32, 32)
     assert (result == 200).all(), "a part of a plain image is plain"
 

@@ -118,7 +118,7 @@ def test_an_archive_of_something_else_is_refused_and_not_kept(tmp_path):
     (tmp_path / "notes").write_text("hello")
     with tarfile.open(tmp_path / "a.tar", "w") as tar:
         tar.add(tmp_path / "notes", "notes")
-    with pytest.raises(DataError, match=r"expected train/<class>/<images> and val/<class>/<images>.*found 'notes'"):
+    with pytest.raises(DataError, match=r"expected train/<class>/<images> .*found 'notes'"):
         open_data(str(tmp_path / "a.tar"), cache=tmp_path / "cache")
     assert not any((tmp_path / "cache").iterdir())
 
@@ -154,21 +154,20 @@ def test_a_folder_of_another_structure_is_refused_with_what_was_found(tmp_path):
 def test_two_data_sets_in_one_folder_are_not_chosen_between(tmp_path):
     for name in ("a", "b"):
         make_folder(tmp_path / name, train=1, val=1)
-    with pytest.raises(DataError, match=r"of which 'a', 'b' contain both"):
+    with pytest.raises(DataError, match=r"of which 'a', 'b' each contain a dataset"):
         open_data(str(tmp_path))
 
 
-def test_classes_that_differ_between_train_and_val_are_listed(folder):
+def test_a_class_that_only_val_has_is_named(folder):
     (folder / "train" / "dog").rename(folder / "train" / "wolf")
-    with pytest.raises(DataError, match=r"same classes, but val lacks 'wolf'; train lacks 'dog'\."):
+    with pytest.raises(DataError, match=r"needs training images, but train lacks 'dog'\."):
         open_data(str(folder))
 
 
-@pytest.mark.parametrize("split", ["train", "val"])
-def test_an_empty_class_is_named(folder, split):
-    for file in (folder / split / "dog").iterdir():
+def test_an_empty_training_class_is_named(folder):
+    for file in (folder / "train" / "dog").iterdir():
         file.rename(file.with_suffix(".txt"))
-    with pytest.raises(DataError, match=rf"{split}/dog: this class is empty. Expected .*\.jpg"):
+    with pytest.raises(DataError, match=r"train/dog: this class is empty. Expected .*\.jpg"):
         open_data(str(folder))
 
 
@@ -214,19 +213,19 @@ def test_a_listing_holds_no_python_object_per_file(folder):
 @pytest.mark.parametrize(
     ("size", "given", "expected", "augmentation"),
     [
-        ((20, 20), None, 20, "shift and flip"),
-        ((20, 20), 12, 12, "shift and flip"),
-        ((96, 96), None, 96, "shift and flip"),
-        ((97, 97), None, 224, "crop and flip"),
-        ((97, 97), 97, 97, "shift and flip"),
-        ((97, 97), 64, 64, "crop and flip"),
-        ((20, 24), None, 224, "crop and flip"),
-        ([(20, 20), (24, 24)], 16, 16, "crop and flip"),
+        ((20, 20), None, 20, "shift"),
+        ((20, 20), 12, 12, "shift"),
+        ((96, 96), None, 96, "shift"),
+        ((97, 97), None, 224, "crop"),
+        ((97, 97), 97, 97, "shift"),
+        ((97, 97), 64, 64, "crop"),
+        ((20, 24), None, 224, "crop"),
+        ([(20, 20), (24, 24)], 16, 16, "crop"),
     ],
 )
 def test_the_image_size_is_the_files_own_or_that_of_photographs(tmp_path, size, given, expected, augmentation):
     data = open_data(str(make_folder(tmp_path, size=size, train=2, val=1)), given)
-    assert (data.image_size, data.augmentation) == (expected, augmentation)
+    assert (data.image_size, data.augmentation.kind) == (expected, augmentation)
     (batch,) = batches(data, 1)
     assert batch.pixels.shape == (4, 3, expected, expected)
     for images, labels in ValidationLoader(data, 2, 0):
@@ -283,7 +282,7 @@ def test_a_small_jpeg_has_the_pixels_that_pillow_gives(monkeypatch, mode, times,
 @pytest.mark.parametrize(("size", "passes", "shown"), [(128, 29, 0.35), (128, 30, 0.08), (32, 5, None)])
 def test_in_a_short_run_random_crops_are_larger(tmp_path, size, passes, shown):
     data = open_data(str(make_folder(tmp_path, size=(size, size), train=2, val=1))).for_run(passes)
-    assert augment.MIN_AREAS.get(data.augmentation) == shown
+    assert augment.MIN_AREAS.get(data.augmentation.kind) == shown
 
 
 @pytest.mark.parametrize(("train", "augmentation"), [((140, 70), "auto"), ((70, 70), "crop")])
@@ -479,7 +478,7 @@ def test_the_error_for_unsorted_imagenet_explains_how_to_sort_it(folder):
 def test_a_real_archive_opens_and_gives_batches(tmp_path):
     data = open_data(str(EXAMPLES / "tiny-imagenet-20.tar.xz"), cache=tmp_path)
     assert (len(data.classes), len(data.train), len(data.val)) == (20, 10_000, 1_000)
-    assert (data.image_size, data.channels, data.augmentation) == (64, 3, "shift and flip")
+    assert (data.image_size, data.channels, data.augmentation.kind) == (64, 3, "shift")
     drawn = batches(data, 20, batch_size=32, workers=1)
     assert abs(torch.cat([batch.on("cpu")[0] for batch in drawn]).mean()) < 0.5
     assert not any(batch.skipped for batch in drawn)

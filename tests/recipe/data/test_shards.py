@@ -99,7 +99,7 @@ def test_without_a_cache_for_the_index_it_works_too(folder, tmp_path):
         ({"0.png": image(0), "0.cls": b"cat"}, "w", r"set-train-0.tar: 0.cls: expected a class index .* found b'cat'"),
         ({"0.png": image(0), "0.cls": b"1440764"}, "w", r"a class index from 0 to 99,999, found b'1440764'"),
         (examples(0), "w:gz", r"set-train-0.tar: cannot be read as a shard, which is a tar file without compression"),
-        (examples(0, lambda number: 0), "w", r"need the same classes, but train lacks '1'"),
+        (examples(0, lambda number: 0), "w", r"needs training images, but train lacks '1'"),
         ({"notes.txt": b"nothing"}, "w", r"the shards hold no images"),
     ],
 )
@@ -110,12 +110,23 @@ def test_what_cannot_be_read_is_named(folder, files, mode, words):
         open_image(folder)
 
 
-def test_a_folder_without_shards_of_both_splits_is_refused(folder):
-    (folder / "set-validation-0.tar").unlink()
-    with pytest.raises(
-        DataError, match=r"with 'val' as a word in their names; none has 'val'. Found 'set-train-0.tar'"
-    ):
+def test_a_folder_without_training_shards_is_refused(folder):
+    for path in folder.glob("*train*"):
+        path.unlink()
+    with pytest.raises(DataError, match=r"none has 'train'. Found 'set-validation-0.tar'"):
         open_image(folder)
+
+
+def test_without_validation_shards_images_are_held_out(folder):
+    (folder / "set-validation-0.tar").unlink()
+    data = open_image(folder)
+    numbers = [[int(split[index][0][0, 0, 0]) for index in range(len(split))] for split in (data.train, data.val)]
+    assert sorted(numbers[0] + numbers[1]) == list(range(16))
+    assert (
+        [number % 2 for number in numbers[1]]
+        == [label for _, label in map(data.val.__getitem__, range(4))]
+        == [0, 0, 1, 1]
+    )
 
 
 def test_a_split_is_known_by_the_beginning_of_a_word_and_an_image_by_its_own_name(folder):

@@ -1,9 +1,11 @@
 """Data augmentation for training batches.
 
-    shift                   random crop of the zero-padded image                        for digits
-    shift and flip          shift, then a random horizontal flip                        for small photographs
-    crop and flip           random resized crop of 8 to 100 % of the area, and a flip   for large photographs
-    large crop and flip     random resized crop of 35 to 100 % of the area, and a flip  for those in short runs
+    shift        random crop of the zero-padded image             for small images
+    crop         random resized crop of 8 to 100 % of the area    for large photographs
+    large crop   random resized crop of 35 to 100 % of the area   for those in short runs
+    none         the preprocessing of the validation
+
+All but the last may be followed by a random horizontal flip, which mirrors the image.
 
 Shifts use kornia on whole batches (about 1.4 ms for 32 images of 32x32). Resized crops work on single images, which
 differ in shape, and use torch, which resizes uint8 much faster than kornia resizes floats. All transforms use torch's
@@ -15,6 +17,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import Literal
 
@@ -23,34 +26,51 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-Augmentation = Literal["shift", "shift and flip", "crop and flip", "large crop and flip"]
 Transform = Callable[[Sequence[np.ndarray]], Tensor]
-MIN_AREAS = {"crop and flip": 0.08, "large crop and flip": 0.35}
+MIN_AREAS = {"crop": 0.08, "large crop": 0.35}
+
+
+@dataclass(frozen=True)
+class Augmentation:
+    """The random transformations of training images. Its string describes them to the user."""
+
+    kind: Literal["none", "shift", "crop", "large crop"]
+    mirrors: bool = False
+
+    def __str__(self) -> str:
+        if self.kind == "none":
+            return "none"
+        text = "random shifts"
+        if self.kind in MIN_AREAS:
+            text = f"random crops of {MIN_AREAS[self.kind]:.0%} to 100% of the area"
+        return f"{text} and left-right mirroring" if self.mirrors else f"{text}, no mirroring"
 
 
 @lru_cache
-def build_transform(kind: Augmentation, size: int, interpolation: str = "bilinear") -> Transform:
+def build_transform(augmentation: Augmentation, size: int, interpolation: str = "bilinear") -> Transform:
     """Returns a function that augments uint8 images (H, W, C) and stacks them into a batch (B, C, size, size).
 
     Importing kornia is slow, so call this once before forking workers.
     """
-    if kind in MIN_AREAS:
+    if augmentation.kind == "none":
+        return stack_images
+    if augmentation.kind in MIN_AREAS:
         mode = "bicubic" if interpolation in ("bicubic", "lanczos") else "bilinear"
-        return lambda images: torch.cat([_random_resized_crop(image, size, MIN_AREAS[kind], mode) for image in images])
+        return lambda images: torch.cat([_random_resized_crop(image, size, augmentation, mode) for image in images])
     from kornia import augmentation as kornia
 
     flip = kornia.RandomHorizontalFlip(p=0.5)
     shift = kornia.RandomCrop((size, size), padding=max(1, size // 8))
-    transform = shift if kind == "shift" else lambda images: flip(shift(images))
+    transform = (lambda images: flip(shift(images))) if augmentation.mirrors else shift
     return lambda images: transform(stack_images(images).float()).to(torch.uint8)  # exact: both only move pixels
 
 
-def _random_resized_crop(image: np.ndarray, size: int, min_area: float, mode: str) -> Tensor:
-    """Resizes a random crop of a uint8 image (H, W, C) to (1, C, size, size), and flips it with probability 0.5."""
-    left, top, width, height = _sample_crop_box(image.shape[1], image.shape[0], min_area)
+def _random_resized_crop(image: np.ndarray, size: int, augmentation: Augmentation, mode: str) -> Tensor:
+    """Resizes a random crop of a uint8 image (H, W, C) to (1, C, size, size), and may flip it with probability 0.5."""
+    left, top, width, height = _sample_crop_box(image.shape[1], image.shape[0], MIN_AREAS[augmentation.kind])
     crop = torch.from_numpy(image[top : top + height, left : left + width]).permute(2, 0, 1)[None]
     scaled = functional.interpolate(crop, (size, size), mode=mode, antialias=True)
-    return scaled.flip(3) if torch.rand(()) < 0.5 else scaled
+    return scaled.flip(3) if augmentation.mirrors and torch.rand(()) < 0.5 else scaled
 
 
 def _sample_crop_box(width: int, height: int, min_area: float) -> tuple[int, int, int, int]:

@@ -14,8 +14,9 @@ from typing import Any, Literal
 
 import numpy as np
 
-from lasgd.errors import DataError, unknown_name_error
-from lasgd.recipe.data import archive, augment, sample_order
+from lasgd.errors import DataError, format_count, unknown_name_error
+from lasgd.recipe.data import archive
+from lasgd.recipe.data.augment import Augmentation
 from lasgd.recipe.data.images import (
     FolderImageFiles,
     ImageDecoder,
@@ -23,19 +24,19 @@ from lasgd.recipe.data.images import (
     ImageFiles,
     Images,
     InMemoryImageDataset,
-    find_dataset_root,
     format_names,
     list_classes,
     open_image,
 )
-from lasgd.recipe.data.preprocessing import Preprocessing
-from lasgd.recipe.data.webdataset import WebDatasetFiles, find_shards
+from lasgd.recipe.data.layout import VALIDATION_NAMES, find_splits, hold_out, list_splits
+from lasgd.recipe.data.preprocessing import MAX_PIXELS, Preprocessing, used_bit_depth
+from lasgd.recipe.data.webdataset import find_shards
 
 BUILT_IN_DATASETS = ("digits",)
 MAX_NATIVE_SIZE = 96  # equally sized square images up to this side length are not resized
 DEFAULT_IMAGE_SIZE = 224
 SHORT_RUN_EPOCHS = 30  # shorter runs use larger random crops
-NUM_PROBED_FILES = 64  # files whose headers are read to decide size and channels
+NUM_PROBED_FILES = 64  # files that are read to decide size, channels and bit depth
 
 # The standard ImageNet statistics. Grey is the average over the channels.
 RGB: dict[str, Any] = {"mean": (0.485, 0.456, 0.406), "std": (0.229, 0.224, 0.225)}
@@ -53,8 +54,10 @@ class ImageSplits:
     """The class names; a label is an index into them."""
     train: Images
     val: Images
-    augmentation: augment.Augmentation
+    augmentation: Augmentation
     preprocessing: Preprocessing
+    is_val_held_out: bool = False
+    """Whether the validation images were split off from the training images."""
 
     @property
     def channels(self) -> int:
@@ -72,26 +75,47 @@ class ImageSplits:
         Small crops slow down learning and pay off only in long runs. Source:
         https://openreview.net/forum?id=tWVMmMohE4. Measurements are in docs/results/recipe.md.
         """
-        needs_large_crops = self.augmentation == "crop and flip" and epochs < SHORT_RUN_EPOCHS
-        return replace(self, augmentation="large crop and flip") if needs_large_crops else self
+        if self.augmentation.kind != "crop" or epochs >= SHORT_RUN_EPOCHS:
+            return self
+        return replace(self, augmentation=replace(self.augmentation, kind="large crop"))
+
+    def describe(self) -> str:
+        """Returns the lines that tell the user what was decided about the images."""
+        classes = f"{len(self.classes):,} classes" if len(self.classes) > 1 else "1 class"
+        validation = "held out for validation" if self.is_val_held_out else "for validation"
+        lines = [
+            f"data: {classes}, {format_count(len(self.train), 'image')} for training and {len(self.val):,} {validation}"
+        ]
+        if isinstance(self.train, ImageFileDataset) and isinstance(self.val, ImageFileDataset):
+            absent = np.setdiff1d(self.train.files.labels, self.val.files.labels)
+            if len(absent):
+                names = format_names(self.classes[int(label)] for label in absent)
+                lines.append(
+                    f"there are no validation images of {names}, so the accuracy covers only the other classes"
+                )
+        if (bits := self.preprocessing.bit_depth) < 16:
+            lines.append(f"the 16-bit images hold {bits}-bit values, so {2**bits - 1:,} is white")
+        advice = ". If left and right matter, pass --mirror=false" if self.augmentation.mirrors else ""
+        return "\n".join([*lines, f"augmentation: {self.augmentation}{advice}"])
 
 
 def open_data(
     name_or_path: str,
     image_size: int | None = None,
-    augmentation: Literal["auto", "shift", "crop"] = "auto",
+    augmentation: Literal["auto", "shift", "crop", "none"] = "auto",
     cache: Path | None = None,
     *,
+    mirror: bool = True,
     needs_rgb: bool = False,
     rounds_crop_down: bool = False,
     pretrained: Preprocessing | None = None,
 ) -> ImageSplits:
-    """Opens `digits`, a folder or tar archive with train/<class>/* and val/<class>/*, or a folder of WebDataset shards.
+    """Opens `digits`, a folder or tar archive with class folders (see `find_splits`), or a folder of WebDataset shards.
 
     By default, square images of one size up to 96 pixels keep their size and are augmented with random shifts. Other
     images get random crops resized to 224 pixels. A `pretrained` model gets random crops and its own preprocessing.
-    Unpacked archives and shard indexes are stored in `cache`, which defaults to ~/.cache/lasgd. Raises DataError if the
-    dataset is missing or has another layout.
+    With `mirror`, both include horizontal flips. Unpacked archives and shard indexes are stored in `cache`, which
+    defaults to ~/.cache/lasgd. Raises DataError if the dataset is missing or has another layout.
     """
     if name_or_path == "digits":
         if needs_rgb:
@@ -99,10 +123,10 @@ def open_data(
                 "the digits have 8x8 gray pixels, and this model needs pictures. Give them with --data DIR."
             )
         return _open_digits(image_size, augmentation)
-    with _dataset_folder(name_or_path, cache, find_dataset_root) as (folder, name):
-        classes, train, val = _list_files(folder, cache or archive.default_cache())
-    native_size, is_grey = _probe(train)
-    _probe(val)  # fails before training if no validation image can be read
+    with _dataset_folder(name_or_path, cache, find_splits) as (folder, name):
+        files = list_splits(folder, cache or archive.default_cache())
+    native_size, is_grey, bit_depth = _probe(files.train)
+    _probe(files.val)  # fails before training if no validation image can be read
     is_small = native_size is not None and (native_size <= MAX_NATIVE_SIZE or native_size == image_size)
     crops = augmentation == "crop" or (augmentation == "auto" and (pretrained is not None or not is_small))
     if pretrained is not None:
@@ -111,49 +135,72 @@ def open_data(
         size = image_size or (native_size if is_small and native_size else DEFAULT_IMAGE_SIZE)
         options: dict[str, Any] = (GREY if is_grey and not needs_rgb else RGB) | {"rounds_crop_down": rounds_crop_down}
         preprocessing = Preprocessing(size=size, resize=round(size * 256 / 224) if crops else size, **options)
+    preprocessing = preprocessing.model_copy(update={"bit_depth": bit_depth})
+    chosen = Augmentation("crop" if crops else "shift", mirror)
+    if augmentation == "none":
+        chosen = Augmentation("none")
     return ImageSplits(
         name=name,
-        classes=_printable(classes),
-        train=ImageFileDataset(train, ImageDecoder(preprocessing, keeps_whole=crops)),
-        val=ImageFileDataset(val, ImageDecoder(preprocessing)),
-        augmentation="crop and flip" if crops else "shift and flip",
+        classes=_printable(files.classes),
+        train=ImageFileDataset(files.train, ImageDecoder(preprocessing, keeps_whole=chosen.kind == "crop")),
+        val=ImageFileDataset(files.val, ImageDecoder(preprocessing)),
+        augmentation=chosen,
         preprocessing=preprocessing,
+        is_val_held_out=files.is_val_held_out,
     )
 
 
-def open_validation(name_or_path: str, classes: tuple[str, ...], preprocessing: Preprocessing) -> ImageSplits:
+def open_validation(
+    name_or_path: str, classes: tuple[str, ...], preprocessing: Preprocessing, *, was_trained_on: bool = False
+) -> ImageSplits:
     """Opens the validation split of a dataset, or a folder of class folders, for a model that knows `classes`.
 
-    Classes are matched by name, and some may be absent. Raises DataError for one that the model does not know.
+    If the model `was_trained_on` such a folder, only the images that were held out are used. Classes are matched by
+    name, and some may be absent. Raises DataError for one that the model does not know.
     """
     if name_or_path == "digits":
         if preprocessing != DIGITS:
             raise DataError("the model was not trained on the digits. Give a folder of images with --data.")
         return _open_digits(None, "auto")
     with _dataset_folder(name_or_path, None, lambda folder: _find_validation(folder, classes)) as (folder, name):
-        if splits := find_shards(folder):
-            files: ImageFiles = WebDatasetFiles("val", splits["val"], archive.default_cache())
-            present = [str(label) for label in range(int(files.labels.max()) + 1)]
+        split = None if was_trained_on or find_shards(folder) else _find_validation(folder, classes)
+        if split is None:
+            splits = list_splits(folder, archive.default_cache())
+            files, all_names, is_held_out = splits.val, _printable(splits.classes), splits.is_val_held_out
         else:
-            split = _find_validation(folder, classes)
-            files = FolderImageFiles(split, present := list_classes(split))
-    if unknown := sorted(set(names := _printable(present)) - set(classes)):
+            present = list_classes(split)
+            files = FolderImageFiles(split, present, needs_all_classes=False)
+            all_names, is_held_out = _printable(present), False
+    names = {label: all_names[label] for label in np.unique(files.labels).tolist()}
+    if unknown := sorted(set(names.values()) - set(classes)):
         raise DataError(
             f"{name_or_path}: the model was not trained on the classes {format_names(unknown)}. Expected some or all "
             f"of {format_names(classes)}."
         )
-    images = ImageFileDataset(files, ImageDecoder(preprocessing), [classes.index(name) for name in names])
-    return ImageSplits(name, classes, images, images, "shift", preprocessing)
+    model_labels = {label: classes.index(name) for label, name in names.items()}
+    images = ImageFileDataset(files, ImageDecoder(preprocessing), model_labels)
+    return ImageSplits(name, classes, images, images, Augmentation("none"), preprocessing, is_held_out)
 
 
-def _find_validation(folder: Path, classes: tuple[str, ...]) -> Path:
-    """Returns the folder with the class folders: `folder` or its only subfolder, or the val/ in one of these."""
+def _find_validation(folder: Path, classes: tuple[str, ...]) -> Path | None:
+    """Returns the folder with the class folders: `folder` or its only subfolder, or the val/ in one of these.
+
+    Returns None for a dataset that has only train/, from which the validation images are held out.
+    """
     if len(children := list_classes(folder)) == 1 and children[0] not in classes and any(folder.glob("*/*/")):
         folder /= children[0]
-    elif any(folder.glob("*/val/")):
-        folder = find_dataset_root(folder)
-    is_class = "val" in classes and not any((folder / "val" / name).is_dir() for name in classes)
-    return folder / "val" if (folder / "val").is_dir() and not is_class else folder
+        if children == ["train"]:
+            return None
+    elif any(folder.glob("*/train/*/")):
+        folder = find_splits(folder)[0].parent
+
+    def is_split(name: str) -> bool:
+        has_classes = any((folder / name / each).is_dir() for each in classes)
+        return (folder / name).is_dir() and (name not in classes or has_classes)
+
+    if name := next(filter(is_split, VALIDATION_NAMES), None):
+        return folder / name
+    return None if is_split("train") and any(folder.glob("train/*/")) else folder
 
 
 @contextmanager
@@ -195,18 +242,13 @@ def _open_digits(image_size: int | None, augmentation: str) -> ImageSplits:
         raise DataError(f"the digits always have 8x8 pixels, got image size {image_size}. Omit --image-size.")
     flat, labels = _load_digits()  # (1797, 64) floats 0 to 16, (1797,)
     pixels = flat.astype(np.uint8).reshape(-1, 8, 8, 1)
-    held_out = np.zeros(len(labels), bool)
-    for label in range(10):  # a fifth of each class, the same for every seed
-        members = np.flatnonzero(labels == label)
-        held_out[
-            members[sample_order.permutation(len(members), sample_order.SPLIT, label)[: round(len(members) / 5)]]
-        ] = True
+    held_out = hold_out(labels)
     return ImageSplits(
         name="digits",
         classes=tuple(str(label) for label in range(10)),
         train=InMemoryImageDataset(pixels[~held_out], labels[~held_out]),
         val=InMemoryImageDataset(pixels[held_out], labels[held_out]),
-        augmentation="shift",
+        augmentation=Augmentation("none" if augmentation == "none" else "shift"),
         preprocessing=DIGITS,
     )
 
@@ -226,32 +268,19 @@ def _load_digits() -> tuple[np.ndarray, np.ndarray]:
     return digits.data, digits.target
 
 
-def _list_files(folder: Path, cache: Path) -> tuple[list[str], ImageFiles, ImageFiles]:
-    """Returns the class names, training files and validation files of WebDataset shards or of class folders."""
-    if splits := find_shards(folder):
-        train, val = (WebDatasetFiles(split, shards, cache) for split, shards in splits.items())
-        _check_same_classes(folder, *([str(label) for label in np.unique(files.labels)] for files in (train, val)))
-        return [str(label) for label in range(int(train.labels.max()) + 1)], train, val
-    root = find_dataset_root(folder)
-    classes = list_classes(root / "train")
-    _check_same_classes(root, classes, list_classes(root / "val"))
-    return classes, FolderImageFiles(root / "train", classes), FolderImageFiles(root / "val", classes)
+def _probe(files: ImageFiles) -> tuple[int | None, bool, int]:
+    """Samples images, and returns their common side length if they are square, whether all are grey, and a bit depth.
 
-
-def _check_same_classes(root: Path, train: list[str], val: list[str]) -> None:
-    missing = {"val": sorted(set(train) - set(val)), "train": sorted(set(val) - set(train))}
-    if details := "; ".join(f"{split} lacks {format_names(names)}" for split, names in missing.items() if names):
-        raise DataError(f"{root}: train and val need the same classes, but {details}.")
-
-
-def _probe(files: ImageFiles) -> tuple[int | None, bool]:
-    """Samples image headers. Returns the common side length of square images (or None), and whether all are grey."""
-    sizes, modes, failures = set(), set(), []
+    That depth holds the values of all 16-bit images among them.
+    """
+    sizes, modes, depths, failures = set(), set(), set(), []
     for index in np.unique(np.linspace(0, len(files) - 1, NUM_PROBED_FILES).round().astype(int)).tolist():
         try:
             with files.open_file(index) as file, open_image(file) as image:
                 sizes.add(image.size)
                 modes.add(image.mode)
+                if image.mode.startswith("I") and image.width * image.height <= MAX_PIXELS:
+                    depths.add(used_bit_depth(np.asarray(image)))
         except DataError as error:
             failures.append(str(error))
     if not sizes:
@@ -259,4 +288,5 @@ def _probe(files: ImageFiles) -> tuple[int | None, bool]:
             f"{files.split}: none of the {len(failures)} images tried can be read: {format_names(failures, 3)}."
         )
     width, height = min(sizes)
-    return (width if len(sizes) == 1 and width == height else None), modes <= {"1", "L", "I", "I;16", "I;16B"}
+    side = width if len(sizes) == 1 and width == height else None
+    return side, modes <= {"1", "L", "LA", "I", "I;16", "I;16B"}, max(depths, default=16)

@@ -10,7 +10,7 @@ import functools
 import io
 import os
 import warnings
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -148,25 +148,50 @@ class ImageFiles:
             raise DataError(f"{self.name(index)}: {describe_error(error)}") from error
 
 
+class ImageFileSubset(ImageFiles):
+    """Some of the image files of another split."""
+
+    def __init__(self, split: str, files: ImageFiles, is_included: np.ndarray) -> None:
+        """`is_included` has one boolean for each of `files`."""
+        self._files, self._indices = files, np.flatnonzero(is_included)
+        lengths = np.diff(files._offsets)
+        names = np.frombuffer(files._names, np.uint8)[np.repeat(is_included, lengths)]
+        super().__init__(split, files.labels[is_included], names.tobytes(), lengths[is_included])
+
+    def read(self, index: int, max_bytes: int | None = None) -> bytes:
+        """Returns the contents of image file `index`, truncated to `max_bytes` if that is given."""
+        return self._files.read(self._indices[index], max_bytes)
+
+    def size(self, index: int) -> int:
+        """Returns the size of image file `index` in bytes."""
+        return self._files.size(self._indices[index])
+
+    def name(self, index: int) -> str:
+        """Returns the name of image file `index` in the split that it was taken from."""
+        return self._files.name(self._indices[index])
+
+
 class FolderImageFiles(ImageFiles):
     """The image files in the class folders of train/ or val/."""
 
-    def __init__(self, split: Path, classes: Sequence[str]) -> None:
-        """Lists the files without reading them. Raises DataError for a class without images."""
+    def __init__(self, split: Path, classes: Sequence[str], *, needs_all_classes: bool = True) -> None:
+        """Lists the files without reading them. Raises DataError if there are none, or none of a needed class."""
         self._parent = os.fsencode(split.parent)
         self._folders = [os.fsencode(split / name) for name in classes]
         names: list[bytes] = []
         counts, lengths = [], []
+        endings = ", ".join(os.fsdecode(extension) for extension in EXTENSIONS)
         for folder in self._folders:
-            files = list_images(folder)
-            if not files:
+            files = list_images(folder) if needs_all_classes or os.path.isdir(folder) else []
+            if needs_all_classes and not files:
                 raise DataError(
-                    f"{os.fsdecode(folder)}: this class is empty. Expected at least one file ending in "
-                    f"{', '.join(os.fsdecode(extension) for extension in EXTENSIONS)}."
+                    f"{os.fsdecode(folder)}: this class is empty. Expected at least one file ending in {endings}."
                 )
             counts.append(len(files))
             lengths.append(np.array([len(name) for name in files], np.int64))
             names.append(b"".join(files))
+        if not any(counts):
+            raise DataError(f"{split}: all classes are empty. Expected at least one file ending in {endings}.")
         labels = np.repeat(np.arange(len(counts), dtype=np.int32), counts)
         super().__init__(split.name, labels, b"".join(names), np.concatenate(lengths))
 
@@ -194,7 +219,7 @@ class ImageFileDataset:
 
     files: ImageFiles
     decoder: ImageDecoder
-    model_labels: Sequence[int] | None = None
+    model_labels: Mapping[int, int] | None = None
     """The model's label for each class of `files`, if they differ."""
 
     def __len__(self) -> int:
@@ -253,25 +278,6 @@ def list_classes(split: Path) -> list[str]:
             hint = " ImageNet's validation images come unsorted; docs/how-to/datasets.md shows how to sort them."
         raise DataError(f"{split}: contains no class folders. Expected {split.name}/<class>/<image files>.{hint}")
     return sorted(names, key=os.fsencode)
-
-
-def find_dataset_root(folder: Path) -> Path:
-    """Returns `folder`, or its only subfolder, that contains train/ and val/. Raises DataError otherwise."""
-    if _has_splits(folder):
-        return folder
-    children = sorted(child.name for child in folder.iterdir() if not child.name.startswith("."))
-    candidates = [name for name in children if _has_splits(folder / name)]
-    if len(candidates) == 1:
-        return folder / candidates[0]
-    raise DataError(
-        f"{folder}: expected train/<class>/<images> and val/<class>/<images>, here or in one folder below; "
-        f"found {format_names(children)}"
-        + (f", of which {format_names(candidates)} contain both." if candidates else ".")
-    )
-
-
-def _has_splits(folder: Path) -> bool:
-    return (folder / "train").is_dir() and (folder / "val").is_dir()
 
 
 def format_names(names: Iterable[str], limit: int = 10) -> str:

@@ -19,11 +19,22 @@ MAX_PIXELS = 90 * 10**6
 """Limit on decoded pixels per image, at up to 12 bytes each. Larger JPEG files are downscaled while decoding."""
 
 
+BIT_DEPTHS = (8, 10, 12, 14, 16)
+"""The depths of the sensors whose values 16-bit files hold."""
+
+BACKGROUNDS = (255, 0, 128)
+"""The gray levels onto which transparent pictures are composited, in the order of preference."""
+
+MIN_CONTRAST, MAX_HIDDEN_SHARE = 48, 0.1
+"""A background hides the pixels that differ from it by fewer levels. It may hide this share of what is visible."""
+
+
 class Preprocessing(BaseModel, frozen=True, extra="forbid", allow_inf_nan=False):
     """A transform from a PIL image to a float32 tensor (C, size, size).
 
-    It applies the EXIF orientation and converts the image to RGB, or to grayscale if `mean` has one element. The rest
-    equals torchvision's `Resize(resize, interpolation)`, `CenterCrop(size)`, `ToTensor()` and `Normalize(mean, std)`.
+    It applies the EXIF orientation, composites a transparent image onto a background that contrasts with it, and
+    converts the image to RGB, or to grayscale if `mean` has one element. The rest equals torchvision's
+    `Resize(resize, interpolation)`, `CenterCrop(size)`, `ToTensor()` and `Normalize(mean, std)`.
     """
 
     size: Annotated[int, Field(ge=1, le=16384)]
@@ -35,6 +46,8 @@ class Preprocessing(BaseModel, frozen=True, extra="forbid", allow_inf_nan=False)
     """If False, both sides are resized to `resize`, instead of only the shorter one."""
     rounds_crop_down: bool = False
     """Whether a crop offset of half a pixel is rounded down, as in Transformers, instead of to an even number."""
+    bit_depth: Annotated[int, Field(ge=8, le=16)] = 16
+    """How many bits the values of 16-bit grayscale images use. With 12, the value 4,095 is white."""
 
     @model_validator(mode="after")
     def _check(self) -> Preprocessing:
@@ -72,9 +85,9 @@ class Preprocessing(BaseModel, frozen=True, extra="forbid", allow_inf_nan=False)
             if image.getexif().get(ExifTags.Base.Orientation, 1) != 1:
                 ImageOps.exif_transpose(image := image.copy(), in_place=True)
         if image.mode.startswith("I"):  # 16 bits per pixel: `convert` would clip instead of scaling
-            image = Image.fromarray((np.asarray(image) >> 8).clip(0, 255).astype(np.uint8))
-        if image.mode == "P":  # Pillow warns if a palette with transparency is converted directly
-            image = image.convert("RGBA")
+            image = _to_8_bits(image, self.bit_depth)
+        if image.has_transparency_data:  # `convert` would show the arbitrary colors of transparent pixels
+            image = _composite(image.convert("RGBA"))
         return image if image.mode == self.mode else image.convert(self.mode)
 
     def crop(self, image: Image.Image) -> Image.Image:
@@ -92,6 +105,41 @@ class Preprocessing(BaseModel, frozen=True, extra="forbid", allow_inf_nan=False)
         """Returns (pixels / 255 - mean) / std as a new float32 tensor, for uint8 `pixels` of shape (..., C, H, W)."""
         mean, std = _statistics_on_device(self.mean, self.std, pixels.device)
         return pixels.to(torch.float32).sub_(mean).div_(std)
+
+
+def used_bit_depth(values: np.ndarray) -> int:
+    """Returns the smallest of BIT_DEPTHS that holds the pixel `values` of an image, except for a few outliers."""
+    brightest = np.quantile(values, 0.999, method="lower")
+    return next((bits for bits in BIT_DEPTHS if brightest < 2**bits), BIT_DEPTHS[-1])
+
+
+def _to_8_bits(image: Image.Image, bit_depth: int) -> Image.Image:
+    """Scales a 16-bit grayscale image to mode L, or to mode LA if one of its values stands for transparency."""
+    values = np.asarray(image)
+    if values.max() >= 2**bit_depth:  # clipping would turn an image of a greater depth white
+        bit_depth = max(bit_depth, used_bit_depth(values))
+    gray = (values >> (bit_depth - 8)).clip(0, 255).astype(np.uint8)
+    if "transparency" not in image.info:
+        return Image.fromarray(gray)
+    alpha = np.where(values == image.info["transparency"], 0, 255).astype(np.uint8)
+    return Image.fromarray(np.dstack([gray, alpha]))
+
+
+def _composite(image: Image.Image) -> Image.Image:
+    """Composites an RGBA image onto white or, if that would hide its content, onto black or gray. Returns RGB."""
+    alpha = image.getchannel("A")
+    if alpha.getextrema() == (255, 255):
+        return image.convert("RGB")
+    # The mask selects the pixels that are at least half as opaque as the most opaque one.
+    opacity = np.asarray(alpha)
+    is_visible = Image.fromarray(opacity > opacity.max() // 2)
+    histogram = image.convert("L").histogram(is_visible)
+    hidden = {level: sum(histogram[max(0, level - MIN_CONTRAST) : level + MIN_CONTRAST]) for level in BACKGROUNDS}
+    tolerated = max(MAX_HIDDEN_SHARE * sum(histogram), min(hidden.values()))
+    level = next(level for level in BACKGROUNDS if hidden[level] <= tolerated)
+    result = Image.new("RGB", image.size, (level, level, level))
+    result.paste(image, mask=alpha)
+    return result
 
 
 @functools.lru_cache

@@ -31,7 +31,7 @@ MAX_CLASSES = 100_000
 def find_shards(folder: Path) -> dict[str, list[Path]] | None:
     """Returns the tar files in `folder` and its direct subfolders, grouped by `train` or `val` in their paths.
 
-    Returns None if there are class folders or no tar files. Raises DataError if one split has no shards.
+    Returns None if there are class folders or no tar files. Raises DataError if none is for training.
     """
     if any(path.is_dir() for layout in ("train/*", "*/train/*") for path in folder.glob(layout)):
         return None
@@ -43,10 +43,10 @@ def find_shards(folder: Path) -> dict[str, list[Path]] | None:
         split: [path for path, name in zip(paths, names, strict=True) if re.search(rf"(?<![a-z]){split}", name)]
         for split in SPLITS
     }
-    if missing := [split for split, shards in splits.items() if not shards]:
+    if not splits["train"]:
         raise DataError(
-            f"{folder}: expected shards with 'train' and others with 'val' as a word in their names; none has "
-            f"{missing[0]!r}. Found {format_names(names)}."
+            f"{folder}: expected shards with 'train', and optionally others with 'val', as a word in their names; none "
+            f"has 'train'. Found {format_names(names)}."
         )
     return splits
 

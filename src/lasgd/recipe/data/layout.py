@@ -1,0 +1,137 @@
+"""Finds the training and validation images in a dataset folder, and holds some out if it has no validation split."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from lasgd.errors import DataError
+from lasgd.recipe.data import sample_order
+from lasgd.recipe.data.images import (
+    LISTED_EXTENSIONS,
+    FolderImageFiles,
+    ImageFiles,
+    ImageFileSubset,
+    format_names,
+    list_classes,
+)
+from lasgd.recipe.data.webdataset import WebDatasetFiles, find_shards
+
+VALIDATION_NAMES = ("val", "valid", "validation")
+SPLIT_NAMES = ("train", "training", "test", "testing", *VALIDATION_NAMES)
+"""A folder with two of these holds the splits of a dataset, which must not be mistaken for its classes."""
+
+HELD_OUT_SHARE, MAX_HELD_OUT = 0.2, 10_000
+"""The share of each class that is held out for validation. It is smaller if that would be more images in total."""
+
+
+@dataclass(frozen=True)
+class SplitFiles:
+    """The class names and the image files of a dataset."""
+
+    classes: list[str]
+    train: ImageFiles
+    val: ImageFiles
+    is_val_held_out: bool = False
+
+
+def list_splits(folder: Path, cache: Path) -> SplitFiles:
+    """Lists the WebDataset shards or the class folders in `folder`. Raises DataError for another layout."""
+    val: ImageFiles | None = None
+    if shards := find_shards(folder):
+        train: ImageFiles = WebDatasetFiles("train", shards["train"], cache)
+        classes = [str(label) for label in range(int(train.labels.max()) + 1)]
+        if shards["val"]:
+            val = WebDatasetFiles("val", shards["val"], cache)
+            _check_trained(folder, [str(label) for label in np.setdiff1d(val.labels, train.labels)])
+    else:
+        train_folder, val_folder = find_splits(folder)
+        classes = list_classes(train_folder)
+        if val_folder is not None:
+            _check_trained(val_folder.parent, sorted(set(list_classes(val_folder)) - set(classes)))
+        train = FolderImageFiles(train_folder, classes)
+        if val_folder is not None:
+            val = FolderImageFiles(val_folder, classes, needs_all_classes=False)
+    if val is not None:
+        return SplitFiles(classes, train, val)
+    is_held_out = hold_out(train.labels)
+    if not is_held_out.any():
+        raise DataError(f"{folder}: has no validation images, and no class has two images, of which one could be used.")
+    subsets = ImageFileSubset("train", train, ~is_held_out), ImageFileSubset("val", train, is_held_out)
+    return SplitFiles(classes, *subsets, is_val_held_out=True)
+
+
+def _check_trained(root: Path, unknown_classes: list[str]) -> None:
+    if unknown_classes:
+        raise DataError(
+            f"{root}: every class of val needs training images, but train lacks {format_names(unknown_classes)}."
+        )
+
+
+def hold_out(labels: np.ndarray) -> np.ndarray:
+    """Returns which images to use for validation: the same share of each class, on every machine and for every seed.
+
+    A class with a single image keeps it for training. Every other class has images in both splits.
+    """
+    share = min(HELD_OUT_SHARE, MAX_HELD_OUT / len(labels))
+    is_held_out = np.zeros(len(labels), bool)
+    for label in np.unique(labels).tolist():
+        members = np.flatnonzero(labels == label)
+        if len(members) > 1:
+            order = sample_order.permutation(len(members), sample_order.SPLIT, label)
+            is_held_out[members[order[: max(1, round(share * len(members)))]]] = True
+    return is_held_out
+
+
+def find_splits(folder: Path) -> tuple[Path, Path | None]:
+    """Returns the folder of the training classes, and that of the validation classes if there is one.
+
+    They are train/ and val/ in `folder` or in one of its subfolders. Otherwise `folder`, or its only subfolder, may
+    hold the class folders itself. Raises DataError for any other layout.
+    """
+    if splits := _named_splits(folder):
+        return splits
+    subfolders = _subfolders(folder)
+    candidates = {subfolder.name: splits for subfolder in subfolders if (splits := _named_splits(subfolder))}
+    if len(candidates) == 1:
+        return next(iter(candidates.values()))
+    root = subfolders[0] if len(subfolders) == 1 else folder
+    if not candidates and _holds_classes(root):
+        return root, None
+    children = sorted(child.name for child in folder.iterdir() if not child.name.startswith("."))
+    raise DataError(
+        f"{folder}: expected train/<class>/<images> and optionally val/<class>/<images>, or <class>/<images> for two "
+        f"or more classes, here or in one folder below; found {format_names(children)}"
+        + (f", of which {format_names(candidates)} each contain a dataset." if candidates else ".")
+    )
+
+
+def _named_splits(folder: Path) -> tuple[Path, Path | None] | None:
+    train = folder / "train"
+    if not train.is_dir():
+        return None
+    val = next((folder / name for name in VALIDATION_NAMES if (folder / name).is_dir()), None)
+    if val is None and not _subfolders(train):  # it may be the class of pictures of trains
+        return None
+    return train, val
+
+
+def _holds_classes(folder: Path) -> bool:
+    """Returns whether all subfolders directly contain images, unlike splits or the folders of several datasets."""
+    subfolders = _subfolders(folder)
+    if len(subfolders) < 2 or sum(subfolder.name.lower() in SPLIT_NAMES for subfolder in subfolders) > 1:
+        return False
+    return all(map(_has_images, subfolders))
+
+
+def _has_images(folder: Path) -> bool:
+    with os.scandir(os.fsencode(folder)) as entries:
+        return any(entry.name.lower().endswith(LISTED_EXTENSIONS) for entry in entries)
+
+
+def _subfolders(folder: Path) -> list[Path]:
+    with os.scandir(folder) as entries:
+        return sorted(folder / entry.name for entry in entries if not entry.name.startswith(".") and entry.is_dir())

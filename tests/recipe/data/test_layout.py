@@ -1,0 +1,92 @@
+"""Datasets without a complete validation split: images are held out, and classes may be missing."""
+
+from __future__ import annotations
+
+import shutil
+import tarfile
+
+import numpy as np
+import pytest
+from PIL import Image
+
+from lasgd.errors import DataError
+from lasgd.recipe.data import layout
+from lasgd.recipe.data.dataset import open_data, open_validation
+from lasgd.recipe.dataset_consistency import describe_dataset
+
+COUNTS = {"bus": 20, "ship": 2, "train": 10, "tram": 1}
+
+
+def write_classes(root, counts=COUNTS):
+    """Writes one folder per class. The gray level of an image is its number."""
+    numbers = iter(range(256))
+    for name, count in counts.items():
+        (root / name).mkdir(parents=True)
+        for index in range(count):
+            Image.new("L", (4, 4), next(numbers)).save(root / name / f"{index:02}.png")
+    return root
+
+
+def contents(images):
+    return [(int(pixels[0, 0, 0]), label) for pixels, label in map(images.__getitem__, range(len(images)))]
+
+
+@pytest.mark.parametrize("is_archive", [False, True])
+@pytest.mark.parametrize("classes_in", ["", "train", "vehicles", "vehicles/train"])
+def test_the_same_fifth_of_each_class_is_held_out_in_every_layout(tmp_path, monkeypatch, classes_in, is_archive):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    write_classes((source := tmp_path / "data") / classes_in)
+    if is_archive:
+        with tarfile.open(source := tmp_path / "data.tar.gz", "w:gz") as tar:
+            tar.add(tmp_path / "data", ".")
+    data = open_data(str(source))
+    assert data.classes == tuple(COUNTS) and "26 images for training and 7 held out" in data.describe()
+    # These are pinned, because hosts and resumed runs must agree on them.
+    assert contents(data.val) == [(0, 0), (4, 0), (7, 0), (9, 0), (20, 1), (22, 2), (26, 2)]
+    assert sorted(number for number, _ in contents(data.train) + contents(data.val)) == list(range(33))
+    evaluated = open_validation(str(source), data.classes, data.preprocessing, was_trained_on=True)
+    assert contents(evaluated.val) == contents(data.val)
+
+
+@pytest.mark.parametrize("classes_in, images", [("", 33), ("vehicles", 33), ("train", 7), ("vehicles/train", 7)])
+def test_of_another_dataset_all_images_are_evaluated_unless_they_are_its_training_split(tmp_path, classes_in, images):
+    write_classes(tmp_path / classes_in, counts := {name.replace("train", "taxi"): n for name, n in COUNTS.items()})
+    assert len(open_validation(str(tmp_path), tuple(counts), open_data(str(tmp_path)).preprocessing).val) == images
+
+
+def test_hosts_whose_held_out_images_differ_have_different_descriptions(tmp_path):
+    first = open_data(str(write_classes(tmp_path / "a" / "train").parent))
+    shutil.copytree(tmp_path / "a", tmp_path / "b")
+    assert describe_dataset(open_data(str(tmp_path / "b"))) == describe_dataset(first)
+    (tmp_path / "b" / first.val.files.name(0)).write_bytes(b"")
+    assert describe_dataset(open_data(str(tmp_path / "b"))) != describe_dataset(first)
+
+
+def test_a_large_dataset_holds_out_a_smaller_share():
+    labels = np.repeat([0, 1], [150_000, 50_000])
+    assert np.bincount(labels[layout.hold_out(labels)]).tolist() == [7500, 2500]
+
+
+@pytest.mark.parametrize("name", ["val", "valid", "validation"])
+def test_classes_may_be_missing_from_the_validation_split(tmp_path, name):
+    write_classes(tmp_path / "train")
+    write_classes(tmp_path / name, {"ship": 0, "tram": 2})
+    data = open_data(str(tmp_path))
+    assert len(data.train) == 33 and contents(data.val) == [(0, 3), (1, 3)]
+    assert "no validation images of 'bus', 'ship', 'train'" in data.describe()
+    assert contents(open_validation(str(tmp_path), data.classes, data.preprocessing).val) == contents(data.val)
+
+
+@pytest.mark.parametrize(
+    "folders, counts, words",
+    [
+        (["Training", "Testing"], COUNTS, "expected train/<class>/<images>"),
+        ([""], {"train": 3, "test": 3}, "expected train/<class>/<images>"),
+        ([""], {"cat": 1, "dog": 1}, "no class has two images"),
+    ],
+)
+def test_splits_are_not_mistaken_for_classes_and_something_must_be_left_to_hold_out(tmp_path, folders, counts, words):
+    for folder in folders:
+        write_classes(tmp_path / folder, counts)
+    with pytest.raises(DataError, match=words):
+        open_data(str(tmp_path))
