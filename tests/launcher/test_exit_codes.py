@@ -20,6 +20,8 @@ def reach(point):
         raise ValueError("no bananas")
     if f"{os.environ['LASGD_RANK']} {point}" in os.environ["IS_KILLED"]:
         signal.raise_signal(signal.SIGKILL)
+    if f"{os.environ['LASGD_RANK']} {point}" in os.environ["HANGS"]:
+        time.sleep(600)
 
 reach("import")
 model = torch.nn.Linear(1, 1)
@@ -46,7 +48,7 @@ IS_RANK_0_LOST = "0 not in averaging.run_state.members"
 def run(tmp_path):
     """Returns a function that runs rank 0 and rank 1 on a machine each, and returns both commands."""
     (tmp_path / "train.py").write_text(SCRIPT)
-    defaults = {"FAILS": "", "IS_KILLED": "", "STOPS_IF": "True", "SAVES_IF": "averaging.is_leader"}
+    defaults = {"FAILS": "", "IS_KILLED": "", "HANGS": "", "STOPS_IF": "True", "SAVES_IF": "averaging.is_leader"}
     defaults |= {"XDG_CACHE_HOME": str(tmp_path / "cache"), "TMPDIR": str(tmp_path)}
     with ExitStack() as stack:
 
@@ -100,3 +102,13 @@ def test_a_leader_that_is_killed_after_training_fails_both_commands_but_costs_no
     assert (first.wait(), second.wait()) == (1, 1), first.err + second.err
     assert "the leader, rank 0, did not reach the end of its script" in second.err
     assert_has_fallback_model(second)
+
+
+@pytest.mark.slow
+def test_a_replacement_that_is_still_starting_when_the_run_has_ended_is_terminated(run, tmp_path):
+    stops_if = "averaging.run_state.members == (0,) and os.path.exists('stop')"
+    first, second = run(IS_KILLED="1 training", HANGS="2 import", STOPS_IF=stops_if)
+    wait_until(lambda: "rank 2 replaces it" in second.err, "the replacement", 60)
+    (tmp_path / "stop").touch()
+    assert (first.wait(), second.wait()) == (0, 0), first.err + second.err
+    assert models(tmp_path) == ["final-0.pt"]

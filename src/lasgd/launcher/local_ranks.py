@@ -73,7 +73,7 @@ class RankLauncher:
         self._last_failures: dict[int, str] = {}  # by the first local rank of the node
         self._lost: set[int] = set()  # the ranks of the nodes that have failed
         self._doomed: set[int] = set()  # those whose errors can only be the result of their node's first failure
-        self._start_failure = ""  # why another machine keeps the run from starting
+        self._abort_reason = ""  # why ranks were terminated that could never have joined the run
         self._lighthouse = lighthouse
         address, secret, _ = lighthouse.local if isinstance(lighthouse, Lighthouse) else lighthouse
         name = os.urandom(8).hex()
@@ -115,13 +115,16 @@ class RankLauncher:
 
     def wait_judged(self, exits: SupervisorResult) -> MachineResult:
         """Returns the result of this machine, after all its ranks have exited."""
-        if self._start_failure:
-            return MachineResult("left", 1, self._start_failure)
         ranks = [RankOutcome(status, *self._read_state(rank)) for rank, status in exits.ended.items()]
-        if exits.cause is not None:
+        cause = exits.cause
+        if self._abort_reason:
+            if not any(rank.state for rank in ranks):
+                return MachineResult("left", 1, self._abort_reason)
+            cause = self.last_reported  # the rank whose replacement came too late
+        elif cause is not None:
             self._link.wait_reported()  # the run may have finished in the meantime
         stop_signal, has_ended = self.supervisor.stop_signal, self._link.status.has_ended
-        return judge_machine(ranks, self.script_failure, exits.cause, stop_signal, has_ended)
+        return judge_machine(ranks, self.script_failure, cause, stop_signal, has_ended)
 
     def wait_run_ended(self, result: MachineResult) -> str:
         """Reports this machine's `result`, and stays while the run needs this command or its outcome is open.
@@ -148,10 +151,16 @@ class RankLauncher:
         return state, int(leader) if leader else None
 
     def _poll(self) -> None:
-        self._link.update(exit_codes=self.supervisor.exit_codes)
-        status = self._link.status
-        if status.failure and not status.has_started:  # the ranks would wait forever for a machine that has failed
-            self._start_failure = status.failure
+        """Reports exits to the lighthouse, and terminates ranks that wait in vain to begin training."""
+        exit_codes, status = self.supervisor.exit_codes, self._link.status
+        self._link.update(exit_codes=exit_codes)
+        is_lighthouse_done = status.has_ended and status.is_decided and self._link.problem is not None
+        running = [rank for rank, code in exit_codes.items() if code is None]
+        if status.failure and not status.has_started:
+            self._abort_reason = status.failure
+        elif is_lighthouse_done and not any(self._read_state(rank)[0] for rank in running):
+            self._abort_reason = "the run has ended before this machine could join it"
+        if self._abort_reason:
             self.supervisor.abort()
 
     def _tolerate_failure(self, status: RankExit) -> bool:

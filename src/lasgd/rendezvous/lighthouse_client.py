@@ -309,7 +309,7 @@ class LighthouseRendezvous(Rendezvous):
                 self._answered_s = time.monotonic()
                 self._eviction.record(self._answered_s - self._heartbeat_sent_s, self._answered_s)
                 if generation == self.generation:
-                    self._lease.record_reply(self._heartbeat_sent_s, is_member=not reply.is_excluded)
+                    self._lease.record_reply(self._answered_s, is_member=not reply.is_excluded)
                     self.is_change_requested = reply.is_change_requested
                     if reply.has_failed:
                         self.on_peer_lost()

@@ -20,9 +20,9 @@ class MembershipLease:
         """Records that a heartbeat is being sent."""
         self._unanswered_s = min(self._unanswered_s, now_s)
 
-    def record_reply(self, sent_s: float, is_member: bool) -> None:
-        """Records the lighthouse's reply to a request that was sent at `sent_s`."""
-        self._renewed_s = sent_s if is_member else -math.inf
+    def record_reply(self, now_s: float, is_member: bool) -> None:
+        """Records whether the lighthouse counts the rank as a member."""
+        self._renewed_s = now_s if is_member else -math.inf
         self._unanswered_s = math.inf
 
     def is_valid(self, now_s: float, timeout_s: float, is_connected: bool) -> bool:

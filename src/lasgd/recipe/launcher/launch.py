@@ -105,7 +105,7 @@ def launch(
     interrupted = outcome.interrupted or any(status.code == INTERRUPTED for status in outcome.ended.values())
     if outcome.cause is not None:
         error = _rank_error(outcome.cause, settings.world_size, faults)
-    elif result.state == "left" and result.failure:  # another machine has kept the run from starting
+    elif result.state in ("left", "lost") and result.failure:  # the cause is not the failure of a local rank
         error = LasgdError(result.failure)
     else:
         error = None if interrupted else missed_faults_error(faults)
@@ -139,7 +139,7 @@ def _machine_result(ranks: RankLauncher, outcome: SupervisorResult) -> MachineRe
     if outcome.cause is None and result.leader is not None:  # if the writing rank was lost, the next has taken over
         return MachineResult("finished", 0)
     if result.state == "lost":
-        return MachineResult("failed", 1, "its ranks were lost")
+        return MachineResult("lost", 1, "the run has ended before this machine could return to it")
     return replace(result, leader=None)
 
 
