@@ -91,6 +91,7 @@ def test_ranks_that_share_one_mean_get_what_each_would_work_out_whoever_comes_fi
         assert all(torch.equal(replica.parameters(), alone.parameters()) for replica in sharing)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["fp32", "int8"])
 def test_attach_boosts_five_ranks_which_keep_the_same_mean(wire, monkeypatch):
     strengths, add = set(), BoostPreconditioner.add

@@ -7,6 +7,7 @@ import math
 import pytest
 import torch
 
+from helpers import slow
 from lasgd.algorithms import registry
 from lasgd.core.algorithm_requests import AllReduceResult
 from lasgd.core.rank_counters import RankCounters
@@ -71,7 +72,7 @@ def test_a_gradient_moves_the_mean_ten_times_as_far_in_the_end(round_s):
 
 
 @pytest.mark.parametrize("wire", ["fp32", "int8"])
-@pytest.mark.parametrize("round_s", [0.1, 3.7])
+@pytest.mark.parametrize("round_s", [slow(0.1), 3.7])
 def test_it_ends_at_the_optimum_with_equal_replicas(wire, round_s):
     long = [target * 300 for target in TARGETS]  # a code is of blocks of 256
     ended = run(0.9, long, steps=300, lr=decaying(0.05), round_s=round_s, wire=wire)

@@ -432,6 +432,7 @@ raise SystemExit("the interrupt was swallowed")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("module", ["cyclopts", "numpy"])
 @pytest.mark.parametrize("launcher", ["-m lasgd", "-c 'import lasgd.__main__ as m; m.main()'"])

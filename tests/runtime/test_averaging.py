@@ -347,7 +347,6 @@ def hasty_switches():
     sys.setswitchinterval(before)
 
 
-@pytest.mark.filterwarnings("ignore:.*its loop has ended")  # a busy machine lets one rank wait for the others
 @pytest.mark.parametrize("fragments", [1, 3, "auto"])
 def test_on_any_schedule_of_real_threads_no_step_is_lost_or_counted_twice(fragments, hasty_switches):
     # Each rank adds known whole numbers, and leaves when it has shown a correction: the end must be the mean of
@@ -380,7 +379,6 @@ def test_on_any_schedule_of_real_threads_no_step_is_lost_or_counted_twice(fragme
     assert (models[0].x - expected).abs().max() <= tolerance
 
 
-@pytest.mark.filterwarnings("ignore:.*its loop has ended")  # a busy machine lets one rank wait for the others
 @pytest.mark.parametrize("wire", ["bf16", "int8"])
 @pytest.mark.parametrize("fragments", [1, 3])
 def test_what_a_wire_format_rounds_off_is_in_the_last_exact_average(wire, fragments, hasty_switches):

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from helpers import raise_any, run_attached, until_finished
+from helpers import raise_any, run_attached, train_step
 from lasgd.core.status_header import HEADER_COLUMNS, RankMetricField, RankStatusField
 from lasgd.runtime.monitoring.checksum import PRIME, ChecksumVerifier, checksum, checksum_if_cheap
 from lasgd.transport.scripted import ScriptedNetwork, ScriptedTransport
@@ -79,9 +79,12 @@ def test_a_changed_bit_is_noticed_in_a_run_and_nothing_else_is(wire, faulty):
 
     def loop(rank, model, averaging, optimizer):
         averaging.metrics_logger.warn = notes[rank].append
-        until_finished(rank, model, averaging, optimizer)
+        for seed in averaging.batches([rank]):
+            train_step(model, optimizer, seed)
+            if averaging.run_state.round >= 10:
+                averaging.stop(final_average=True)
 
-    raise_any(run_attached(3, "lasgd", loop, Network(faulty), wire=wire, samples=300))
+    raise_any(run_attached(3, "lasgd", loop, Network(faulty), wire=wire, samples=10**9))
     found = [note.partition(":")[0] for note in notes[0]]
     assert found == ([] if faulty is None else ["rank 2 received a different average from the others"])
     assert notes[1] == [] and notes[2] == notes[0]

@@ -6,6 +6,7 @@ import contextlib
 import copy
 import io
 import math
+import threading
 import time
 
 import pytest
@@ -115,16 +116,18 @@ def test_the_rank_is_told_when_a_bucket_is_full_before_its_all_reduce_begins():
     def loop(r, averaging, model, optimizer):
         def wait() -> None:
             if r == 1:
-                time.sleep(0.1)
-            told[r] += 1
+                time.sleep(0.01)  # a chance for rank 0 to get ahead, if it could
+                finished_steps.append(averagings[0].counters.local_steps)
 
+        averagings[r] = averaging
+        everybody.wait()
         averaging.on_bucket(wait)
         until_finished(r, averaging, model, optimizer)
 
-    told = [0, 0]
-    (_, quick), (_, slow) = raise_any(run_ranks(loop, samples=8))
-    assert told == [5, 5]
-    assert quick.counters.waited_s > 5 * 0.06 > slow.counters.waited_s  # of 100 ms
+    averagings, finished_steps, everybody = {}, [], threading.Barrier(2, timeout=LIMIT_S)
+    raise_any(run_ranks(loop, samples=8))
+    assert len(finished_steps) == 5
+    assert all(steps <= index for index, steps in enumerate(finished_steps)), "rank 0 cannot finish that step yet"
 
 
 def test_micro_batches_accumulate_outside_of_the_network_and_are_averaged_once():

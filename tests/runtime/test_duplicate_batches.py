@@ -23,6 +23,7 @@ def warnings_for(seeds: list[int], by_hand: bool, named: bool = False) -> list[s
     models = [small_model() for _ in range(n)]
     optimizers = [torch.optim.SGD(model.parameters(), lr=0.0) for model in models]
     options = {"samples": 10**9, "batch_size": 1, "timeout_s": LIMIT_S}
+    compared: set[int] = set()
 
     def rank(r: int) -> None:
         averaging = lasgd.attach(models[r], optimizers[r], group=network.group(r), **attach_arguments(**options))
@@ -31,8 +32,11 @@ def warnings_for(seeds: list[int], by_hand: bool, named: bool = False) -> list[s
             for x, y in data if by_hand else averaging.batches(data):
                 output = models[r](input=x) if named else models[r](x)
                 nn.functional.mse_loss(output, y).backward()
+                has_heard_of_others = averaging.run_state.round > 3
                 optimizers[r].step()
-                if averaging.run_state.round > 3 and averaging.counters.local_steps > 3:
+                if has_heard_of_others:
+                    compared.add(r)
+                if len(compared) == n:
                     averaging.stop()
         averaging.finish()
 

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import nn
 
 import lasgd
-from helpers import LIMIT_S, alone, batch, raise_any, small_model, train_step, values, wait_all
+from helpers import LIMIT_S, alone, batch, raise_any, slow, small_model, train_step, values, wait_all
 from lasgd.config import attach_arguments
 from lasgd.core.algorithm_requests import AllReduceResult
 from lasgd.core.flat_layout import FlatLayout
@@ -66,7 +66,7 @@ def adamw(model):
     return torch.optim.AdamW(model.parameters(), lr=1e-3)
 
 
-@pytest.mark.parametrize("wire", ["fp32", "int8"])
+@pytest.mark.parametrize("wire", [slow("fp32"), "int8"])
 @pytest.mark.parametrize("adds_group", [False, True])
 def test_a_layer_that_ranks_unfreeze_at_different_steps_is_averaged_from_then_on(adds_group, wire):
     models, sizes, means = [with_frozen_body(seed) for seed in range(2)], [], []
@@ -161,6 +161,7 @@ def test_a_checkpoint_from_after_unfreezing_resumes_in_a_script_that_starts_froz
     assert torch.equal(values(models[0]), values(models[1]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("container", [list, dict])
 def test_of_several_models_a_fixed_teacher_is_not_averaged_and_a_moving_average_is(container):
     parts = [[small_model(3 * rank + k) for k in range(3)] for rank in range(2)]

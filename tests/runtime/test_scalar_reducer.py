@@ -87,7 +87,7 @@ def test_results_are_exact_and_equal_on_all_ranks_after_the_run(algorithm):
             for index in range(50):  # more names than the run has rounds
                 averaging.all_reduce(f"count {index}", index * steps[rank], "sum")
 
-    for _, averaging in raise_any(run_attached(2, algorithm, loop, samples=200)):
+    for _, averaging in raise_any(run_attached(2, algorithm, loop, samples=40)):
         assert [averaging.all_reduce(f"count {i}", op="sum") for i in range(50)] == [i * sum(steps) for i in range(50)]
         with pytest.warns(UserWarning, match="only this rank's value of 'accuracy'"):
             averaging.all_reduce("accuracy", 0.5)

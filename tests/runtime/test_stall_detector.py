@@ -90,18 +90,22 @@ def test_a_rank_that_is_stuck_is_named_while_the_others_continue(monkeypatch):
     def stall_reports(rank: int) -> list[str]:  # on a busy machine there may be notes of rank 0, too
         return [note for note in notes[rank] if note.startswith("rank 1 has taken no local step for ")]
 
+    def names_this_file() -> bool:  # and of earlier steps that were slow
+        return any(f"It is stalled at {__file__}, line " in note for note in stall_reports(1))
+
     def loop(rank, model, averaging, optimizer):
         averaging.metrics_logger.warn = notes[rank].append
         while not averaging.finished:
             train_step(model, optimizer, rank)
             if rank == 1 and averaging.counters.local_steps == 20:
                 deadline_s = time.monotonic() + LIMIT_S / 2
-                while not (stall_reports(0) and stall_reports(1)) and time.monotonic() < deadline_s:
+                while time.monotonic() < deadline_s:
+                    if stall_reports(0) and names_this_file() and averaging.stats().own.state == "stalled":
+                        break
                     time.sleep(0.01)
                 seen.append(averaging.stats().own)
                 averaging.stop()
 
     raise_any(run_attached(2, "lasgd", loop, samples=10**9))
-    assert stall_reports(0)
-    assert f"It is stalled at {__file__}, line " in stall_reports(1)[0]
+    assert stall_reports(0) and names_this_file()
     assert seen[0].state == "stalled" and seen[0].stalled_s > 0.2

@@ -37,6 +37,7 @@ class MeasuredNetwork(ScriptedNetwork):
         return transport
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("weighting", "period"), [("samples", 10), ("shard", 1)])
 def test_shares_follow_the_link_and_the_ranks_end_identical(monkeypatch, weighting, period):
     monkeypatch.setattr(upload_shares, "HOLD_S", 0.0)

@@ -8,7 +8,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from helpers import LIMIT_S, raise_any, wait_all
+from helpers import LIMIT_S, raise_any, slow, wait_all
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.network import message_stream
 from lasgd.network.congestion import CongestionWindow
@@ -32,7 +32,7 @@ def all_reduce(transport, vector: torch.Tensor, timeout_s: float = LIMIT_S) -> t
     return vector
 
 
-@pytest.mark.parametrize("size", [2, 100_003, 3 * 2**22])
+@pytest.mark.parametrize("size", [2, 100_003, slow(3 * 2**22)])
 def test_every_element_is_summed_once_however_it_is_segmented(size):
     with messengers(3) as created:
         calls = [lambda t=t: all_reduce(t, torch.arange(size) % 1001 * (t.rank + 1.0)) for t in transports(created)]

@@ -333,6 +333,7 @@ def test_nothing_but_failures_still_makes_a_report(tmp_path):
     assert page.count("broke") >= 4
 
 
+@pytest.mark.slow
 def test_the_same_folder_gives_the_same_bytes(tmp_path):
     out = folder(tmp_path, plan("a,b"), all=FULL)
     first = [path.read_bytes() for path in write_report([out], tmp_path / "x")]

@@ -75,6 +75,7 @@ def test_one_rank_is_torch_sgd_on_its_own_batches_bit_for_bit(tmp_path):
     assert all(torch.equal(found[name], tensor) for name, tensor in model.state_dict().items())
 
 
+@pytest.mark.slow
 def test_the_same_settings_give_the_same_bits_and_the_same_trace_with_any_number_of_threads(tmp_path):
     threads = torch.get_num_threads()
     condition = "link=20mbit+straggler=last:4x+step=20ms"

@@ -70,6 +70,7 @@ def test_where_averages_travel_meanwhile_the_average_is_kept(name):
         assert (mean.vector - xs.mean(0)).abs().max() < 0.1 * 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", registry.names())
 def test_keeping_means_changes_nothing_that_happens(name):
     options = {"step_s": [1.0, 1.3, 0.8, 3.0], "round_s": 0.4}
