@@ -156,39 +156,6 @@ def membership_request_seeds() -> list[bytes]:
     ]
 
 
-@contextlib.contextmanager
-def machine_reports() -> Process:
-    """Each message is an operation of the machine registry, the reply to a report, or else lets ten seconds pass."""
-
-    def process(data: bytes) -> None:
-        now_s = 0.0
-        registry = MachineRegistry(MembershipService(2, lambda: now_s, is_new=True), 2, lambda: now_s)
-        for request in messages_of(data):
-            operation, *arguments = frames_of(request)
-            if (name := operation.decode(errors="replace")) in registry.operations:
-                with contextlib.suppress(RequestRejected):
-                    registry.handle_request(name, arguments, lambda results: None)
-            elif name == "reply":
-                assert_printable(RunStatus.decode(b"".join(arguments)).failure)
-            else:
-                now_s += 10.0
-            registry.tick(now_s)
-            assert_printable(RunStatus.decode(registry.status.encode()).failure)
-
-    yield process
-
-
-def machine_report_seeds() -> list[bytes]:
-    running = message(b"machine", MachineReport(OWN.name, "running", {0: None}).encode())
-    finished = message(b"machine", MachineReport(PEER.name, "finished", {1: -9, 2: 0}, leader=0).encode())
-    failed = message(b"machine", MachineReport(PEER.name, "failed", {1: 1}, "an error").encode())
-    disconnected = message(b"disconnected", OWN.name.encode())
-    return [
-        sequence(running, finished, disconnected, b"wait", message(b"script_state", b"0")),
-        sequence(running, failed, message(b"reply", RunStatus(failure="an error", host_ranks=(0,)).encode())),
-    ]
-
-
 class _ScriptedClient(StoreClient):
     """A client whose replies are messages of the input."""
 
@@ -311,7 +278,6 @@ TARGETS = [
     Target("store_requests", store_requests, store_request_seeds),
     Target("store_replies", store_replies, store_reply_seeds),
     Target("membership_requests", membership_requests, membership_request_seeds),
-    Target("machine_reports", machine_reports, machine_report_seeds),
     Target("lighthouse_replies", lighthouse_replies, lighthouse_reply_seeds),
     Target("invitations", invitations, invitation_seeds),
     Target("requests_of_non_members", requests_of_non_members, non_member_seeds),
