@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
+from shared.faults.invariants import Outcome
 from shared.faults.schedule import Fault, Schedule
-from shared.faults.simulation import Outcome, simulate
+from shared.faults.simulation import simulate
 from shared.faults.workload import Workload
 
 

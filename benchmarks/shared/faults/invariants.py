@@ -6,6 +6,7 @@
                                   that is at least as new as the one on its disk, and a disk never loses its checkpoint.
     leaving loses nothing         The ranks that stay end with all steps of one that has left, at their full weight.
     finished ranks are identical  and together they have trained on every sample.
+    one leader saves the model    At the end, `is_leader` is true on at most one rank, and on one if none is lost.
     every end is truthful         A rank finishes only at the end of the budget, leaves only if asked, and fails only
                                   with a PeerError after a fault has cut it off.
 
@@ -14,7 +15,8 @@ Sets of steps are integers with one bit per step (workload.py).
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import logging
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -45,6 +47,19 @@ class Event(NamedTuple):
         return f"{self.time_s:8.3f}  {actor:10}  {self.kind:9} {' '.join(words)}"
 
 
+class Outcome(NamedTuple):
+    """The history of a run up to its first violation, if it has one."""
+
+    schedule: Schedule
+    events: list[Event]
+    violation: Violation | None
+
+    def trace(self) -> str:
+        """Returns the schedule, all events and the verdict."""
+        lines = [repr(self.schedule), *map(str, self.schedule.faults), *map(str, self.events)]
+        return "\n".join([*lines, f"VIOLATION: {self.violation}" if self.violation else "no violation"])
+
+
 class Violation(AssertionError):
     """An invariant does not hold."""
 
@@ -53,14 +68,25 @@ class Violation(AssertionError):
         self.invariant = invariant
 
 
+class WarningRecorder(logging.Handler):
+    """Passes the library's warnings to `record`, because a history must show what the user was told."""
+
+    def __init__(self, record: Callable[[str], None]):
+        super().__init__()
+        self._record = record
+
+    def handle(self, record: logging.LogRecord) -> bool:
+        if record.name == "lasgd":  # the other loggers describe the settings
+            self._record(record.getMessage())
+        return True
+
+
 @dataclass
 class _Rank:
     """What is known about one process."""
 
     process: int
     machine: int
-    others_at_start: list[int]
-    """The steps that each process with a model held when this one started."""
     rank: int | None = None
     is_alive: bool = True
     is_cut_off: bool = False  # a fault has separated it from the lighthouse or from other ranks
@@ -108,8 +134,7 @@ class History:
     # Events of the cluster
 
     def _on_started(self, process: int, machine: int) -> None:
-        others = [each.held for each in self.ranks.values() if each.rank is not None]
-        self.ranks[process] = _Rank(process, machine, others, is_cut_off=self._disruptions > 0)
+        self.ranks[process] = _Rank(process, machine, is_cut_off=self._disruptions > 0)
 
     def _on_fault(self, _: None, fault: str, disrupts: bool) -> None:
         self._disruptions += disrupts
@@ -176,7 +201,7 @@ class History:
         if is_healthy and rank.rounds_in_generation > 2 * self._workload.fragments:
             rank.allowance = None
 
-    def _on_round(self, rank: _Rank, generation: str, members: list[int], wire: str) -> None:
+    def _on_round(self, rank: _Rank, generation: str, members: list[int], wire: str, has_ended: bool) -> None:
         if generation not in self._generations:
             self._generations.add(generation)
             self._max_world_size = max(self._max_world_size, len(members))
@@ -227,6 +252,10 @@ class History:
         if digest != self.finished[0].details["digest"]:
             details = f"the processes {self.finished[0].process} and {rank.process} have different weights"
             raise Violation("finished ranks are identical", details)
+        leaders = [event.process for event in self.finished if event.details["is_leader"]]
+        have_all_finished = len(self.finished) == len(rank.members)
+        if len(leaders) > 1 or (have_all_finished and not leaders):
+            raise Violation("one leader saves the model", f"is_leader is true on the processes {leaders}")
         if self._workload.shares_data and (skipped := set(range(self._workload.samples)) - self._trained_samples):
             raise Violation("finished ranks are identical", f"no rank has trained on the samples {sorted(skipped)}")
 

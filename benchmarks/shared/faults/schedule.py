@@ -36,6 +36,12 @@ class Fault:
     duration_s: float = 0.0
     after_end: bool = False
 
+    @property
+    def disrupts(self) -> bool:
+        """Whether the fault can separate living ranks from each other or from the lighthouse."""
+        stops_lighthouse = self.kind == "crash" and 0 in self.machines
+        return stops_lighthouse or self.kind in (*NETWORK_KINDS, "freeze", "freeze ranks")
+
     def cut_links(self, all_machines: int) -> list[tuple[int, int]]:
         """Returns the pairs of machines from the first of which no data reaches the second."""
         others = [machine for machine in range(all_machines) if machine not in self.machines]

@@ -16,7 +16,6 @@ import tempfile
 import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -29,7 +28,7 @@ from lasgd.errors import LasgdError, PeerError
 from lasgd.launcher.lighthouse import RECOVERY_S
 from lasgd.rendezvous.lighthouse_client import allocate_rank
 from lasgd.rendezvous.membership_service import MembershipService
-from shared.faults.invariants import Event, History, Violation
+from shared.faults.invariants import Event, History, Outcome, Violation, WarningRecorder
 from shared.faults.network import Network, VirtualMessenger, VirtualStoreClient, VirtualStoreServer
 from shared.faults.schedule import NETWORK_KINDS, Fault, Schedule
 from shared.faults.scheduler import Process, Scheduler, Task
@@ -37,28 +36,12 @@ from shared.faults.virtual_modules import replaced_globals, virtual_modules
 from shared.faults.workload import LIBRARY_CONSTANTS, MAX_PROCESSES, describe_checkpoint, train
 
 ADDRESS = "10.0.0.1:29600"
-MAX_OUTAGE_S = 45.0
-"""Replaces the ten minutes for which a rank waits for the lighthouse."""
 LOG_INTERVAL_S = 10.0
 """Replaces the interval of the progress file, which would take a third of the time."""
 ROUND_COMPUTE_S = 0.04
 """The processor time of a round, at most. Without it, a rank alone could complete any number of them at once."""
 MAX_RUN_S = 400.0
 """Every process must have ended after this long."""
-
-
-@dataclass
-class Outcome:
-    """The history of a run up to its first violation, if it has one."""
-
-    schedule: Schedule
-    events: list[Event]
-    violation: Violation | None
-
-    def trace(self) -> str:
-        """Returns the schedule, all events and the verdict."""
-        lines = [repr(self.schedule), *map(str, self.schedule.faults), *map(str, self.events)]
-        return "\n".join([*lines, f"VIOLATION: {self.violation}" if self.violation else "no violation"])
 
 
 def simulate(schedule: Schedule) -> Outcome:
@@ -93,13 +76,12 @@ class VirtualCluster:
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
         """Context manager in which the library runs on this cluster."""
-        network, handler = self._network, _RecordingHandler(self._record_warning)
+        network, handler = self._network, WarningRecorder(self._record_warning)
         replacements = virtual_modules(self._scheduler, lambda machine: self._full_disks[machine] > 0) | {
             "create_messenger": lambda address, secret: VirtualMessenger(network),
             "StoreClient": functools.partial(VirtualStoreClient, network),
             **LIBRARY_CONSTANTS,
             "MAX_STEPS_ALONE": self._schedule.max_steps_alone,
-            "MAX_OUTAGE_S": MAX_OUTAGE_S,
             "LOG_INTERVAL_S": LOG_INTERVAL_S,
         }
         logger = logging.getLogger("lasgd")
@@ -154,7 +136,7 @@ class VirtualCluster:
             self.history.add(Event(self._scheduler.now_s, self._numbers.get(process), kind, details))
         except Violation as violation:
             self.violation = violation
-        if not self._has_seen_end and process in self._averagings and self._averagings[process].progress == 1:
+        if details.get("has_ended") and not self._has_seen_end:
             self._has_seen_end = True
             for fault in self._schedule.faults:
                 if fault.after_end:
@@ -270,9 +252,7 @@ class VirtualCluster:
     # Faults
 
     def _inject(self, fault: Fault) -> None:
-        disrupts = fault.kind in (*NETWORK_KINDS, "freeze", "freeze ranks") or (
-            fault.kind == "crash" and 0 in fault.machines
-        )
+        disrupts = fault.disrupts
         self._record(None, "fault", fault=str(fault), disrupts=disrupts)
         kind = "cut" if fault.kind in NETWORK_KINDS else fault.kind.replace(" ", "_")
         undo = getattr(self, f"_{kind}")(fault)
@@ -344,17 +324,6 @@ class VirtualCluster:
 
         apply(self._full_disks.update)
         return functools.partial(apply, self._full_disks.subtract)
-
-
-class _RecordingHandler(logging.Handler):
-    def __init__(self, record: Callable[[str], None]):
-        super().__init__()
-        self._record = record
-
-    def handle(self, record: logging.LogRecord) -> bool:
-        if record.name == "lasgd":  # the other loggers describe the settings
-            self._record(record.getMessage())
-        return True
 
 
 @contextlib.contextmanager

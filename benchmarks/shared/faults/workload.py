@@ -25,12 +25,18 @@ MAX_PROCESSES = 32
 BATCH_SIZE = 2
 ZERO, NONZERO = 1e-5, 0.02
 """A model lacks a step below the first magnitude, which allows for rounding. Above the second it certainly holds it."""
+STEP_SETS = ("possible", "certain")
+"""The details of events that are sets of steps."""
 STRIDE = 1237
 """An odd distance between the elements of consecutive steps, which spreads them over all fragments."""
 
-LIBRARY_CONSTANTS = {"WARM_UP_STEPS": math.inf}
-"""During its warm-up, a rank is reset only for NaN or Inf. Afterwards, a step that changes a single element would look
-like divergence whenever its fragment has been still for a while."""
+LIBRARY_CONSTANTS = {
+    # A rank is never reset for divergence, which a step that changes a single element can resemble.
+    "WARM_UP_STEPS": math.inf,
+    # A rank gives up sooner than after ten minutes if the lighthouse has exited.
+    "MAX_OUTAGE_S": 45.0,
+}
+"""The constants of the library that these runs replace."""
 
 Record = Callable[..., None]
 """Adds an event of this process to the history: `record(kind, **details)`."""
@@ -126,6 +132,7 @@ def train(
     record(
         "finished",
         progress=averaging.progress,
+        is_leader=averaging.is_leader,
         digest=model.digest(),
         weights=model.weights_by_step(),
         is_exact=not averaging.run_state.flush_cycles,
@@ -137,7 +144,8 @@ def _observe(averaging: lasgd.Averaging, model: StepSetModel, record: Record) ->
     def on_interval(kind: str, begin_s: float, end_s: float) -> None:
         if kind == "round":
             generation, members = averaging.group.rendezvous.generation, list(averaging.group.members)
-            record("round", generation=generation, members=members, wire=averaging.run_state.wire)
+            wire, has_ended = averaging.run_state.wire, averaging.run_state.has_final_average
+            record("round", generation=generation, members=members, wire=wire, has_ended=has_ended)
 
     record(
         "attached",
