@@ -43,23 +43,27 @@ def leaves_after_one_cycle():
 
 def joins_before_merge() -> Patch:
     """A joining rank stops waiting once all fragments have arrived, even if their merge has been deferred."""
-    wait_joined, is_healthy = Averaging.wait_joined, Replica.is_healthy.fget
+    wait_joined, merge, is_healthy = Averaging.wait_joined, Replica.merge, Replica.is_healthy.fget
     waiting: set[Replica] = set()
 
     def wait_arrived(averaging: Averaging, timeout_s: float) -> None:
         waiting.add(averaging.replica)
         try:
             wait_joined(averaging, timeout_s)
-            averaging.replica.merge()
         finally:
             waiting.remove(averaging.replica)
+        averaging.replica.merge()
+
+    def merge_unless_waiting(replica: Replica, *arguments: bool, **options: bool) -> None:
+        if replica not in waiting:
+            merge(replica, *arguments, **options)
 
     def seems_healthy(replica: Replica) -> bool:
         return not replica.is_recovering if replica in waiting else is_healthy(replica)
 
     patches = contextlib.ExitStack()
     patches.enter_context(mock.patch.object(Averaging, "wait_joined", wait_arrived))
-    patches.enter_context(mock.patch.object(Replica, "is_healthy", property(seems_healthy)))
+    patches.enter_context(mock.patch.multiple(Replica, is_healthy=property(seems_healthy), merge=merge_unless_waiting))
     return patches
 
 

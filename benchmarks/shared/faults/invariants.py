@@ -28,6 +28,10 @@ MIN_SHARE = {False: 0.9, True: 0.1}
 """A step enters the mean of n ranks with at least this share of 1 / n, without and with momentum. The first allows for
 quantization. With momentum, a local step is a fifth as long, and the rest follows in later rounds, if there are any."""
 
+MAX_CANCELLED = 2
+"""In sparse rounds, the compression error that a rank holds can cancel one of its elements for a while. So this many
+steps may be missing from its model during training. They must be in the final model all the same."""
+
 
 class Event(NamedTuple):
     time_s: float
@@ -146,6 +150,8 @@ class History:
 
     def _on_killed(self, rank: _Rank) -> None:
         rank.is_alive = False
+        for other in self._living():
+            other.is_cut_off |= other.rank is None  # `attach` may fail, and the launcher then repeats it
 
     def _on_sigterm(self, rank: _Rank) -> None:
         rank.is_asked_to_leave = True
@@ -194,7 +200,9 @@ class History:
         rank.steps_alone += 1
 
     def _on_stepped(self, rank: _Rank, step: int | None, is_late: bool, is_healthy: bool, **model: Any) -> None:
-        self._check_kept(rank, model["possible"])
+        missing = rank.held & ~model["possible"]
+        if self._workload.wire != "sparse" or missing.bit_count() > MAX_CANCELLED or rank.allowance is not None:
+            self._check_kept(rank, model["possible"])
         if not is_late:
             rank.held |= model["certain"]
             rank.own |= _bit(step) & model["certain"]

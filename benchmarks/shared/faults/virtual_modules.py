@@ -39,7 +39,8 @@ class Lock:
         self._depth = 0
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        self._scheduler.maybe_preempt()
+        if blocking:
+            self._scheduler.maybe_preempt()
         if not (self._is_reentrant and self._owner is self._scheduler.current):
             timeout_s = None if timeout < 0 else timeout
             if not self._waiting.wait_for(lambda: not self._depth, timeout_s if blocking else 0):

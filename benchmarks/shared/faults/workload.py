@@ -20,6 +20,7 @@ import torch
 
 import lasgd
 from lasgd.checkpoint.storage import list_shards, load_shard
+from lasgd.runtime.checkpoint_resharding import is_healthy
 
 MAX_PROCESSES = 32
 BATCH_SIZE = 2
@@ -191,10 +192,10 @@ def _take_steps(
 
 
 def describe_checkpoint(workload: Workload, folder: Path) -> dict[str, int]:
-    """Returns the samples and the steps of the newest readable checkpoint in a run folder, or zeros."""
-    files = [file for file in list_shards(folder / "checkpoints") if not file.problem]
-    if not files:
-        return {"samples": 0, "certain": 0}
-    newest, model = max(files, key=lambda file: file.samples), StepSetModel(workload.max_steps, 0)
-    model.load_state_dict(load_shard(newest.path(folder / "checkpoints"))["model"])
-    return {"samples": newest.samples, "certain": model.describe()["certain"]}
+    """Returns the samples and the steps of the newest usable checkpoint in a run folder, or zeros."""
+    checkpoints, model = folder / "checkpoints", StepSetModel(workload.max_steps, 0)
+    for file in sorted(list_shards(checkpoints), key=lambda file: file.samples, reverse=True):
+        if not file.problem and is_healthy(shard := load_shard(file.path(checkpoints))):
+            model.load_state_dict(shard["model"])
+            return {"samples": file.samples, "certain": model.describe()["certain"]}
+    return {"samples": 0, "certain": 0}
