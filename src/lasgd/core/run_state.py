@@ -600,11 +600,15 @@ class SharedRunState:
         if _is_requested(table, RankRequestFlags.END):
             self.checkpoint += 1
             return EndReason.STOP
-        if self._used_budget(1) >= 1:
+        # The samples of a returning rank count already, but the final average would leave its progress out.
+        awaits_progress = _has_health(table, Health.RETURNING)
+        if self._used_budget(1) >= 1 and not awaits_progress:
             return EndReason.SAMPLES
         if _is_requested(table, RankRequestFlags.ABORT):
             self.checkpoint, self.is_aborted = self.checkpoint + 1, True
             return EndReason.STOP
+        if awaits_progress:
+            return None
         if _is_requested(table, RankRequestFlags.FINISH):
             return EndReason.EARLY
         # Preempted ranks depart instead of finishing the run, even the last one, so that it can be resumed.
