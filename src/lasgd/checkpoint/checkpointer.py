@@ -160,6 +160,9 @@ class Checkpointer:
         has_departed = averaging.run_state.end is EndReason.DEPARTED  # a node has saved when it agreed to leave
         if (trigger := self._trigger()) == self._last_trigger or (has_departed and self._node is not None):
             return
+        is_only_shard = not self._group.policy.shards_checkpoints and self._node is None
+        if is_only_shard and not averaging.replica.is_healthy:
+            return  # no run could resume from it, and it might replace a usable file of the same number
         self._last_trigger = trigger
         self._save(trigger[0])
 
