@@ -69,3 +69,18 @@ def test_a_joining_rank_has_the_model_after_attach_even_if_its_communicator_is_p
     outcome = run((1,), Fault("join", (1,), at_s=4.0), workload={"samples": 30}, preemption_rate=1.0, seed=seed)
     (attached,) = events(outcome, "attached", 1)
     assert attached["has_joined"] and attached["origin"] == 0 and attached["certain"]
+
+
+def test_a_run_does_not_end_before_it_has_the_progress_of_a_rank_whose_samples_complete_the_budget():
+    outcome = run((1, 1), Fault("partition", (1,), at_s=4.0, duration_s=9.0), workload={"shares_data": False})
+    (final,) = events(outcome, "finished", 0)
+    steps = [each["step"] for each in events(outcome, "stepped", 1) if not each["is_late"]]
+    assert len(steps) > 20 and all(step in final["weights"] for step in steps)
+
+
+def test_a_rank_that_leaves_while_it_catches_up_does_not_overwrite_its_checkpoint():
+    cut_off, leave = Fault("partition", (1,), at_s=7.5, duration_s=2.0), Fault("leave", (1,), at_s=10.6)
+    inspections = [Fault("full disk", (1,), at_s, duration_s=0.01) for at_s in (9.0, 15.0)]
+    outcome = run((1, 1), cut_off, leave, *inspections, workload={"saves": True, "samples": 160, "fragments": 4})
+    assert not events(outcome, "stepped", 1)[-1]["is_healthy"]
+    assert [each["samples"] for each in events(outcome, "disk", None) if each["machine"] == 1][-1] > 0

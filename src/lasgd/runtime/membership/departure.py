@@ -63,8 +63,12 @@ class Departure:
 
     def warn_if_incomplete(self, reason: str) -> None:
         """Logs a warning with `reason` if this rank leaves with progress that no other rank has."""
-        counters = self._replica.counters
-        if counters.local_steps and not self.is_complete:
+        replica = self._replica
+        if not replica.is_healthy and replica.reset_reason is not Health.RETURNING:
+            reason = "it was being reset to the mean of the other ranks"
+        elif self.is_complete:
+            return
+        if replica.counters.local_steps:
             logging.getLogger("lasgd").warning(
-                f"rank {counters.rank} leaves without having sent all of its latest progress: {reason}"
+                f"rank {replica.counters.rank} leaves without having sent all of its latest progress: {reason}"
             )
