@@ -97,7 +97,7 @@ def finished(digest: str = "a", progress: float = 1.0, is_leader: bool = False) 
         ("every end is truthful", [(0, "left", {})]),
         ("every end is truthful", [(0, "failed", {"error": "PeerError", "message": "without any fault"})]),
         ("training only moves forward", [(0, "finished", finished() | model(0))]),
-        ("no step without the model", [(None, "disk", {"machine": 0, "samples": n, "certain": 0}) for n in (8, 0)]),
+        ("no step without the model", [(None, "disk", {"machine": 0, "samples": n}) for n in (8, 0)]),
     ],
 )
 def test_the_checker_rejects_the_last_event_of_a_wrong_history(invariant, events):

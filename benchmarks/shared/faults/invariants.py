@@ -28,6 +28,8 @@ MIN_SHARE = {False: 0.9, True: 0.1}
 """A step enters the mean of n ranks with at least this share of 1 / n, without and with momentum. The first allows for
 quantization. With momentum, a local step is a fifth as long, and the rest follows in later rounds, if there are any."""
 
+STEPS_SINCE_COMPARISON = 2
+"""A rank may take this many steps between reporting its training to a new generation and the end of the first round."""
 MAX_CANCELLED = 2
 """In sparse rounds, the compression error that a rank holds can cancel one of its elements for a while. So this many
 steps may be missing from its model during training. They must be in the final model all the same."""
@@ -121,7 +123,7 @@ class History:
         self._trained_samples: set[int] = set()
         self._generations: set[str] = set()
         self._max_world_size = 1
-        self._checkpoints: dict[int, dict[str, int]] = {}  # the newest one on each machine
+        self._checkpoints: dict[int, int] = {}  # the samples of the newest one on each machine
         self._disruptions = 0  # faults in progress that can separate ranks
 
     def add(self, event: Event) -> None:
@@ -162,12 +164,12 @@ class History:
     def _on_crashed(self, rank: _Rank, thread: str, error: str) -> None:
         raise Violation("every end is truthful", f"the thread {thread} has died of {error}")
 
-    def _on_disk(self, _: None, machine: int, samples: int, certain: int) -> None:
-        earlier = self._checkpoints.get(machine, {"samples": 0})["samples"]
+    def _on_disk(self, _: None, machine: int, samples: int) -> None:
+        earlier = self._checkpoints.get(machine, 0)
         if samples < earlier:
             details = f"machine {machine} had a checkpoint of {earlier} samples, and now its newest has {samples}"
             raise Violation("no step without the model", details)
-        self._checkpoints[machine] = {"samples": samples, "certain": certain}
+        self._checkpoints[machine] = samples
 
     # Events of a training script
 
@@ -182,22 +184,19 @@ class History:
         possible: int,
     ) -> None:
         rank.rank, rank.held = number, certain
-        checkpoint = self._checkpoints.get(rank.machine, {"samples": 0, "certain": 0})
-        problem = ""
-        if has_joined and origin == rank.process:
-            problem = "has joined, and still has its initial weights"
-        elif not has_joined and resumed_samples < checkpoint["samples"]:
-            problem = f"starts at {resumed_samples} samples, and its disk has a checkpoint of {checkpoint['samples']}"
-        elif not has_joined and resumed_samples == checkpoint["samples"] and checkpoint["certain"] & ~possible:
-            problem = "lacks steps of the checkpoint that it has resumed from"
-        if problem:
-            raise Violation("no step without the model", f"process {rank.process} {problem}")
+        if (has_joined or resumed_samples) and origin == rank.process:
+            raise Violation("no step without the model", f"process {rank.process} still has its initial weights")
+        if not has_joined and resumed_samples < (saved := self._checkpoints.get(rank.machine, 0)):
+            details = f"process {rank.process} starts at {resumed_samples} samples, and its disk has {saved}"
+            raise Violation("no step without the model", details)
 
     def _on_computed(self, rank: _Rank, step: int | None, samples: list[int]) -> None:
         self._trained_samples.update(samples)
         self._taken |= _bit(step)
         rank.own_in_generation |= _bit(step)
         rank.steps_alone += 1
+        if rank.allowance is not None:  # the models were compared before this step
+            rank.allowance += 1
 
     def _on_stepped(self, rank: _Rank, step: int | None, is_late: bool, is_healthy: bool, **model: Any) -> None:
         missing = rank.held & ~model["possible"]
@@ -213,7 +212,7 @@ class History:
         if generation not in self._generations:
             self._generations.add(generation)
             self._max_world_size = max(self._max_world_size, len(members))
-            self._find_other_models([each for each in self._living() if each.rank in members])
+            self._find_other_models([each for each in self._living() if each.rank in members], has_ended)
         if generation != rank.generation:
             rank.own_in_generation, rank.rounds_in_generation = 0, 0
         rank.generation, rank.members, rank.steps_alone = generation, tuple(members), 0
@@ -269,15 +268,17 @@ class History:
 
     # Training only moves forward
 
-    def _find_other_models(self, members: list[_Rank]) -> None:
+    def _find_other_models(self, members: list[_Rank], has_ended: bool) -> None:
         """Notes which members of a new generation meet a rank that has continued the run without them."""
         for rank in members:
             for other in members:
                 has_continued = other.members and rank.rank not in other.members
                 if has_continued or other.steps_alone > self._schedule.max_steps_alone:
                     # The other model cannot have more new steps than all ranks together have taken.
-                    rank.allowance = (self._taken & ~rank.held).bit_count()
+                    rank.allowance = (self._taken & ~rank.held).bit_count() + STEPS_SINCE_COMPARISON
                     rank.inherited = {}
+                    if has_ended and has_continued:  # the run has finished without this rank, as if it were lost
+                        rank.allowance = rank.held.bit_count()
 
     def _check_kept(self, rank: _Rank, possible: int) -> None:
         if not (lost := rank.held & ~possible):

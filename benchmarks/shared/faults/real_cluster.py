@@ -25,7 +25,7 @@ import psutil
 
 from shared.faults.invariants import Event, History, Outcome, Violation
 from shared.faults.schedule import Fault, Schedule
-from shared.faults.workload import STEP_SETS, describe_checkpoint
+from shared.faults.workload import STEP_SETS, checkpoint_samples
 
 PROGRAM = "shared.faults.real_process"
 POLL_INTERVAL_S = 0.05
@@ -171,8 +171,7 @@ class RealCluster:
                 self._later(0.5, functools.partial(self._start, machine))
             return
         if self._schedule.workload.saves:
-            checkpoint = describe_checkpoint(self._schedule.workload, self._folder / str(machine))
-            self._record(None, "disk", machine=machine, **checkpoint)
+            self._record(None, "disk", machine=machine, samples=checkpoint_samples(self._folder / str(machine)))
 
         options = ["--ranks", self._schedule.ranks_on(machine)]
         if machine:

@@ -33,7 +33,7 @@ from shared.faults.network import Network, VirtualMessenger, VirtualStoreClient,
 from shared.faults.schedule import NETWORK_KINDS, Fault, Schedule
 from shared.faults.scheduler import Process, Scheduler, Task
 from shared.faults.virtual_modules import replaced_globals, virtual_modules
-from shared.faults.workload import LIBRARY_CONSTANTS, MAX_PROCESSES, describe_checkpoint, train
+from shared.faults.workload import LIBRARY_CONSTANTS, MAX_PROCESSES, checkpoint_samples, train
 
 ADDRESS = "10.0.0.1:29600"
 LOG_INTERVAL_S = 10.0
@@ -148,8 +148,7 @@ class VirtualCluster:
 
     def _record_disk(self, machine: int) -> None:
         if self._schedule.workload.saves:
-            checkpoint = describe_checkpoint(self._schedule.workload, self._folder / str(machine))
-            self._record(None, "disk", machine=machine, **checkpoint)
+            self._record(None, "disk", machine=machine, samples=checkpoint_samples(self._folder / str(machine)))
 
     def _on_thread_error(self, task: Task, error: BaseException) -> None:
         self._record(task.process, "crashed", thread=task.name, error=repr(error))

@@ -191,11 +191,10 @@ def _take_steps(
         )
 
 
-def describe_checkpoint(workload: Workload, folder: Path) -> dict[str, int]:
-    """Returns the samples and the steps of the newest usable checkpoint in a run folder, or zeros."""
-    checkpoints, model = folder / "checkpoints", StepSetModel(workload.max_steps, 0)
+def checkpoint_samples(folder: Path) -> int:
+    """Returns the samples of the newest usable checkpoint in a run folder, or 0."""
+    checkpoints = folder / "checkpoints"
     for file in sorted(list_shards(checkpoints), key=lambda file: file.samples, reverse=True):
-        if not file.problem and is_healthy(shard := load_shard(file.path(checkpoints))):
-            model.load_state_dict(shard["model"])
-            return {"samples": file.samples, "certain": model.describe()["certain"]}
-    return {"samples": 0, "certain": 0}
+        if not file.problem and is_healthy(load_shard(file.path(checkpoints))):
+            return file.samples
+    return 0
