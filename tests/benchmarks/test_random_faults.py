@@ -64,7 +64,7 @@ def test_one_command_replays_a_seed_in_another_process():
         (
             "joins-before-merge",
             "no step without the model",
-            Schedule((1,), (Fault("join", (1,), 5.0),), Workload(samples=50), preemption_rate=1.0),
+            Schedule((1,), (Fault("join", (1,), 4.0),), Workload(samples=30, saves=False), (0.5,), preemption_rate=1.0),
         ),
     ],
     ids=list(DEFECTS),
