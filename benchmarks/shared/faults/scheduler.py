@@ -128,7 +128,7 @@ class Scheduler:
 
     def maybe_preempt(self) -> None:
         """Lets other threads run at a point at which the operating system could have done so."""
-        if self.current is not None and self.random.random() < self._preemption_rate:
+        if self.current is not None and self.current.process.is_alive and self.random.random() < self._preemption_rate:
             self.block(MAX_PREEMPTION_S * self.random.random())
 
     def _resume(self, task: Task) -> None:
