@@ -21,6 +21,7 @@ from lasgd.core.algorithm_requests import (
     FailedResponse,
     StepOptimizer,
     StopResponse,
+    WaitHandOver,
     WaitNextRound,
 )
 from lasgd.core.rank_counters import RankCounters
@@ -163,6 +164,9 @@ class Ranks:
     def _answer(self, rank: int, answer) -> None:
         try:
             self.pending[rank] = self._communicate[rank].send(answer)
+            if isinstance(self.pending[rank], WaitHandOver):
+                self.replicas[rank].release()
+                self.pending[rank] = self._communicate[rank].send(None)
         except StopIteration:
             self.pending[rank] = None
 

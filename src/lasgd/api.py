@@ -91,9 +91,10 @@ def attach(
             torch.save(model.state_dict(), "model.pt")
 
     Persistent floating-point buffers are averaged, and so is every parameter from the time when it is trained: it may
-    be unfrozen or added to an optimizer at any step. Optimizer state, frozen parameters, integer buffers, buffers that
-    initially contain infinity, and tensors named in `_ddp_params_and_buffers_to_ignore` are not. Until the run ends,
-    the global generators of torch, `random` and NumPy are seeded differently on each rank.
+    be unfrozen or added to an optimizer at any step. Other buffers are copied from one rank at the end of the run.
+    Optimizer state, frozen parameters and tensors named in `_ddp_params_and_buffers_to_ignore` stay local. Between two
+    steps, the script may swap, load, mask or clamp the weights. Until the run ends, the global generators of torch,
+    `random` and NumPy are seeded differently on each rank.
 
     Args:
         model: The model, or a list or dict of models, updated in place between optimizer steps. On multi-GPU nodes,
@@ -173,7 +174,7 @@ def attach(
             layout,
             RankCounters(batch_size, group.rank),
             spec.initial_fragments(config.fragments),
-            keeps_mean=spec.keeps_mean or group.policy.survives_lost_rank,
+            keeps_mean=spec.supports_fragments or group.policy.survives_lost_rank,
             averages_on_host=config.averages_on == "host",
         )
         schedule = {"samples": samples, "seconds": seconds} | {name: getattr(config, name) for name in _SCHEDULE}
@@ -268,6 +269,8 @@ def _wait_resumed(
     runtime.components.insert(runtime.components.index(recorder), AutomaticCheckpoints(checkpointer, averaging))
     if not (has_resumed := checkpointer.resume()) and must_resume:  # the ranks' weights may differ
         raise PeerError(f"{folder}: the only checkpoint was lost while the ranks resumed. Start them again")
+    if has_resumed:
+        runtime.write_monitor.continue_run()
     if has_resumed and recorder.is_leader():
         logging.getLogger("lasgd").warning(f"{recorder.folder}: resuming at {averaging.progress:.1%} of the budget")
 

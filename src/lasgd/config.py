@@ -38,7 +38,7 @@ class AveragingConfig:
     broadcast_buffers: bool = True
     """If False, every rank keeps its own buffers, as with this argument of DistributedDataParallel."""
     keep_mean: bool = False
-    """Whether to keep a copy of the latest mean from the start, so that `mean_weights()` does not wait for one."""
+    """Whether a baseline keeps the latest mean from the start, as "lasgd" does, so that `mean_weights()` finds one."""
 
     evaluations: int = 0
     """Divides the budget into this many intervals. `evaluation_due` is incremented after each but the last."""

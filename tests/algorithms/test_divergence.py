@@ -124,6 +124,7 @@ def test_nan_on_all_ranks_after_that_is_still_the_end():
     with torch.no_grad():
         for model in ranks.models:
             model.x.fill_(float("nan"))
+    ranks.boundary()
     ranks.round()
     assert ranks.run_states[0].end is not None
     assert {sickness.health for sickness in ranks.run_states[0].health_incidents} == {Health.NOT_FINITE}

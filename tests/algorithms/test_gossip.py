@@ -142,6 +142,7 @@ def test_an_even_rank_of_ad_psgd_does_not_wait_for_a_partner_that_computes():
 def test_a_passive_rank_serves_who_has_not_seen_the_end_yet_after_another_one_has_left():
     # Rank 0 sees the end first and leaves; rank 2 asks once more before it does.
     replica = Replica(torch.nn.Linear(1, 1), RankCounters(batch_size=1, rank=1))
+    replica.hand_over_all()
     coroutine = ad_psgd.exchange(replica, SharedRunState(4, samples=10), ad_psgd.AlgorithmSettings())
     assert isinstance(next(coroutine), Receive)
     assert isinstance(coroutine.send(ReceivedMessage(0, None, 1.0, ad_psgd.GossipHandshakeTag.DONE)), Receive)

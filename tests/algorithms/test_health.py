@@ -17,6 +17,7 @@ def three(fragments: int = 1, **options) -> Ranks:
 def spoil(ranks: Ranks, rank: int, value: float = float("nan"), at: int = 0) -> None:
     with torch.no_grad():
         ranks.models[rank].x[at] = value
+    ranks.replicas[rank].renew_copies()
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -float("inf")])

@@ -69,22 +69,17 @@ def test_local_steps_taken_while_a_round_is_on_its_way_are_kept():
     assert [vector(m).item() for m in ranks.models] == [4.0 + 2.0, 4.0]
 
 
-def test_a_snapshot_torn_by_an_update_changes_neither_the_sum_nor_the_steps():
-    # 1. rank 0's update is applied to the second half of x;  2. the snapshot is taken;  3. the rest of the update.
+def test_a_round_that_begins_during_an_optimizer_step_sends_none_of_it_and_loses_none_of_it():
     ranks = Ranks([Point([0.0] * 4), Point([8.0] * 4)], lr=1.0)
     x = ranks.models[0].x
     with torch.no_grad():
         x[2:] += 1.0
         ranks.begin_round()
         x[:2] += 1.0
-    assert ranks.sent[0].tolist() == [0.0, 0.0, 1.0, 1.0]
-    total = ranks.sum_of_z()
+    assert ranks.sent[0].tolist() == [0.0] * 4
     ranks.deliver()
-    assert torch.equal(ranks.sum_of_z(), total)
     ranks.boundary()
-    # mean of what was sent, plus what rank 0 had done and not sent
-    assert vector(ranks.models[0]).tolist() == [4.0 + 1.0, 4.0 + 1.0, 4.5, 4.5]
-    assert vector(ranks.models[1]).tolist() == [4.0, 4.0, 4.5, 4.5]
+    assert [vector(model).tolist() for model in ranks.models] == [[5.0] * 4, [4.0] * 4]
 
 
 def test_a_straggler_changes_others_staleness_but_not_their_steps_nor_the_round_interval():

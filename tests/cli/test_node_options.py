@@ -10,6 +10,7 @@ from lasgd.cli.multi_gpu_options import collapse_nodes, reject_nodes, resolve_no
 from lasgd.errors import ConfigurationError
 from lasgd.recipe.intra_node_ddp import _wait_check_gpus, wait_agreed_nodes
 from lasgd.recipe.settings import SimulationSettings, TrainSettings
+from lasgd.rendezvous.group import RankGroup
 from lasgd.transport.scripted import ScriptedNetwork
 
 
@@ -90,7 +91,8 @@ def test_with_unequal_machines_every_rank_trains_by_itself(monkeypatch):
 def agreed(nodes_of_ranks: Sequence[int | None], within_node: str = "sync") -> list[object]:
     network = ScriptedNetwork(len(nodes_of_ranks), deliver_at_once=True)
     settings = [TrainSettings(nodes=nodes, within_node=within_node) for nodes in nodes_of_ranks]
-    return wait_all([partial(wait_agreed_nodes, network.group(rank), own) for rank, own in enumerate(settings)])
+    groups = [RankGroup.from_transport(network.group(rank)) for rank in range(len(settings))]
+    return wait_all([partial(wait_agreed_nodes, group, own) for group, own in zip(groups, settings, strict=True)])
 
 
 def test_ranks_choose_nodes_by_themselves_only_where_machines_are_alike():

@@ -63,7 +63,7 @@ def test_the_bits_depend_neither_on_the_order_of_sums_nor_on_how_many_tiles_are_
     usual, bmm, baddbmm = boost_after(*movements), torch.bmm, Tensor.baddbmm_
     monkeypatch.setattr(torch, "bmm", lambda a, b, out: bmm(a.flip(2), b.flip(1), out=out))
     monkeypatch.setattr(Tensor, "baddbmm_", lambda out, a, b, **factors: baddbmm(out, a.flip(2), b.flip(1), **factors))
-    monkeypatch.setattr(boost_module, "tile_stacks", lambda fragment, elements, _: tile_stacks(fragment, elements, 1))
+    monkeypatch.setattr(boost_module, "tile_stacks", lambda fragment, elements, *_: tile_stacks(fragment, elements, 1))
     assert usual.any() and torch.equal(boost_after(*movements), usual)
 
 

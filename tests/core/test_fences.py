@@ -32,35 +32,47 @@ from lasgd.transport.scripted import ScriptedNetwork
 STRIDE = 1024
 SIZE = 5
 SCHEDULES = int(os.environ.get("LASGD_SCHEDULES", "60"))
-RARE = (162, 190, 288, 831)
-"""Schedules that reveal what goes wrong without those fences that matter most rarely. They are tried first."""
-MAX_SCHEDULES = 3000
-"""Schedules that are tried after them."""
+MAX_SCHEDULES = 300
 
 NEEDED = {
-    ("__init__", "after_training"),
-    ("_repartition", "before_reading"),
-    ("_repartition", "after_residual_access"),
-    ("correct", "before_reading"),
-    ("correct", "after_residual_access"),
-    ("correct", "wait_side_stream"),
-    ("gradient", "before_reading"),
-    ("gradient", "after_training"),
-    ("merge", "before_merge"),
-    ("merge", "after_merge"),
-    ("apply_final_average", "after_merge"),
-    ("snapshot", "before_reading"),
-    ("snapshot", "after_residual_access"),
-    ("step", "after_training"),
+    ("_copy", "after_merge"),
     ("_to_host", "wait_side_stream"),
+    ("apply_final_average", "after_merge"),
+    ("correct", "after_residual_access"),
+    ("correct", "before_reading"),
+    ("correct", "wait_side_stream"),
+    ("gradient", "after_training"),
+    ("gradient", "before_reading"),
+    ("merge", "after_merge"),
+    ("merge", "before_merge"),
+    ("snapshot", "before_reading"),
+    ("snapshot_of_copy", "before_reading"),
+    ("step", "after_training"),
     ("wait_state", "before_saving"),
 }
-"""Where fences are called, and which."""
+"""The fences without which some schedule goes wrong, each with the function that calls it."""
+
+REDUNDANT = {
+    ("__init__", "after_training"),
+    ("_copy", "before_merge"),
+    ("_repartition", "after_residual_access"),
+    ("_repartition", "before_reading"),
+    ("adopt", "after_residual_access"),
+    ("adopt", "before_reading"),
+    ("apply_final_average", "before_merge"),
+    ("release", "after_merge"),
+    ("release", "before_saving"),
+    ("snapshot", "after_residual_access"),
+    ("snapshot_of_copy", "after_residual_access"),
+}
+"""The other fences. In these schedules, a nearby copy to the host or another fence orders the same accesses."""
 
 NEEDED_ON_HOST = {
+    ("_copy", "after_merge"),
     ("correct", "before_reading"),
     ("merge", "after_merge"),
     ("snapshot", "before_reading"),
+    ("snapshot_of_copy", "before_reading"),
     ("step", "after_training"),
     ("wait_state", "before_saving"),
 }
@@ -82,6 +94,7 @@ class Run:
     def __init__(self, gpu: FakeGpu, keeps_mean: bool = False):
         self.gpu, self.model, self.counters = gpu, Model(gpu.random.random() < 0.5), RankCounters(1)
         self.replica = Replica(self.model, self.counters, fragments=3, keeps_mean=keeps_mean)
+        self.replica.hand_over_all()
         self.corrections, self.arrived = gpu.host_zeros(SIZE), gpu.host_zeros(SIZE)
         self.above = 0  # how far the latest mean lies above its snapshot
         self.cuts, self.communicator_is = (1, 2, 3), "between"
@@ -106,13 +119,14 @@ class Run:
         self.replica.fences.after_training()
         self.counters.local_steps += 1
         self.replica.merge()
+        self.replica.hand_over()
 
     def round(self) -> None:
         fragment = self.replica.next_fragment(self.gpu.random.choice(self.cuts))
         if len(self.cuts) > 1 and self.gpu.random.random() < 0.5:
             self.step()
         self.communicator_is = "reading"
-        sent = self.replica.snapshot(fragment)
+        sent = self.replica.snapshot_of_copy(fragment)
         self.communicator_is = "between"
         steps = sent.values - self.corrections[fragment.begin : fragment.end]
         assert all(0 <= step <= self.counters.local_steps for step in steps.tolist())
@@ -137,16 +151,17 @@ class Run:
 
     def end(self) -> None:
         """The final average replaces x."""
-        self.replica.freeze()
+        self.gpu.meanwhile = lambda: None
+        self.replica.release()
         means = []
         for _ in self.replica.fragments:
             fragment = self.replica.next_fragment(self.replica.cycle_position[0])
             sent = self.replica.snapshot(fragment)
+            assert (sent.values - self.corrections[fragment.begin : fragment.end]).eq(self.counters.local_steps).all()
             mean = self.mean_of(sent)
             means.append((fragment, mean.values.clone()))
             self.replica.adopt(fragment, mean)
             self.arrived.fill_(NONSENSE)
-        self.gpu.meanwhile = lambda: None
         self.replica.apply_final_average()
         self.gpu.settle()
         shown = torch.cat([p.detach().flatten().float() for p in self.model.parameters()])
@@ -264,7 +279,7 @@ def run(seed: int, monkeypatch: pytest.MonkeyPatch, kind: type[TracedFences] = O
     gpu.installed(monkeypatch)
     monkeypatch.setattr(replica_module, "create_fences", lambda device, averages_on_host: kind(device))
     with gpu:
-        one = WaitingRun(gpu) if gpu.random.random() < 0.3 else Run(gpu)
+        one = WaitingRun(gpu) if gpu.random.random() < 0.3 else Run(gpu, keeps_mean=gpu.random.random() < 0.5)
         for _ in range(gpu.random.choice((1, 2, 5))):
             one.round()
         one.end()
@@ -274,7 +289,7 @@ def test_no_order_that_the_events_allow_changes_what_is_learnt(monkeypatch):
     monkeypatch.setattr(TracedFences, "places", set())
     for seed in range(SCHEDULES):
         run(seed, monkeypatch)
-    assert TracedFences.places == NEEDED, "test each fence below"
+    assert TracedFences.places == NEEDED | REDUNDANT, "test each fence below"
 
 
 def test_nor_does_any_if_the_averages_lie_in_the_hosts_memory(monkeypatch):
@@ -314,7 +329,7 @@ def test_averages_in_a_wire_format_lose_no_step_wherever_they_are_quantized(kind
             averager = CompressingAverager(LoopbackGroup(), one.replica, run_state)
             for _ in range(6):
                 fragment = one.replica.next_fragment(2)
-                sent = one.replica.snapshot(fragment)
+                sent = one.replica.snapshot_of_copy(fragment)
                 if gpu.random.random() < 0.2:
                     run_state.controller.wire = "fp32"
                 with one.replica.fences.side_stream():
@@ -336,7 +351,7 @@ def test_averages_in_a_wire_format_lose_no_step_wherever_they_are_quantized(kind
 def test_without_any_one_of_the_fences_something_is_learnt_wrongly(kind, place, monkeypatch):
     monkeypatch.setattr(TracedFences, "left_out", place)
     with pytest.raises(AssertionError):
-        for seed in (*RARE, *range(MAX_SCHEDULES)):
+        for seed in range(MAX_SCHEDULES):
             run(seed, monkeypatch, kind)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import product
 
 import pytest
+import torch
 
 from lasgd.core.flat_layout import FlatLayout
 from lasgd.core.fragment_state import MOVES, FragmentState, WeightMergeMode
@@ -18,7 +19,7 @@ EVENTS = {event for _, event in MOVES}
 def record(holds: WeightMergeMode = WeightMergeMode.EMPTY) -> FragmentState:
     layout = FlatLayout(Point([0.0]))
     [fragment] = layout.cut(1)
-    return FragmentState(FragmentViews(fragment, *[Point([0.0]).x.detach() for _ in range(2)]), holds)
+    return FragmentState(FragmentViews(fragment, torch.zeros(1), torch.zeros(0), torch.zeros(1)), state=holds)
 
 
 @pytest.mark.parametrize("holds, event", sorted(product(WeightMergeMode, EVENTS), key=str))

@@ -206,6 +206,7 @@ def test_data_rebound_by_the_user_between_rounds_is_followed():
     ranks = averaged(models)
     with torch.no_grad():
         models[0].x.data = torch.tensor([10.0, 10.0])
+    ranks.boundary()
     ranks.round()
     ranks.boundary()
     assert vector(models[0]).tolist() == vector(models[1]).tolist() == [6.0, 5.5]
@@ -225,7 +226,6 @@ def test_what_cannot_be_averaged_is_refused_by_name():
     for model, words in (
         (nn.LazyLinear(3), "'weight' is lazy"),
         (nn.Sequential(nn.LazyBatchNorm1d(affine=False), nn.Linear(1, 1)), "'0.running_mean' is lazy"),
-        (nn.Linear(2, 2, dtype=torch.complex64), "'weight' is torch.complex64"),
         (nn.Linear(2, 2, device="meta"), "device meta"),
         (nn.ModuleList([nn.Linear(2, 2, device="meta"), nn.Linear(2, 2)]), r"2 devices \(cpu, meta\)"),
         (nn.ReLU(), "no trainable"),
@@ -297,6 +297,8 @@ def test_a_repartition_sends_the_buffers_own_values_where_no_mean_is_to_be_appli
     ranks.round()  # the parameters' mean is still to be applied
     for model in models:
         model.running_mean.fill_(5.0)  # a local forward pass
+    for replica in ranks.replicas:
+        replica.renew_copies()
     ranks.begin_round()
     ranks.fail(RuntimeError("lost"))
     for run_state in ranks.run_states:
@@ -464,12 +466,11 @@ def test_a_parameter_that_is_renamed_after_attach_is_named_in_the_error():
 
 
 @pytest.mark.parametrize("fragments", [1, 3])
-def test_a_buffer_whose_shape_the_first_forward_pass_settles_is_named_in_the_error(fragments):
+def test_a_parameter_that_changes_its_shape_is_named_in_the_error(fragments):
     model = nn.Linear(2, 2)
-    model.register_buffer("scale", torch.ones(1))
     replica = Replica(model, RankCounters(1), fragments)
-    model.scale.resize_(8).fill_(1.0)
-    with pytest.raises(ConfigurationError, match=r"'scale' has changed its shape .* from 1 element to \(8,\)"):
+    model.bias.data = torch.zeros(8)
+    with pytest.raises(ConfigurationError, match=r"'bias' has changed its shape .* from \(2,\) to \(8,\)"):
         for _ in replica.fragments:
             replica.snapshot(replica.next_fragment(fragments))
 

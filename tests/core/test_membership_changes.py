@@ -176,6 +176,7 @@ def test_what_a_rank_has_learnt_alone_counts_once_although_the_mean_has_momentum
     fragment = replica.next_fragment(1)
     sent = replica.snapshot(fragment)
     learn(replica, 8.0)
+    replica.hand_over_all()
     replica.correct(fragment, sent, AllReduceResult(torch.full((3,), 10.0)), momentum=0.75)
     replica.merge()
     assert values(replica) == [10.0 + 0.25 * 16.0] * 3

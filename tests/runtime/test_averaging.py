@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import math
 import sys
 import threading
@@ -143,6 +142,7 @@ def test_the_boundary_does_not_wait_while_the_communicator_holds_the_residual(tw
     # 1. a correction is there;  2. the communicator's lock is taken;  3. a step ends, with the correction still unseen;
     # 4. the lock is free, and the next step shows it.
     ranks = two()
+    ranks.step(0)
     ranks.begin()
     ranks.deliver()
     ranks.network.wait_joined()
@@ -647,17 +647,18 @@ def test_mean_weights_during_the_run_are_the_mean_and_after_it_the_replica(keep,
             ]
         )
     )
-    with torch.no_grad():
-        models[1].x.fill_(6.0)
-    seen = [None, None]
-    both_have_seen = threading.Barrier(2)
+    has_seen = [False, False]
 
     def rank(r):
         averaging, optimizer = attached[r]
         with averaging:
-            step(models[r], optimizer)
-            seen[r] = averaging.mean_weights()["x"].tolist()
-            both_have_seen.wait(LIMIT_S)
+            models[r].x.grad = torch.full((6,), -6.0 * r)
+            optimizer.param_groups[0]["lr"] = 1.0
+            optimizer.step()
+            optimizer.param_groups[0]["lr"] = 0.0
+            while not all(has_seen):
+                step(models[r], optimizer)
+                has_seen[r] |= averaging.mean_weights()["x"].tolist() == [3.0] * 6
             averaging.counters.has_left = True
             while not averaging.finished:
                 step(models[r], optimizer)
@@ -666,17 +667,15 @@ def test_mean_weights_during_the_run_are_the_mean_and_after_it_the_replica(keep,
         return after.tolist()
 
     assert raise_any(wait_all([lambda: rank(0), lambda: rank(1)])) == [[3.0] * 6] * 2
-    assert seen == [[3.0] * 6] * 2
 
 
-def test_mean_weights_that_nobody_kept_are_a_clear_error_after_an_early_end():
+def test_mean_weights_are_available_after_an_early_end():
     model = small_model()
     averaging, optimizer = attach(model, ScriptedNetwork(1, deliver_at_once=True).group(0))
     with averaging:
         train_step(model, optimizer, 0)
         averaging.stop()
-    with pytest.raises(ConfigurationError, match="keep_mean=True"):
-        averaging.mean_weights()
+    assert averaging.mean_weights().keys() == model.state_dict().keys()
 
 
 def test_mean_weights_that_are_kept_stay_as_they_are_when_frozen_layers_are_trained_later():
@@ -688,36 +687,6 @@ def test_mean_weights_that_are_kept_stay_as_they_are_when_frozen_layers_are_trai
     with torch.no_grad():
         model[0].weight.add_(1)
     assert torch.equal(kept, before)
-
-
-def test_other_weights_in_the_model_are_none_that_the_others_get():
-    model = Point([1.0, 2.0, 3.0])
-    averaging, _ = attach(model, ScriptedNetwork(1, deliver_at_once=True).group(0))
-    replica, own = averaging.replica, model.x.detach().clone()
-    [fragment] = replica.fragments
-    with averaging.other_weights():
-        model.x.data.fill_(7.0)
-        assert torch.equal(replica.snapshot(fragment).values, own)
-        model.x.data.copy_(own)
-    model.x.data.fill_(8.0)
-    assert replica.snapshot(fragment).values.tolist() == [8.0] * 3
-    averaging.close()
-
-
-def test_weights_that_are_loaded_in_mid_run_are_warned_of_unless_they_are_only_evaluated(recwarn):
-    model = Point([1.0, 2.0])
-    averaging, optimizer = attach(model, ScriptedNetwork(1, deliver_at_once=True).group(0))
-    model.load_state_dict(model.state_dict())  # a checkpoint
-    step(model, optimizer)
-    with averaging.other_weights():
-        model.load_state_dict(model.state_dict())
-    copy.deepcopy(model).load_state_dict(model.state_dict())
-    assert not recwarn.list
-    with pytest.warns(UserWarning, match="loaded into the model in the middle of the run"):
-        model.load_state_dict(model.state_dict())
-    averaging.close()
-    model.load_state_dict(model.state_dict())
-    assert not recwarn.list
 
 
 def test_evaluations_get_whole_means_at_equal_parts_of_the_budget():
@@ -840,13 +809,13 @@ def test_waking_up_and_making_the_snapshot_are_part_of_a_round_so_that_rounds_ke
     network = ScriptedNetwork(1, deliver_at_once=True)
     model = Point([0.0])
     averaging, optimizer = attach(model, network.group(0))
-    snapshot = averaging.replica.snapshot
+    snapshot = averaging.replica.snapshot_of_copy
 
     def slow_snapshot(*arguments):
         time.sleep(0.02)
         return snapshot(*arguments)
 
-    averaging.replica.snapshot = slow_snapshot
+    averaging.replica.snapshot_of_copy = slow_snapshot
     headers = []
     agree = averaging.run_state.agree
     averaging.run_state.agree = lambda outcome: (headers.append(outcome.header.clone()), agree(outcome))

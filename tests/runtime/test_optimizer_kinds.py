@@ -208,7 +208,7 @@ def test_probing_an_optimizer_that_updates_in_place_changes_neither_the_weights_
         def step(self, closure=None):
             if self is pairs[0][1]:
                 replica = averagings[0].replica
-                sent.append(replica.snapshot(replica.fragments[0]).values.clone())
+                sent.append(replica.snapshot_of_copy(replica.fragments[0]).values.clone())
             super().step()
 
     models = [small_model() for _ in range(3)]

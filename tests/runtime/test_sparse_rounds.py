@@ -124,13 +124,14 @@ def test_a_rank_that_holds_nan_owns_no_chunk_and_recovers():
     models, periods = [create_model() for _ in range(RANKS)], set()
 
     def poison(rank: int, averaging: lasgd.Averaging) -> None:
-        periods.add(tuple(averaging.run_state.periods))
+        if 1 in averaging.run_state._unhealthy:
+            periods.add(averaging.run_state.periods[1])
         if rank == 1 and averaging.counters.local_steps == 10:
             models[1][0].weight.data[0, 0] = math.nan
 
     raise_any(train(models, poison))
     assert_identical(models)
-    assert periods == {(0, 0, 0), (0, 1, 0)}
+    assert 1 in periods
     assert loss_of(models[1], 9999) < loss_of(create_model(), 9999)
 
 

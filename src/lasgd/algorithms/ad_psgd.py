@@ -62,10 +62,12 @@ class GossipHandshakeTag(IntEnum):
 
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Takes local steps without blocking, and applies the corrections from pairwise averaging after each."""
+    replica.hand_over_all()
     while run_state.end is None:
         yield ComputeGradient()
         yield StepOptimizer()
         replica.merge()
+        replica.hand_over()
     yield WaitGossipEnd()
     yield from final_average(replica, run_state)
 
@@ -106,7 +108,7 @@ def _respond(replica: Replica, active_peers: set[int]) -> Requests:
 
 def _average_with(peer: int, replica: Replica) -> Requests:
     (fragment,) = replica.fragments
-    sent = replica.snapshot(fragment)
+    sent = replica.snapshot_of_copy(fragment)
     yield Send(peer, MessageChannel.EXCHANGE, sent.values, sent.weight)
     message = yield Receive(peer)
     if isinstance(message, StopResponse):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lasgd.algorithms.external_writes import survey
 from lasgd.core.algorithm_requests import (
     AllReduceInput,
     AllReduceMean,
@@ -12,6 +13,7 @@ from lasgd.core.algorithm_requests import (
     Requests,
     StepOptimizer,
     StopResponse,
+    WaitHandOver,
     WaitNextRound,
 )
 from lasgd.core.replica import Replica
@@ -40,8 +42,10 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
     if not run_state.has_final_average:
         return
     replica.freeze()
+    if run_state.flush_cycles and replica.detects_writes:
+        yield from survey(replica, run_state)  # a few sparse rounds would send only a part of a write
     for fragment in replica.fragments * run_state.flush_cycles:
-        sent = replica.snapshot(fragment)
+        sent = replica.snapshot(fragment, treatment=run_state.treatment)
         if isinstance(outcome := (yield AllReduceMean(sent)), FailedResponse):
             break
         replica.correct(fragment, sent, outcome)
@@ -54,6 +58,14 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
             run_state.diverge()
             return
         replica.adopt(fragment, outcome)
+
+
+def background_final_average(replica: Replica, run_state: SharedRunState) -> Requests:
+    """Runs `final_average` on the communicator, which first needs the training thread's last local step."""
+    if run_state.has_final_average:
+        yield WaitHandOver()
+        replica.release_copies()
+    yield from final_average(replica, run_state)
 
 
 def header_rounds(replica: Replica, run_state: SharedRunState) -> Requests:

@@ -72,7 +72,7 @@ def _mixing_steps(replica: Replica, run_state: SharedRunState, settings: Algorit
         if not sent.weight:  # g_i is NaN or Inf like x_i, so it must not be applied to the neighbours' mean
             yield StepOptimizer()
         replica.correct(fragment, sent, mixed.mean())
-        replica.merge(within_step=bool(sent.weight))
+        replica.merge()
         replica.counters.exchanges += 1
         if sent.weight:
             yield StepOptimizer()

@@ -4,9 +4,9 @@ Source: T. Avidor, N. Tal Israel, "Locally Asynchronous Stochastic Gradient Desc
 arXiv 2203.13085 (2022).
 
     local step   x_i <- optimizer(x_i, g_i)       compute, forever
-    boundary     x_i <- x_i + r_i ; r_i <- 0      compute, after every local step
+    boundary     x_i <- x_i + r_i ; r_i <- 0      compute, after every local step; hands over a copy of x_i
 
-    snapshot     s_i = x_i + r_i                  communicate, when a round begins; one fragment of the vector
+    snapshot     s_i = x_i + r_i                  communicate, when a round begins; one fragment of the copy
     average      m   = (1/n) sum_j s_j            all-reduce, while local steps continue
     boost        m <- m + b ; m' <- m' + b        when m arrives; m' is the previous mean, b = kappa whitened(m - m')
     correct      r_i <- r_i + (m - s_i) + beta (m - m')
@@ -16,7 +16,9 @@ boost, the m - s_i sum to zero over the ranks. The other terms are equal on all 
 changes only through local steps, outer momentum and the boost.
 
 In a compressed round, s_i is only the part that rank i has sent (core/compressed_all_reduce.py). A sparse round has no
-boost, and multiplies the update of m by 1 / (1 - beta) in place of the momentum term.
+boost, and multiplies the update of m by 1 / (1 - beta) in place of the momentum term. A rank that has no copy of the
+fragment yet sends s_i = m', and the other ranks take over its momentum term. Changes of x_i that no optimizer has made
+are averaged separately (external_writes.py).
 
 With beta = 0, the default here, only the local optimizers have momentum. With beta = 0.9 and no local momentum, the
 mean moves as if each optimizer had momentum 0.9, but one rank's noise moves its replica only a tenth as far before it
@@ -32,7 +34,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lasgd.algorithms.common import final_average
+from lasgd.algorithms.common import background_final_average
+from lasgd.algorithms.external_writes import survey, wait_for_writes
 from lasgd.core.algorithm_requests import (
     AllReduceMean,
     ComputeGradient,
@@ -76,10 +79,12 @@ class AlgorithmSettings:
 
 def compute(replica: Replica, run_state: SharedRunState) -> Requests:
     """Takes local steps on the training thread without blocking, applying pending averaging corrections after each."""
+    replica.hand_over_all()
     while True:
         yield ComputeGradient()
         yield StepOptimizer()
         replica.merge()
+        replica.hand_over()
 
 
 def communicate(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
@@ -87,9 +92,27 @@ def communicate(replica: Replica, run_state: SharedRunState, settings: Algorithm
     while run_state.end is None:
         if isinstance((yield WaitNextRound(run_state.due_s)), StopResponse):
             return
-        fragment = replica.next_fragment(run_state.fragments)
-        sent = replica.snapshot(fragment, settings.outer_momentum)
-        outcome = yield AllReduceMean(sent)
-        run_state.agree(outcome)
-        replica.correct(fragment, sent, outcome, momentum=settings.outer_momentum, boost=settings.strength(run_state))
-    yield from final_average(replica, run_state)
+        if run_state.survey_due:
+            yield from survey(replica, run_state)
+        elif run_state.awaits_writes:
+            yield from wait_for_writes(replica, run_state)
+        else:
+            yield from average_fragment(replica, run_state, settings)
+    yield from background_final_average(replica, run_state)
+
+
+def average_fragment(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
+    """Runs one ordinary round: snapshot, average, boost and correct."""
+    fragment = replica.next_fragment(run_state.fragments)
+    sent = replica.snapshot_of_copy(fragment, settings.outer_momentum, run_state.treatment)
+    outcome = yield AllReduceMean(sent)
+    run_state.agree(outcome)
+    replica.correct(
+        fragment,
+        sent,
+        outcome,
+        momentum=settings.outer_momentum,
+        boost=settings.strength(run_state),
+        treatment=run_state.treatment,
+        updating_share=run_state.updating_share,
+    )

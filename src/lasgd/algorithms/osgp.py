@@ -36,10 +36,12 @@ from lasgd.core.run_state import SharedRunState
 
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Takes local steps without blocking, and applies the corrections from background gossip after each."""
+    replica.hand_over_all()
     while run_state.end is None:
         yield ComputeGradient()
         yield StepOptimizer()
         replica.merge()
+        replica.hand_over()
     yield WaitGossipEnd()
     yield from final_average(replica, run_state)
 
@@ -51,7 +53,7 @@ def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSet
     for round in count():
         if isinstance((yield WaitNextGossip(run_state.round_interval_s)), StopResponse):
             return
-        sent = replica.snapshot(fragment)
+        sent = replica.snapshot_of_copy(fragment)
         mixture = yield from push_sum(
             replica, run_state, settings.topology, round=round, channel=MessageChannel.EXCHANGE, sent=sent, w=w
         )

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass
-from enum import IntEnum
+from enum import Enum, IntEnum
 from typing import Any
 
 from torch import Tensor
@@ -36,6 +36,19 @@ class WaitNextRound:
 
 
 @dataclass(frozen=True)
+class WaitHandOver:
+    """Requests a bounded wait until the training thread has handed over its last local step. The response is None."""
+
+
+class RoundPurpose(Enum):
+    """What the values of a round are. Only ordinary rounds are compressed, and only they say how fast the link is."""
+
+    ORDINARY = "a fragment of the weights, or the gradients"
+    RESET = "a range of the weights whose mean replaces the latest one"
+    STATUS = "no weights, but a survey or nothing"
+
+
+@dataclass(frozen=True)
 class AllReduceInput:
     """One rank's input to a weighted average: flat `values` and their `weight`. The values are zero at weight 0."""
 
@@ -48,6 +61,11 @@ class AllReduceInput:
     buffers: int = 0  # how many of the last values belong to the model's buffers
     momenta: Sequence[tuple[int, float]] = ()
     """The end offset and the outer momentum of each run of parameters, which a sparse round applies as a gain."""
+    scales: Sequence[tuple[int, int, float]] = ()
+    """The offsets and the factor of each run of parameters whose update is rescaled while it is compressed."""
+    has_update: bool = True
+    """False if the values are the latest mean, because this rank has no new weights to send."""
+    purpose: RoundPurpose = RoundPurpose.ORDINARY
 
 
 @dataclass(slots=True)
@@ -162,6 +180,7 @@ Request = (
     ComputeGradient
     | StepOptimizer
     | WaitNextRound
+    | WaitHandOver
     | AllReduceMean
     | StartAllReduce
     | WaitAllReduce

@@ -23,7 +23,7 @@ et al. 2024). The Newton-Schulz iteration is in N. Higham, "Functions of Matrice
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from typing import NamedTuple
 
 import torch
@@ -67,11 +67,15 @@ class WeightMatrixBlocks(NamedTuple):
         return values[self.begin :].as_strided(self.shape, strides)
 
 
-def tile_stacks(fragment: ModelFragment, max_elements: int, max_tiles: int) -> Iterator[WeightMatrixBlocks]:
+def tile_stacks(
+    fragment: ModelFragment, max_elements: int, max_tiles: int, excluded: Container[str] = ()
+) -> Iterator[WeightMatrixBlocks]:
     """Yields stacks of row blocks that cover a model slice's weight matrices. Convolution rows are output channels."""
     for rows in fragment.rows:
         row_size = (rows.end - rows.begin) // rows.n_rows
         if rows.slot.section is TensorCategory.BUFFER or not rows.slot.is_optimized or row_size < MIN_COLUMNS:
+            continue
+        if rows.slot.name in excluded:
             continue
         columns = math.ceil(row_size / math.ceil(row_size / MAX_COLUMNS))
         row = 0
@@ -115,10 +119,11 @@ class BoostPreconditioner:
     It uses up to 5 MB of scratch memory on a CPU and 20 MB on a GPU, plus 80 bytes per tile (block of a weight matrix).
     """
 
-    def __init__(self, fragments: Sequence[ModelFragment], device: torch.device):
+    def __init__(self, fragments: Sequence[ModelFragment], device: torch.device, excluded: Container[str] = ()):
+        """The tensors named in `excluded` get no boost."""
         # A CPU is fastest within its cache, a GPU with few large operations. The result is the same.
         limits = (1 << 18, 16) if device.type == "cpu" else (1 << 20, 96)
-        self._stacks = [list(tile_stacks(fragment, *limits)) for fragment in fragments]
+        self._stacks = [list(tile_stacks(fragment, *limits, excluded)) for fragment in fragments]
         shapes = [stack.shape for stacks in self._stacks for stack in stacks]
         self._tile_scratch = torch.empty(2, max(map(math.prod, shapes), default=0), dtype=torch.float64, device=device)
         self._gram_scratch = self._tile_scratch.new_empty(

@@ -28,6 +28,9 @@ cancel outer momentum. So the other ranks, whose weights sum to V, are averaged 
     a   = (1/V) sum_others q_j + (1/W) sum_thin q_j
 
 Each local step of a thin rank thus enters the mean once, with its usual weight. It must not apply outer momentum.
+
+Parameters whose updates are far smaller or larger than those of their neighbours are multiplied by a power of two
+before Q, and divided by it afterwards (update_scales.py).
 """
 
 from __future__ import annotations
@@ -82,6 +85,8 @@ class CompressedAllReduce:
             values.sub_(self.latest[sent.begin : sent.begin + values.numel()])
             if sent.weight != 1.0:
                 values.mul_(sent.weight)
+            for begin, end, factor in sent.scales:
+                values[begin:end].mul_(factor)
         blocks = chunk_blocks(codec, values.numel(), owners * segments)
         max_blocks = max(blocks, chunk_blocks(codec, capacity, owners * segments))
         rows = owners + len(self.members)
@@ -175,11 +180,25 @@ class CompressedSegment:
         """Adds the gathered update to the latest mean. Leaves what this rank has effectively sent in its values."""
         values, weight, begin = self._values, self._sent.weight, self._sent.begin + self._offset
         latest = self._all_reduce.latest[begin : begin + values.numel()]
+        scales = [
+            (slice(max(0, first - self._offset), last - self._offset), factor)
+            for first, last, factor in self._sent.scales
+            if first < self._offset + values.numel() and self._offset < last
+        ]
         if weight:
             if weight != 1.0:
                 values.div_(weight)
+            for part, factor in scales:
+                values[part].div_(factor)
             values.add_(latest)
-        self._codec.add_decoded(self._update, latest)
+        if not scales:
+            self._codec.add_decoded(self._update, latest)
+            return
+        update = torch.zeros_like(latest)  # other threads read the latest mean, so it cannot be rescaled in place
+        self._codec.add_decoded(self._update, update)
+        for part, factor in scales:
+            update[part].div_(factor)
+        latest.add_(update)
 
     def _raise_defect(self, rows: Sequence[tuple[Tensor, int]]) -> None:
         """Names the sender of the first invalid row. `rows` has the codes and the element count of every member."""

@@ -3,7 +3,8 @@
 The vector holds, in this order, the trainable parameters of its own dtype, those of a lower precision (bf16 in a
 float32 vector), and the floating-point buffers. Buffers that contain infinity, such as attention masks, are excluded.
 Offsets follow each tensor's logical order rather than its memory format, so they are equal on all ranks. Fragment
-boundaries fall between rows (indices of the first dimension), because a range of rows is a view for any strides.
+boundaries fall between rows (indices of the first dimension), because a range of rows is a view for any strides. A
+complex tensor takes two elements per number, as in `torch.view_as_real`.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import json
 from collections.abc import Container, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
+from functools import cached_property
 
 import torch
 from torch import Tensor, nn
@@ -31,7 +33,7 @@ class TensorCategory(IntEnum):
 
     EXACT = 0  # parameters of the vector's precision
     LOW_PRECISION = 1  # parameters of a lower precision: the residual keeps their rounding error
-    BUFFER = 2  # floating-point buffers: the mean replaces them
+    BUFFER = 2  # floating-point buffers: they get no outer momentum and are never sent in the sparse format
 
 
 @dataclass(frozen=True, eq=False)
@@ -44,6 +46,11 @@ class FlatTensorEntry:
     section: TensorCategory
     begin: int
     end: int
+    shape: torch.Size  # of `values` when the layout was made. The communicator must not ask the model for it.
+    dtype: torch.dtype
+    device: torch.device
+    is_contiguous: bool
+    excluded: set[str]  # the layout's, which the training thread extends
     is_optimized: bool = True  # False for a parameter that the script updates itself, such as an EMA
 
     def tensor(self) -> Tensor:
@@ -59,6 +66,40 @@ class FlatTensorEntry:
             "reparametrizations do that), and cannot be averaged any more. Attach after changing the model"
         )
 
+    def values(self) -> Tensor:
+        """Returns the real-valued view of `tensor` that is averaged. Only the training thread may access it.
+
+        For a buffer that `is_local`, it returns a placeholder. Raises ConfigurationError for a resized parameter.
+        """
+        values = real_view(self.tensor())
+        if values.shape == self.shape and self.name not in self.excluded:
+            return values
+        if self.section is TensorCategory.BUFFER:
+            return self._placeholder
+        raise ConfigurationError(
+            f"{self.name!r} has changed its shape since lasgd.attach was called, from {tuple(self.shape)} to "
+            f"{tuple(values.shape)}, and cannot be averaged any more. Attach after changing the model"
+        )
+
+    def view_in(self, vector: Tensor) -> Tensor:
+        """Returns this tensor's part of a flat `vector`, shaped like the model's. A complex one is a copy."""
+        values = vector[self.begin : self.end].view(self.shape)
+        return torch.complex(*values.unbind(-1)) if self.tensor().is_complex() else values
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the tensor is no longer averaged, because it was excluded or resized, as quantization scales are."""
+        return self.name in self.excluded or real_view(self.tensor()).shape != self.shape
+
+    @property
+    def row_size(self) -> int:
+        """The number of elements per index of the first dimension."""
+        return self.shape[1:].numel()
+
+    @cached_property
+    def _placeholder(self) -> Tensor:
+        return torch.zeros(self.shape, dtype=self.dtype, device=self.device)
+
 
 @dataclass(frozen=True, eq=False)
 class TensorRowRange:
@@ -71,9 +112,14 @@ class TensorRowRange:
     begin: int  # offsets in the whole vector
     end: int
 
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """The shape of this row range."""
+        return tuple(self.slot.shape) if self.is_whole else (self.n_rows, *self.slot.shape[1:])
+
     def live(self) -> Tensor:
         """Returns a view of this row range in the model's current tensor."""
-        return self.view(self.slot.tensor())
+        return self.view(self.slot.values())
 
     def view(self, tensor: Tensor) -> Tensor:
         """Returns a view of this row range in `tensor`, which has the shape of the model's tensor."""
@@ -113,7 +159,11 @@ class FlatLayout:
         parameters = [p for p in parameters if p[3].requires_grad] or (parameters if keys else [])
         if not parameters:
             raise ConfigurationError("the model has no trainable floating-point parameter; there is nothing to average")
-        self.dtype = torch.float64 if any(p[3].dtype == torch.float64 for p in parameters) else torch.float32
+        has_double = any(p[3].dtype in (torch.float64, torch.complex128) for p in parameters)
+        self.dtype = torch.float64 if has_double else torch.float32
+        self.excluded: set[str] = set()
+        """The buffers that keep their place in the flat vector, but whose mean would be meaningless."""
+        self._initial_shapes: dict[str, torch.Size] = {}
         self._initial_names = {p[0] for p in parameters}
         self._previous: FlatLayout | None = None
         self._place({})
@@ -132,15 +182,22 @@ class FlatLayout:
         """The parameters that are not averaged, by name."""
         slots, offset = [], 0
         for section, members in (
-            (TensorCategory.EXACT, [p for p in parameters if p[3].dtype == self.dtype]),
-            (TensorCategory.LOW_PRECISION, [p for p in parameters if p[3].dtype != self.dtype]),
+            (TensorCategory.EXACT, [p for p in parameters if p[3].dtype.to_real() == self.dtype]),
+            (TensorCategory.LOW_PRECISION, [p for p in parameters if p[3].dtype.to_real() != self.dtype]),
             (TensorCategory.BUFFER, self._buffers),
         ):
             for name, owner, key, tensor in members:
-                end = offset + tensor.numel()
-                slots.append(FlatTensorEntry(name, owner, key, section, offset, end, added.get(name, True)))
+                values = real_view(tensor)
+                # A buffer keeps its place in a later layout, even if it has been resized since.
+                shape = self._initial_shapes.setdefault(name, values.shape)
+                end = offset + shape.numel()
+                properties = shape, values.dtype, values.device, values.is_contiguous(), self.excluded
+                slots.append(
+                    FlatTensorEntry(name, owner, key, section, offset, end, *properties, added.get(name, True))
+                )
                 offset = end
         self.slots: tuple[FlatTensorEntry, ...] = tuple(slots)
+        self.slot_names = [slot.name for slot in slots]
         self.size = offset
         """The number of elements in the flat vector, written D in shapes."""
 
@@ -166,7 +223,7 @@ class FlatLayout:
             if (old := places.get(slot.name)) is not None:
                 out[slot.begin : slot.end].copy_(vector[old.begin : old.end])
             elif from_model:
-                out[slot.begin : slot.end].view(slot.tensor().shape).copy_(slot.tensor())
+                out[slot.begin : slot.end].view(slot.shape).copy_(slot.values())
         return out
 
     def cut(self, fragments: int) -> list[ModelFragment]:
@@ -186,7 +243,7 @@ class FlatLayout:
 
     def _nearest_row(self, offset: int) -> int:
         slot = next((slot for slot in self.slots if offset < slot.end), self.slots[-1])
-        row = _row_size(slot.tensor())
+        row = slot.row_size
         return slot.begin + round((offset - slot.begin) / row) * row
 
     def rows_within(self, begin: int, end: int) -> Iterator[TensorRowRange]:
@@ -195,7 +252,7 @@ class FlatLayout:
             first, last = max(begin, slot.begin), min(end, slot.end)
             if first >= last:
                 continue
-            row = _row_size(slot.tensor())
+            row = slot.row_size
             yield TensorRowRange(
                 slot,
                 first_row=(first - slot.begin) // row,
@@ -221,8 +278,8 @@ class FlatLayout:
             key = memory_key(tensor)
             if key not in copies:
                 values, slot = tensor.detach() if key in aliased else tensor.detach().clone(), averaged.get(key)
-                if vector is not None and slot is not None:
-                    local_tensor(values).copy_(vector[slot.begin : slot.end].view(local_tensor(tensor).shape))
+                if vector is not None and slot is not None and not slot.is_local:
+                    local_tensor(values).copy_(slot.view_in(vector))
                 copies[key] = values
             state[name] = copies[key]
         return state
@@ -236,7 +293,7 @@ class FlatLayout:
 
     def describe(self) -> list[tuple[str, list[int], str]]:
         """Returns the name, shape and dtype of every averaged tensor, in order. It must be equal on all ranks."""
-        return [describe_tensor(slot.name, slot.tensor()) for slot in self.slots]
+        return [(slot.name, list(slot.shape), str(slot.dtype).removeprefix("torch.")) for slot in self.slots]
 
     def digest(self) -> str:
         """Returns the SHA-256 of the names, shapes and dtypes of the averaged tensors."""
@@ -246,7 +303,8 @@ class FlatLayout:
         """Returns the SHA-256 of the averaged values, each tensor in its own dtype and logical order."""
         sha = hashlib.sha256()
         for slot in self.slots:
-            values = slot.tensor().detach().contiguous().cpu()
+            # A copy, because `numpy` would make the tensor's storage unresizable.
+            values = slot.tensor().detach().to("cpu", memory_format=torch.contiguous_format, copy=True)
             sha.update(values.view(-1).view(torch.uint8).numpy().data)
         return sha.hexdigest()
 
@@ -287,9 +345,9 @@ def _model_tensors(model: nn.Module, local: Container[str]):
 
 def _check_parameters(parameters) -> None:
     for name, _, _, tensor in parameters:
-        if not tensor.is_floating_point():
+        if not (tensor.is_floating_point() or tensor.is_complex()):
             raise ConfigurationError(
-                f"parameter {name!r} is {tensor.dtype}; only real floating-point parameters are averaged"
+                f"parameter {name!r} is {tensor.dtype}; only floating-point and complex parameters are averaged"
             )
         if type(tensor.data) is not Tensor:
             raise ConfigurationError(
@@ -307,6 +365,11 @@ def describe_tensor(name: str, tensor: Tensor) -> tuple[str, list[int], str]:
 def local_tensor(tensor: Tensor) -> Tensor:
     """Returns the local shard of a DTensor, or a plain tensor unchanged."""
     return getattr(tensor, "_local_tensor", tensor)
+
+
+def real_view(tensor: Tensor) -> Tensor:
+    """Returns a real tensor unchanged, and a view of a complex one with a last dimension of size 2."""
+    return torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor
 
 
 def memory_key(tensor: Tensor) -> Hashable:
@@ -354,7 +417,3 @@ def _common_device(tensors) -> torch.device:
 
 def _has_infinity(buffer: Tensor) -> bool:
     return not buffer.is_meta and bool((buffer.detach().abs() > MAX_FINITE).any())
-
-
-def _row_size(tensor: Tensor) -> int:
-    return tensor.numel() if tensor.dim() == 0 else tensor.numel() // tensor.shape[0]

@@ -7,7 +7,7 @@ step of the mean) and divergence detection are inactive while m' is unknown.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from itertools import pairwise
 from typing import Any
 
@@ -30,32 +30,33 @@ class LatestMean:
     """
 
     def __init__(self, values: Tensor, is_on_host: bool):
-        """Takes ownership of the flat tensor `values` as storage. Its contents are ignored."""
-        self._values = values
+        """Takes ownership of the flat tensor `values` as storage. It holds the initial weights until means arrive."""
+        self.values = values
+        """The flat vector. Unlike `view`, it may contain initial weights."""
         self._chunk_size = CPU_CHUNK_SIZE if is_on_host else GPU_CHUNK_SIZE
         self._known: set[int] = set()
         """The indices of the fragments that have been averaged at least once."""
         self._fragments: Sequence[ModelFragment] = ()
         self._boost: BoostPreconditioner | None = None
         self._previous: Tensor | None = None
-        """The previous mean of the fragment being averaged. Needed only if the averager overwrites `_values`."""
+        """The previous mean of the fragment being averaged. Needed only if the averager overwrites `values`."""
 
     def set_fragments(self, fragments: Sequence[ModelFragment], largest: int) -> None:
         """Resizes the scratch buffers for a new partition into `fragments` of at most `largest` elements."""
         is_complete = self._is_complete()
         self._fragments, self._boost = fragments, None
         self._known = set(range(len(fragments))) if is_complete else set()
-        self._previous = None if self._previous is None else self._values.new_empty(largest)
-        self._scratch = self._values.new_empty(min(largest, self._chunk_size))
+        self._previous = None if self._previous is None else self.values.new_empty(largest)
+        self._scratch = self.values.new_empty(min(largest, self._chunk_size))
 
     def relocate(self, convert: Callable[[Tensor], Tensor]) -> None:
         """Replaces the storage by `convert(storage)` for a new layout, in which no previous mean is known."""
-        self._values, self._known = convert(self._values), set()
+        self.values, self._known = convert(self.values), set()
 
     def share(self, largest: int) -> Tensor:
         """Returns the storage, for an averager that writes each new mean (at most `largest` elements) into it."""
-        self._previous = self._values.new_empty(largest)
-        return self._values
+        self._previous = self.values.new_empty(largest)
+        return self.values
 
     def save_previous(self, views: FragmentViews) -> None:
         """Saves a fragment's previous mean at the start of a round, if the averager is going to overwrite it."""
@@ -63,12 +64,20 @@ class LatestMean:
             self._previous[: views.parameter_end].copy_(self._slice(views))
 
     def apply_boost(
-        self, views: FragmentViews, mean: Tensor, shared: dict[str, Any] | None, *, strength: float, momentum: float
+        self,
+        views: FragmentViews,
+        mean: Tensor,
+        shared: dict[str, Any] | None,
+        *,
+        strength: float,
+        momentum: float,
+        excluded: Container[str] = (),
     ) -> Tensor:
         """Adds the boost (an extra whitened step) to the new and previous mean and returns the new one. Needs no lock.
 
         `mean` is modified in place unless simulated ranks share it. A `strength` of 0 resets the
         boost's history, so that ranks that missed rounds compute the same boost as the others afterwards.
+        The tensors named in `excluded` get no boost. They may change only together with `overwrite`.
         """
         if not strength or not self.is_known(views):
             self._boost = None
@@ -78,7 +87,7 @@ class LatestMean:
             self._boost, mean, boosted_previous = shared["boost"]
             previous.copy_(boosted_previous)
             return mean
-        self._boost = self._boost or BoostPreconditioner(self._fragments, mean.device)
+        self._boost = self._boost or BoostPreconditioner(self._fragments, mean.device, excluded)
         mean = mean if shared is None else mean.clone()
         self._boost.add(views.fragment, mean, previous, strength=strength, momentum=momentum)
         if shared is not None:
@@ -86,13 +95,22 @@ class LatestMean:
         return mean
 
     def add_momentum(self, views: FragmentViews, mean: Tensor, momenta: Sequence[tuple[int, float]]) -> None:
-        """Adds `momentum * (mean - previous mean)` to a model slice's pending corrections and stores `mean`."""
+        """Adds `momentum * (mean - previous mean)` to a fragment's residual and stores `mean`. Overwrites `sent`."""
         for (begin, _), (end, beta) in pairwise([(0, 0.0), *momenta]) if self.is_known(views) else ():
-            residual, previous = views.residual_parameters[begin:end], self.previous(views)[begin:end]
-            residual.add_(mean[begin:end], alpha=beta).sub_(previous, alpha=beta)
+            update = torch.sub(mean[begin:end], self.previous(views)[begin:end], out=views.sent[begin:end])
+            views.residual_parameters[begin:end].add_(update, alpha=beta)
         if self._previous is None:
-            self._values[views.fragment.begin : views.fragment.end].copy_(mean)
+            self.values[views.fragment.begin : views.fragment.end].copy_(mean)
         self._known.add(views.fragment.index)
+
+    def overwrite(self, begin: int, mean: Tensor) -> None:
+        """Replaces the elements from offset `begin` on, so that the change does not count as an update of the mean."""
+        self.values[begin : begin + mean.numel()].copy_(mean)
+        self._boost = None
+
+    def of(self, fragment: ModelFragment) -> Tensor:
+        """Returns a view of a fragment's latest mean, including its buffers."""
+        return self.values[fragment.begin : fragment.end]
 
     def without_gain(self, views: FragmentViews, mean: Tensor, momenta: Sequence[tuple[int, float]]) -> Tensor:
         """Returns a copy of `mean` as it would be if a sparse round had not amplified its update."""
@@ -127,21 +145,20 @@ class LatestMean:
 
     def view(self) -> Tensor | None:
         """Returns the flat vector itself, which must not be modified, or None until every fragment has a mean."""
-        return self._values if self._is_complete() else None
+        return self.values if self._is_complete() else None
 
     def copy(self) -> Tensor:
         """Returns a flat CPU copy of the latest mean, filled with NaN until every fragment has been averaged."""
-        return self._values.to("cpu", copy=True) if self._is_complete() else torch.full(self._values.shape, math.nan)
+        return self.values.to("cpu", copy=True) if self._is_complete() else torch.full(self.values.shape, math.nan)
 
     def load(self, latest: Tensor) -> None:
-        """Restores the latest mean from a checkpointed `copy`. Call it before the first round."""
-        self._values.copy_(latest)
-        # The elements of buffers are unused, so a valid vector may contain some NaN.
-        self._known = set() if bool(latest.isnan().all()) else set(range(len(self._fragments)))
+        """Restores the latest mean from a checkpointed `copy` that is not NaN. Call it before the first round."""
+        self.values.copy_(latest)
+        self._known = set(range(len(self._fragments)))
 
     def _is_complete(self) -> bool:
         return 0 < len(self._known) == len(self._fragments)
 
     def _slice(self, views: FragmentViews) -> Tensor:
         begin = views.fragment.begin
-        return self._values[begin : begin + views.parameter_end]
+        return self.values[begin : begin + views.parameter_end]

@@ -106,13 +106,14 @@ class MeanCollector:
     def wait_vector(self, timeout_s: float, is_over: Callable[[], bool]) -> Tensor | None:
         """Returns the latest complete averaged model, of shape (D,). It must not be modified.
 
-        Returns None if no fragment arrives for `timeout_s`, or once `is_over()` is true.
+        Once `is_over()` is true, it returns the replica's latest mean even if that is incomplete, or else None. It also
+        returns None if no fragment arrives for `timeout_s`.
         """
         self.keep()
         idle_timer = NoProgressTimeout(timeout_s, self._fragments_received)
         while (vector := self._existing and self._existing.view()) is None and not self._is_complete.wait(0.02):
             if is_over() or idle_timer.has_expired(self._fragments_received):
-                return self._existing and self._existing.view()
+                return self._existing.values if self._existing and is_over() else None
         if vector is not None:
             return vector
         with self._lock:

@@ -10,6 +10,7 @@ get the same overall effect, each local optimizer steps with these values:
     Adam, Muon, variants beta1          at most 0.5
                          lr             lr n^(3/8) (1 - beta)
                          weight decay   weight decay / n^(3/8), if it is decoupled from the gradient
+    Adagrad              lr             lr n^(1/2)
 
 SGD: momentum m amplifies a gradient by 1 / (1 - m). Local and outer momentum together amplify it as much as the user's
 momentum alone. If a schedule lowers the user's momentum below beta, the local optimizers get no momentum and a lower
@@ -23,9 +24,12 @@ the mean gradient of n ranks, but each rank divides by all of its own. The mean 
 n^(1/2) times shorter than a synchronous step, and a higher learning rate compensates. The exponent 3/8 is a little
 lower because gradients are not pure noise and larger steps drive the ranks apart. The factor 1 - beta cancels the
 amplification by outer momentum. Source of the square-root rule: S. Malladi, K. Lyu, A. Panigrahi, S. Arora, "On the
-SDEs and Scaling Rules for Adaptive ComputeGradient Algorithms" (2022), arXiv 2205.10287. Muon normalizes its
+SDEs and Scaling Rules for Adaptive Gradient Algorithms" (2022), arXiv 2205.10287. Muon normalizes its
 steps too, but keeps its momentum, because orthogonalizing a noisier gradient loses most of the signal. A parameter that
 gets a gradient in only some steps needs a still higher learning rate (`sparse_lr_scale`).
+
+Adagrad divides by the root of the sum of all squared gradients. For an embedding row that few batches touch, a rank's
+sum has 1 / n of the terms, and its step counts 1 / n in the mean, so the square-root rule is exact.
 
 Each parameter group has its own beta. Local steps must not be shorter than the user's if the parameters have 16 bits,
 because more of them would round to nothing. Such a group's beta is at most 1 - n^(-3/8), or 0 with SGD.
@@ -186,6 +190,8 @@ def local_hyperparameters(
         if is_decoupled and "weight_decay" in group:
             overrides["weight_decay"] = group["weight_decay"] / lr_scale
         return overrides
+    if "initial_accumulator_value" in group:  # Adagrad
+        return {"lr": group["lr"] * ranks**0.5}
     if outer_momentum and (momentum := _sgd_momentum(group)):
         if boost_strength(boost, ranks, outer_momentum):
             return {

@@ -69,6 +69,14 @@ class RankCounters:
     """True if this rank trains parameters that are not averaged yet."""
     lacks_mean: bool = False
     """True if such parameters have been added, and not all fragments have been averaged since."""
+    has_update: bool = True
+    """False if this rank sends the latest mean in the current round, because it has no new weights to send."""
+    has_writes: bool = False
+    """True if the script has written to this rank's weights, and the ranks have not averaged that yet."""
+    is_ready_for_reset: bool = False
+    """True if this rank has handed over all its weights, and the others need not wait for it to write to them."""
+    wants_survey: bool = False
+    """True if the scales at which updates are compressed no longer suit this rank's updates."""
     wants_weighting: bool = False
     """True if this rank has found that the ranks' data differs, and requests weighting by shard."""
     can_correct_drift: bool = False

@@ -42,8 +42,10 @@ from lasgd.core.status_header import (
     UPLOAD_COLUMN,
     RankRequestFlags,
     RankStatusField,
+    flags_by_rank,
     full_row,
 )
+from lasgd.core.tensor_survey import UNIFORM, SurveyResult, TensorTreatment, TreatmentState
 from lasgd.core.upload_shares import MAX_PERIOD, UploadShares
 from lasgd.errors import ConfigurationError
 from lasgd.protocol import Amount, Count, Rank, Seconds, require
@@ -136,6 +138,7 @@ class RunStateDict(_SharedAttributes):
     shares: list[tuple[Rank, Annotated[int, Meta(ge=1, le=MAX_PERIOD)], Seconds]]
     unhealthy: list[Rank]
     leaving: list[Rank]
+    treatment: TreatmentState
     sample_schedule: ScheduleState | None
     end: str | None
 
@@ -239,6 +242,15 @@ class SharedRunState:
         """True while some members are catching up on missed rounds or new parameters, and lack the latest mean."""
         self.transfers_mean = False
         """True if those members receive the latest mean beside the rounds, which can therefore stay compressed."""
+        self.treatment = UNIFORM
+        """How individual tensors are averaged."""
+        self.awaits_writes = self.survey_due = False
+        """Whether averaging pauses until all ranks have made an external write, and whether a survey comes next."""
+        self.partial_writes: list[str] = []
+        """The tensors that only some of the ranks had written to, as of the latest survey."""
+        self.updating_share = 1.0
+        """The fraction of the ranks that sent new weights in the latest round, instead of the latest mean."""
+        self._without_update: frozenset[int] = frozenset()
         self._is_local = is_local or world_size == 1
         if not self._is_local:
             self.controller.probe()
@@ -278,8 +290,8 @@ class SharedRunState:
         periods = [self.shares.periods.get(rank, 0) for rank in self.members]
         without_chunk = set(self._leaving)
         if self.wire == "sparse":
-            without_chunk |= self._unhealthy
-        if without_chunk:  # the error of a chunk's mean stays with its owner, who would discard it or take it along
+            without_chunk |= self._unhealthy | self._without_update
+        if without_chunk:  # the error of a chunk's mean stays with its owner, who would lose it or hold it back
             spared = [
                 1 if rank in self._leaving else period or int(rank in without_chunk)
                 for rank, period in zip(self.members, periods, strict=True)
@@ -371,13 +383,15 @@ class SharedRunState:
         self._update_schedule(table)
         self._update_shares(table)
         self._leaving = frozenset()  # the end of the run is planned without them
+        self._update_senders(table)
         if self.shard_weighting is not None:
             self.shard_weighting.update(self.members, table)
-        if _is_requested(table, RankRequestFlags.NO_PAUSE):
+        if _is_requested(table, RankRequestFlags.NO_PAUSE) and not self._without_update:
             self.due_s = 0.0
         self._update_milestones()
         self._update_health(table[:, RankStatusField.UNHEALTHY])
         self.has_joining_ranks |= _is_requested(table, RankRequestFlags.FULL_PRECISION)
+        self._plan_survey(table)
         self.extension_due = self.end is None and _is_requested(table, RankRequestFlags.EXTEND)
         if self.end is None and not self.extension_due:  # the final average must include the new parameters
             self.end = self._reason_to_end(table)
@@ -398,6 +412,7 @@ class SharedRunState:
             "shares": self.shares.state_dict(),
             "unhealthy": sorted(self._unhealthy),
             "leaving": sorted(self._leaving),
+            "treatment": self.treatment.state_dict(),
             "sample_schedule": self.sample_schedule and self.sample_schedule.state_dict(),
             "end": None if self.end is None else self.end.name,
         }
@@ -415,6 +430,7 @@ class SharedRunState:
         self._unhealthy, self.shares = frozenset(state["unhealthy"]), UploadShares(state["shares"])
         self._leaving = frozenset(state["leaving"])
         self.sample_schedule = state["sample_schedule"] and SampleSchedule.from_state_dict(state["sample_schedule"])
+        self.treatment = TensorTreatment.from_state_dict(state["treatment"])
         self.end = EndReason[state["end"]] if state["end"] else None
         self.controller.load_state_dict(state["controller"])
 
@@ -438,6 +454,7 @@ class SharedRunState:
             None,
         )
         self.has_joining_ranks, self.change_due, self.extension_due = has_joining_ranks, False, False
+        self.awaits_writes, self.survey_due, self._without_update = False, False, frozenset()
         self.shares.set_members(members)
         self._leaving = self._leaving.intersection(members)
         self._size_ratio, self.flush_cycles = 0.0, 0  # after a loss, ranks may have different parts of the final model
@@ -449,6 +466,23 @@ class SharedRunState:
         self.buffer_debt_bytes = max(0.0, self.buffer_debt_bytes + cost_bytes - BUFFER_SHARE * payload_bytes)
         if ends_cycle:
             self.sends_buffers = not self.buffer_debt_bytes
+
+    def record_survey(self, result: SurveyResult) -> None:
+        """Adopts the treatment of tensors on which a survey has agreed."""
+        self.treatment = result.treatment
+        self.partial_writes = [name for name, fraction in result.written.items() if fraction < 1]
+
+    def finish_reset(self) -> None:
+        """Resumes ordinary rounds after the written tensors have been averaged."""
+        self.awaits_writes = self.survey_due = False
+
+    def first_writer_weight(self, rank: int, survey: AllReduceResult) -> float:
+        """Returns the total weight of a `survey` if `rank` is the first healthy one with writes, and otherwise 0."""
+        assert survey.header is not None
+        table = survey.header.numpy()
+        weights = table[:, RankStatusField.WEIGHT]
+        is_writer = flags_by_rank(table, RankRequestFlags.WRITES) & (weights > 0)
+        return float(weights.sum()) if self.members[int(is_writer.argmax())] == rank else 0.0
 
     def diverge(self) -> None:
         """Ends the run as diverged, because no rank had finite values to contribute to the final average."""
@@ -548,6 +582,25 @@ class SharedRunState:
         uploads_s, harmless_s = table[:, UPLOAD_COLUMN].tolist(), QUANTIZE_STEPS * self.round_interval_s
         self.shares.update(dict(zip(self.members, uploads_s, strict=True)), harmless_s, self.elapsed_s)
         self.controller.needs_codec = bool(self.shares.periods)
+
+    def _update_senders(self, table: np.ndarray) -> None:
+        lacks_update = flags_by_rank(table, RankRequestFlags.NO_UPDATE)
+        self._without_update = frozenset(self.members[row] for row in lacks_update.nonzero()[0].tolist())
+        self.updating_share = 1.0
+        if self._without_update:
+            is_thin = np.array([self.allows_parts and rank in self.shares.periods for rank in self.members])
+            weights = table[:, RankStatusField.WEIGHT] * ~is_thin  # thin ranks never carry outer momentum
+            if updating := float(weights[~lacks_update].sum()):
+                self.updating_share = updating / float(weights.sum())
+
+    def _plan_survey(self, table: np.ndarray) -> None:
+        # Ranks that are recovering or lack the latest mean need ordinary rounds first.
+        is_possible = not (self._unhealthy or self.has_joining_ranks)
+        self.awaits_writes = is_possible and _is_requested(table, RankRequestFlags.WRITES)
+        if self.awaits_writes:
+            self.survey_due = bool(flags_by_rank(table, RankRequestFlags.RESET).all())
+        else:
+            self.survey_due = is_possible and self.codec is not None and _is_requested(table, RankRequestFlags.SURVEY)
 
     def _next_milestone_s(self, table: np.ndarray) -> float:
         """Returns the seconds until the next checkpoint, evaluation or the end of the run, at current throughput."""

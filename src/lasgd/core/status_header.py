@@ -43,7 +43,11 @@ class RankRequestFlags(IntFlag):
     WEIGHT_BY_SHARD = 32  # switch weighting by shard on, because the ranks' data differs
     EXTEND = 64  # add parameters to the flat vector after this round, because this rank has unfrozen them
     FULL_PRECISION = 128  # do not quantize, because the latest mean lacks such parameters
-    CORRECT_DRIFT = 1024  # correct gradients for drift. Unlike the others, it takes effect only if all ranks set it
+    NO_UPDATE = 256  # let the other ranks carry the outer momentum, because this rank sends the latest mean
+    SURVEY = 512  # agree on the scales at which the updates of each tensor are compressed
+    CORRECT_DRIFT = 1024  # correct gradients for drift. It takes effect only if all ranks set it
+    WRITES = 2048  # pause averaging, because the script has written to this rank's weights
+    RESET = 4096  # average the written tensors now. It takes effect only if all ranks set it
 
 
 class RankMetricField(IntEnum):
@@ -118,6 +122,11 @@ def check_header(table: np.ndarray, members: Sequence[int]) -> None:
         raise malformed(f"rank {members[row]}", "its status header", f"{list(_RANGES)[column]} is {table[row, column]}")
 
 
+def flags_by_rank(table: np.ndarray, flag: RankRequestFlags) -> np.ndarray:
+    """Returns for each row of the status `table` whether its rank has set `flag`."""
+    return table[:, RankStatusField.REQUESTS].astype(np.int64) & int(flag) != 0
+
+
 def header_row(
     counters: RankCounters, weight: float, health: Health, round_s: float, num_fragments: int
 ) -> tuple[float, ...]:
@@ -138,6 +147,10 @@ def header_row(
         + RankRequestFlags.FULL_PRECISION * counters.lacks_mean
         + RankRequestFlags.WEIGHT_BY_SHARD * counters.wants_weighting
         + RankRequestFlags.CORRECT_DRIFT * counters.can_correct_drift
+        + RankRequestFlags.NO_UPDATE * (not counters.has_update)
+        + RankRequestFlags.SURVEY * counters.wants_survey
+        + RankRequestFlags.WRITES * counters.has_writes
+        + RankRequestFlags.RESET * counters.is_ready_for_reset
         + RankRequestFlags.NO_PAUSE * counters.is_leaving
         + RankRequestFlags.ABORT * counters.wants_abort,
         counters.saved_checkpoint,

@@ -233,12 +233,7 @@ class FrameworkAdapter:
 
     @contextlib.contextmanager
     def use_mean_weights(self) -> Iterator[None]:
-        """Context manager that loads the mean of all replicas into the model, and restores the local weights on exit.
-
-        Rounds continue meanwhile and may read either. That is harmless: a rank's snapshot (the weights that it sent) is
-        subtracted from the mean that it receives (core/replica.py), so its local steps are preserved whatever the
-        snapshot holds.
-        """
+        """Context manager that loads the mean of all replicas into the model, and restores the local weights."""
         if self._is_swapped or not self.ranks.is_training:
             yield
             return

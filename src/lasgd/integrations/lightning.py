@@ -257,8 +257,6 @@ class LasgdStrategy(DDPStrategy):
     def on_validation_start(self) -> None:
         """Loads the mean of all replicas into the model for validation."""
         if self.run is not None:
-            if self._ranks and self._ranks.is_training and self._has_callback(callbacks.WeightAveraging):
-                self._validation_context.enter_context(self.run.averaging.other_weights())
             self._validation_context.enter_context(self.run.use_mean_weights())
 
     def on_validation_end(self) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import contextlib
 import functools
 import logging
 import os
@@ -87,7 +86,9 @@ class Averaging:
         self._error_at_start: BaseException | None = None
         self._replicas_delivered = 0
         self._replica_callback: Callable[[MeanSnapshot], None] | None = None
-        self._hooks = OptimizerHooks(optimizers, self._before_step, self._after_step, self.algorithm.averages_gradients)
+        self._hooks = OptimizerHooks(
+            optimizers, self._before_step, self._after_step, self.algorithm.averages_gradients, runtime.write_monitor
+        )
         self._first_batch = DuplicateBatchDetector(model, self.counters, self._ensure_started)
         self._schedule_check = LocalScheduleCheck(optimizers[0], functools.partial(context.scalars.reduce, op="mean"))
         whole = self.node.weights.whole if self.node and self.node.weights else model
@@ -346,6 +347,7 @@ class Averaging:
                 self._mean.apply_final_average()
             elif idle_timer.has_expired(self.run_state.round):
                 raise PeerError(f"{self._lifecycle.where}: no fragment of the model has arrived for {timeout_s:g} s")
+        self._runtime.write_monitor.continue_run()
         self.has_joined = True
         self._skip_evaluations()
         self.counters.start_clock(time.monotonic())
@@ -423,6 +425,7 @@ class Averaging:
         self._ensure_started()
         if self._runtime.node_sync is not None:
             self._runtime.node_sync.wait_collected(is_first_step=True)
+        self._runtime.write_monitor.before_step(self._runtime.communicator.has_begun)
         self._runtime.steps.gradient_done()
 
     def _after_step(self, skipped: int) -> None:
@@ -430,10 +433,10 @@ class Averaging:
             return
         self._lifecycle.raise_failure()
         self.replica.is_in_use = self._hooks.is_in_use
-        self._runtime.steps.step_done(time.monotonic(), skipped)
+        self._runtime.step_done(skipped)
         if self._loop.shared is not None:
             self._loop.shared.step_done(skipped)
-        self._mean.undo_late_step()
+        self._mean.restore_final_average()
         self._schedule_check.step_done()
         self._first_batch.compare(self._context.peer_stats.latest)
         if self._replica_callback is not None and self.run_state.evaluation > self._replicas_delivered:
@@ -509,6 +512,7 @@ class Averaging:
         """
         self._hooks.end_step()
         self._runtime.wait_finished()
+        self._mean.restore_final_average()
         restore_common_seed(self)
         self.collective_guard.wait_finalized()
 
@@ -559,14 +563,6 @@ class Averaging:
     def mean_model(self) -> nn.Module:
         """Returns a copy of the model, in eval mode, that holds the latest mean. Each call updates the same copy."""
         return self._mean.model()
-
-    def other_weights(self) -> contextlib.AbstractContextManager[None]:
-        """Returns a context manager in which the model may temporarily hold other weights, such as an EMA.
-
-        The averaging uses a copy of the trained weights meanwhile. Restore them before the block ends, and do not step
-        the optimizer inside it.
-        """
-        return self.replica.swapped_weights()
 
     def register_state(self, **objects: Any) -> None:
         """Adds objects to the checkpoints of `attach(run=...)`, and restores them if the run has been resumed.
@@ -647,6 +643,7 @@ class Averaging:
         self._loop.load_state(state)
 
     def _on_resumed(self) -> None:
+        self.replica.renew_copies()
         self._wait_node()
         reseed_after_resume(self.run_state.samples, self._seeded_state)
         self._skip_evaluations()

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lasgd.core.flat_layout import FlatLayout, TensorCategory
+from lasgd.core.flat_layout import FlatLayout, FlatTensorEntry, TensorCategory, real_view
 from lasgd.core.ranges import union
 from lasgd.errors import ConfigurationError, format_count
 from lasgd.runtime.data.local_loader import estimate_states
@@ -40,11 +40,14 @@ def check_saved_together(states: Sequence[Mapping[str, Any]]) -> None:
 def _were_saved_together(states: Sequence[Mapping[str, Any]]) -> bool:
     """Returns whether all shards were saved after the same epoch, for the same checkpoint, or within a few rounds."""
     epochs, checkpoints = ({state[key] for state in states} for key in ("epochs_done", "checkpoint"))
+    rounds = [state["round"] for state in states]
+    is_one_checkpoint = any(checkpoints) and len(checkpoints) == 1
+    if is_one_checkpoint and len(set(rounds)) == 1:  # at the end of a run, a slow rank may be an epoch behind
+        return True
     if any(epochs) and not any(state["is_within_epoch"] for state in states):
         return len(epochs) == 1
-    if any(checkpoints) and len(checkpoints) == 1:
+    if is_one_checkpoint:
         return True
-    rounds = [state["round"] for state in states]
     rounds_per_step = max(state["round"] / max(1, state["local_steps"]) for state in states)
     return max(rounds) - min(rounds) <= max(MAX_ROUNDS_APART, 3 * rounds_per_step)
 
@@ -189,15 +192,24 @@ def _validate_shard(shard: Mapping[str, Any], number: int, layout: FlatLayout) -
 
 def _flatten(state: Mapping[str, Tensor], model: nn.Module, layout: FlatLayout) -> Tensor:
     """Returns the averaged tensors of a model's state dict as one flat CPU vector (D,)."""
-    vector = torch.empty(layout.size, dtype=layout.dtype)
-    for name, slot in layout.names(model).items():
-        vector[slot.begin : slot.end].view(state[name].shape).copy_(state[name])
+    vector = torch.zeros(layout.size, dtype=layout.dtype)
+    for name, slot in _averaged_slots(state, model, layout).items():
+        vector[slot.begin : slot.end].view(slot.shape).copy_(real_view(state[name]))
     return vector
+
+
+def _averaged_slots(state: Mapping[str, Any], model: nn.Module, layout: FlatLayout) -> dict[str, FlatTensorEntry]:
+    """Returns the places of a saved model's averaged tensors, without the buffers that training has resized."""
+    return {
+        name: slot
+        for name, slot in layout.names(model).items()
+        if slot.section is not TensorCategory.BUFFER or state[name].shape == slot.shape
+    }
 
 
 def _unflatten(vector: Tensor, template: Mapping[str, Any], model: nn.Module, layout: FlatLayout) -> dict[str, Any]:
     """Returns a copy of the state dict `template` whose averaged tensors come from the flat `vector` (D,)."""
     state = dict(template)
-    for name, slot in layout.names(model).items():
-        state[name] = vector[slot.begin : slot.end].view(template[name].shape).to(template[name].dtype, copy=True)
+    for name, slot in _averaged_slots(template, model, layout).items():
+        state[name] = slot.view_in(vector).to(template[name].dtype, copy=True)
     return state

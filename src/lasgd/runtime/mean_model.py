@@ -25,6 +25,7 @@ class MeanModelProvider:
     def __init__(self, runtime: RankRuntime, model: nn.Module):
         self._runtime, self._context, self._model = runtime, runtime.context, model
         self._final_average: dict[str, Tensor] | None = None
+        self._final_vector: Tensor | None = None  # while the model holds other weights
         self._copy: nn.Module | None = None
 
     @torch.inference_mode(False)
@@ -47,11 +48,11 @@ class MeanModelProvider:
         self._context.replica.apply_final_average()
         self._final_average = self._context.replica.layout.state_dict(self._model, None, False)
 
-    def undo_late_step(self) -> None:
-        """Restores the final average if the training loop has taken another optimizer step after it was applied."""
+    def restore_final_average(self) -> None:
+        """Applies the final average again, if the script has stepped or restored its weights since it asked for it."""
         if self._final_average is not None:
             load(self._model, self._final_average)
-            self._final_average = None
+            self._final_average = self._final_vector = None
 
     @torch.no_grad()
     def _state_of(self, model: nn.Module, vector: Tensor | None, copies_frozen: bool = False) -> dict[str, Tensor]:
@@ -65,26 +66,38 @@ class MeanModelProvider:
         runtime, without_average = self._runtime, (EndReason.STOP, EndReason.DEPARTED)
         is_open = self._context.lifecycle.phase is not LifecyclePhase.CLOSED
         if runtime.loop_state.end is not None and not runtime.has_finished and is_open:
-            runtime.wait_finished()
+            # The script may have swapped in other weights, which must neither be averaged nor overwritten yet.
+            is_swapped = runtime.node_sync is None and bool(runtime.write_monitor.changed_parameters())
+            swapped = self._state_of(self._model, None) if is_swapped else None
+            runtime.wait_finished(reads_model=not is_swapped)
             if self._context.run_state.end not in without_average:
                 self._final_average = self._state_of(self._model, None)
+            if swapped is not None:
+                self._final_vector = self._context.replica.parameters()
+                load(self._model, swapped)
         return runtime.has_finished and self._context.run_state.end not in without_average
 
     def _wait_vector(self) -> Tensor | None:
         """Returns the latest mean, (D,), or None if the local model equals the mean, as before the first step."""
         context, communicator, name = self._context, self._runtime.communicator, self._context.algorithm.name
-        if self._wait_if_finished() or not communicator.has_begun or context.is_follower:
+        if self._wait_if_finished():
+            return self._final_vector
+        if not communicator.has_begun or context.is_follower:
             return None
         if context.algorithm.uses_p2p or not context.algorithm.shares_run_state:
             raise ConfigurationError(f"{name} has no mean of all replicas during training; evaluate this rank's model")
         begin_s, averages_in_step = time.monotonic(), context.algorithm.communicate is None
-        vector = context.means.wait_vector(0 if averages_in_step else context.timeout_s, communicator.ended.is_set)
+
+        def is_over() -> bool:  # after external writes, rounds wait for this thread to take a step
+            return communicator.ended.is_set() or context.run_state.awaits_writes
+
+        vector = context.means.wait_vector(0 if averages_in_step else context.timeout_s, is_over)
         context.replica.counters.waited_s += time.monotonic() - begin_s
         if vector is not None:
             return vector
         context.lifecycle.raise_failure()
         if self._wait_if_finished():
-            return None
+            return self._final_vector
         where, advice = context.lifecycle.where, "Pass AveragingConfig(keep_mean=True) to attach"
         if communicator.ended.is_set():
             raise ConfigurationError(f"{where}: the run has ended early, and no mean was kept. {advice}")
@@ -104,6 +117,8 @@ def load(model: nn.Module, state: Mapping[str, Tensor]) -> None:
     """Copies a state dict into the model in place, skipping tensors that already share its memory."""
     for name, tensor in model.state_dict(keep_vars=True).items():
         if isinstance(tensor, Tensor) and memory_key(tensor) != memory_key(state[name]):
+            if tensor.shape != state[name].shape:  # a buffer that a forward pass has resized
+                tensor.resize_(state[name].shape)
             tensor.copy_(state[name])
 
 

@@ -26,6 +26,8 @@ from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.lifecycle.drift_correction import DriftCorrection
 from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride, is_from_torch
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
+from lasgd.runtime.lifecycle.write_monitor import WriteMonitor
+from lasgd.runtime.membership.final_buffers import wait_equal_buffers
 from lasgd.runtime.membership.frozen_weights import FrozenWeightServer
 from lasgd.runtime.membership.initial_sync import not_averaged
 from lasgd.runtime.membership.intra_node_sync import IntraNodeSync
@@ -37,7 +39,6 @@ from lasgd.runtime.monitoring.overwrite_probe import OverwriteProbe
 from lasgd.runtime.monitoring.parent_watchdog import ParentWatchdog
 from lasgd.runtime.monitoring.shard_detector import ShardDetector
 from lasgd.runtime.monitoring.stats import TrainingStats, stats
-from lasgd.runtime.monitoring.usage_checks import WeightLoadingMonitor
 
 POLL_INTERVAL_S = 0.05
 JOIN_TIMEOUT_S = 2.0
@@ -70,11 +71,19 @@ class RankRuntime:
         self.loop_state = run_state if node_sync is None else node_sync.agreed
         """The run's progress as the training loop sees it, which is equal on all ranks of a node."""
         self.has_finished = self.has_warned_of_idling = False
+        self._averaged_model = model if node_sync is None else node_sync.node.averaged
+        self._unamplified = run_state.treatment.unamplified
 
+        replica.take_model_as_mean()
+        # The leader's copy of a sharded model changes whenever it is collected, so only its first state can be checked.
+        is_copy = node_sync is not None and node_sync.node.weights is not None and node_sync.node.weights.is_sharded
+        self.write_monitor = WriteMonitor(
+            context, algorithm.supports_fragments and not context.is_follower, not is_copy
+        )
         self.averager = (
             CompressingAverager(group, replica, run_state) if run_state.may_compress else Averager(group, replica)
         )
-        frozen = not_averaged(model if node_sync is None else node_sync.node.averaged, replica.layout)
+        frozen = not_averaged(self._averaged_model, replica.layout)
         membership = MembershipManager(group, replica, run_state, config.start_timeout_s, self.averager.mean_transfer)
         extends = algorithm.supports_fragments and node_sync is None
         self._trained = TrainedParameterMonitor(model, optimizers, replica, context.lifecycle, extends)
@@ -94,7 +103,6 @@ class RankRuntime:
             self.ddp,
             self.communicator,
             ParentWatchdog(replica.counters, group.rank, self.leave if group.policy.survives_lost_rank else None),
-            WeightLoadingMonitor(model, replica) if algorithm.communicate else None,
             self._trained,
             FrozenWeightServer(context, frozen) if group.rendezvous.messenger else None,
             node_sync,
@@ -133,7 +141,7 @@ class RankRuntime:
         if group.policy.planned_world_size(group.world_size) > 1:
             if not algorithm.averages_gradients:
                 others = [optimizer for optimizer in optimizers if not is_from_torch(optimizer)]
-                self.components += [OverwriteProbe(optimizer, replica, context.lifecycle) for optimizer in others]
+                self.components += [OverwriteProbe(each, self.write_monitor, context.lifecycle) for each in others]
             if group.rank == group.members[0] and (node_sync is None or node_sync.node.local_rank == 0):
                 logging.getLogger("lasgd.hyperparameters").warning(self._describe_hyperparameters())
 
@@ -174,6 +182,16 @@ class RankRuntime:
         if not self.context.group.is_joining:
             self.min_ranks.set_members(self.context.group.members)
 
+    def step_done(self, skipped: int) -> None:
+        """Runs the step boundary. `skipped` is the number of local steps that count no batch."""
+        self.steps.step_done(time.monotonic(), skipped)
+        self.write_monitor.step_done()
+        unamplified = self.loop_state.treatment.unamplified
+        if self.override is not None and unamplified != self._unamplified:
+            self._unamplified = unamplified
+            model = self.model if self.node_sync is None else self.node_sync.node.module
+            self.override.set_unamplified(each for name, each in model.named_parameters() if name in unamplified)
+
     def leave(self) -> None:
         """Marks this rank as leaving the run, or asks its node to leave. Signal-safe."""
         counters = self.context.replica.counters
@@ -182,8 +200,11 @@ class RankRuntime:
         else:
             self.node_sync.wants_leave = True
 
-    def wait_finished(self) -> None:
-        """Keeps averaging without local steps until all ranks finish, then applies the final average. Idempotent."""
+    def wait_finished(self, reads_model: bool = True) -> None:
+        """Keeps averaging without local steps until all ranks finish, then applies the final average. Idempotent.
+
+        Without `reads_model`, the model may hold temporary weights, and the latest copies are averaged instead.
+        """
         algorithm, lifecycle, run_state = self.context.algorithm, self.context.lifecycle, self.context.run_state
         if self.has_finished:
             return
@@ -194,6 +215,7 @@ class RankRuntime:
         counters, node_sync = self.context.replica.counters, self.node_sync
         if node_sync is not None:
             node_sync.wait_loop_ended()
+        self._hand_over_model(reads_model)
         counters.has_left = True
         if not algorithm.shares_run_state:
             run_state.update_locally(counters)
@@ -210,6 +232,11 @@ class RankRuntime:
                 self._warn(f"{names[0]!r} changed too late in the run to be averaged, and differs between ranks")
             if self.ddp is not None:
                 self.ddp.wait_equal_buffers()
+            elif algorithm.shares_run_state and not self.context.is_follower:
+                group, layout, timeout_s = self.context.group, self.context.replica.layout, self.context.timeout_s
+                wait_equal_buffers(group, self._averaged_model, layout, counters.local_steps > 0, timeout_s)
+        elif self.context.replica.is_released and self.context.replica.is_healthy:
+            self.context.replica.apply_final_average()  # which is this rank's own weights with their last corrections
         if node_sync is not None:
             node_sync.wait_ended()
         self.has_finished = True
@@ -243,6 +270,19 @@ class RankRuntime:
                 f"models differ. {LOOP_ADVICE}",
                 stacklevel=2,
             )
+
+    def _hand_over_model(self, reads_model: bool) -> None:
+        """Gives the communicator all that it lacks of this rank's local steps."""
+        replica = self.context.replica
+        if reads_model and self.context.algorithm.communicate and not self.context.algorithm.uses_p2p:
+            if replica.is_released and (names := self.write_monitor.changed_parameters(self._unamplified)):
+                self._warn(
+                    f"{names[0]!r} was written after the final average had begun, which overwrites it. Call "
+                    "averaging.finish() before changing the trained weights"
+                )
+            self.write_monitor.check()
+            replica.release()
+        self.communicator.has_loop_ended.set()
 
     def _warn(self, message: str) -> None:
         self.metrics_logger.warn(message)  # looked up on each call, because a recorder replaces it

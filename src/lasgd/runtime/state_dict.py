@@ -77,6 +77,7 @@ class AveragingStateSaver:
             "added": self._replica.layout.added,
             "loader_ranks": len(members),
             "is_recovering": not self._replica.is_healthy,
+            "written": [] if self._replica.writes is None else self._replica.writes.wait_pending(),
             **tensors,
         }
 
@@ -110,6 +111,9 @@ class AveragingStateSaver:
             self._averager.load_state(stand_in)
         self._averager.load_state(state)
         self._replica.load_state(state)
+        if (writes := self._replica.writes) is not None:
+            writes.accept()
+            writes.mark(state.get("written", ()))
         self._loop.load_state(state | agreed)
         self._replica.resumed_additions = state.get("added", {})
         elapsed_s, checkpoint = agreed["elapsed_s"], agreed["checkpoint"]

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult
+from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult, RoundPurpose
 from lasgd.core.codecs import Codec
 from lasgd.core.compressed_all_reduce import CompressedAllReduce, chunk_blocks
 from lasgd.core.run_state import SharedRunState
@@ -39,7 +39,7 @@ class InMemoryAllReduce:
     def wire_bytes(self, request: AllReduceMean) -> int:
         """Returns the size of the request's tensor on the network, after compression if that applies."""
         values, codec, n = request.sent.values, self._run_state.codec, len(self._members)
-        if request.exact or codec is None:
+        if request.exact or codec is None or request.sent.purpose is not RoundPurpose.ORDINARY:
             return 0 if request.exact and self._run_state.flush_cycles else values.nbytes
         return n * chunk_blocks(codec, values.numel(), n) * codec.block_bytes
 
@@ -51,12 +51,13 @@ class InMemoryAllReduce:
             return AllReduceResult(values, header)
         if not (is_weighted := any(sent.weight for sent in contributions)) or not values.numel():
             return AllReduceResult(values if is_weighted else None, header)
-        codec = self._run_state.codec if self._by_rank else None
+        purpose = first.sent.purpose
+        codec = self._run_state.codec if self._by_rank and purpose is RoundPurpose.ORDINARY else None
         if codec is not None and (not first.exact or self._run_state.flush_cycles):
             mean = self._compressed_mean(codec, contributions, is_final=first.exact)
             return AllReduceResult(mean, header, shared={}, is_sparse=codec.name == "sparse")
         mean = _exact_mean(contributions)
-        for rank in self._members if self._by_rank and not first.exact else ():
+        for rank in self._members if self._by_rank and not first.exact and purpose is not RoundPurpose.STATUS else ():
             self._by_rank[rank].store_mean(mean, first.sent.begin)
         return AllReduceResult(mean, header, shared={})
 

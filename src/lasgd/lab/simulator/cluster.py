@@ -6,7 +6,8 @@ requests after the modeled delay. Simultaneous events run in scheduling order, s
     request           answered
     ComputeGradient   after the rank's next step time
     StepOptimizer     immediately; the optimizer's time is included in the step time
-    WaitNextRound         `not_before_s` after the latest all-reduce finished, but not before the rank's first gradient
+    WaitNextRound     `not_before_s` after the latest all-reduce finished, but not before the rank's first gradient
+    WaitHandOver      immediately; the local step in progress is discarded
     AllReduceMean     `all_reduce_s` after the last rank has joined; for gradients, less the overlap with backward
     StartAllReduce    immediately; the all-reduce proceeds in the background
     WaitAllReduce     when the background all-reduce has finished
@@ -35,6 +36,7 @@ from lasgd.core.algorithm_requests import (
     AllReduceResult,
     Answer,
     ComputeGradient,
+    RoundPurpose,
     StepOptimizer,
     WaitNextRound,
 )
@@ -241,6 +243,9 @@ class SimulatedCluster:
             case WaitNextRound():
                 self._schedule_round(coroutine, request)
                 return PENDING
+            case requests.WaitHandOver():
+                coroutine.rank.replica.release()
+                return None
             case AllReduceMean():
                 return self._join(coroutine, request)
             case requests.StartAllReduce():
@@ -304,7 +309,8 @@ class SimulatedCluster:
         now_s, replica, sent = self.clock.now_s, coroutine.rank.replica, request.sent
         row = header_row(replica.counters, sent.weight, replica.health, coroutine.round_s, coroutine.round_fragments)
         _HEADER_ROW.pack_into(self._header_bytes, coroutine.row * _HEADER_ROW.size, *row)
-        coroutine.request, coroutine.joined_s, coroutine.round_fragments = request, now_s, len(replica.fragments)
+        coroutine.request, coroutine.joined_s = request, now_s
+        coroutine.round_fragments = len(replica.fragments) if sent.purpose is RoundPurpose.ORDINARY else 0
         if request.exact and coroutine.is_compute:
             self._stop_training(coroutine)
         if sent.is_gradient:
@@ -347,7 +353,7 @@ class SimulatedCluster:
         blocks_training = joined[0].is_compute and not request.exact and not is_async
         if request.exact and self.ended_s is not None:
             self.average_s = now_s - self.ended_s
-        collector = None if request.exact else self._means
+        collector = None if request.exact or request.sent.purpose is not RoundPurpose.ORDINARY else self._means
         if collector is not None and not blocks_training and isinstance(mean.values, Tensor) and mean.values.numel():
             collector.take(request.sent.begin, mean.values, run_state)  # no replica ever equals a background mean
         n_bytes = self._all_reduce.wire_bytes(request) + self._header.nbytes

@@ -52,6 +52,8 @@ class SizeOnlyModelFragment:
 class SizeOnlyReplica:
     """A model replica without parameter values, which tracks only fragments and staleness for timing simulations."""
 
+    detects_writes = False
+
     def __init__(self, vector: ModelSize, counters: RankCounters, fragments: int = 1):
         self.counters = counters
         self._vector = vector
@@ -98,10 +100,17 @@ class SizeOnlyReplica:
             self._recut(fragments)
         return self.fragments[self._fragment_index]
 
-    def snapshot(self, fragment: SizeOnlyModelFragment, momentum: float = 0.0) -> AllReduceInput:
+    def snapshot(self, fragment: SizeOnlyModelFragment, momentum: float = 0.0, treatment: Any = None) -> AllReduceInput:
         """Returns the fragment's placeholder for the all-reduce, and records the local step to measure staleness."""
         self._sent_step = self.counters.local_steps
         return fragment.sent
+
+    snapshot_of_copy = snapshot
+
+    def hand_over(self) -> None:
+        """Does nothing, because a timing simulation has no values to copy."""
+
+    hand_over_all = release = release_copies = hand_over
 
     def correct(
         self,
@@ -110,6 +119,8 @@ class SizeOnlyReplica:
         outcome: AllReduceResult | FailedResponse,
         momentum: float = 0.0,
         boost: float = 0.0,
+        treatment: Any = None,
+        updating_share: float = 1.0,
     ) -> None:
         """Marks an averaging correction of the model slice `fragment` as pending, unless the all-reduce failed."""
         if isinstance(outcome, FailedResponse):
@@ -141,7 +152,7 @@ class SizeOnlyReplica:
         """Discards the pending corrections, which the final average supersedes."""
         self._pending.clear()
 
-    def merge(self, within_step: bool = False) -> None:
+    def merge(self) -> None:
         """Records the staleness of each pending correction at a step boundary, and marks it as applied."""
         pending = self._pending
         if not pending or self._is_frozen or self._fragments_to_recover:

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult
+from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult, RoundPurpose
 from lasgd.core.codecs import Codec
 from lasgd.core.compressed_all_reduce import CompressedAllReduce, CompressedSegment
 from lasgd.core.flat_layout import FlatLayout
@@ -49,7 +49,8 @@ class Averager:
         """Runs one all-reduce and returns the mean and its arrival time (time.monotonic()). Raises PeerError."""
         sent = request.sent
         if sent.values.numel():
-            vector = self._buffer.view_like(sent.values, self._replica.max_fragment_size).copy_(sent.values)
+            capacity = max(self._replica.max_fragment_size, sent.values.numel())  # a survey may be larger
+            vector = self._buffer.view_like(sent.values, capacity).copy_(sent.values)
         else:
             vector = torch.empty(0, dtype=self._replica.layout.dtype)
         if sent.weight != 1.0:
@@ -99,7 +100,9 @@ class CompressingAverager(Averager):
         sent, codec = request.sent, self._run_state.codec
         if request.exact and self._run_state.flush_cycles and (result := self._wait_verified(sent, header, timeout_s)):
             return result
-        if codec is not None and sent.values.numel() and not request.exact:
+        if sent.purpose is RoundPurpose.STATUS:
+            return super().wait_mean(request, header, timeout_s)
+        if codec is not None and sent.values.numel() and not request.exact and sent.purpose is RoundPurpose.ORDINARY:
             mean, arrived_s = self._wait_compressed(codec, sent, header, timeout_s)
         else:
             self._all_reduce.free_buffers()

@@ -6,6 +6,7 @@ It owns the group, the round's flat buffer and the run state (the progress and s
 from __future__ import annotations
 
 import queue
+import threading
 import time
 from collections.abc import Callable
 from typing import Any
@@ -18,6 +19,7 @@ from lasgd.core.algorithm_requests import (
     StartAllReduce,
     StopResponse,
     WaitAllReduce,
+    WaitHandOver,
     WaitNextRound,
 )
 from lasgd.core.run_state import EndReason
@@ -28,6 +30,9 @@ from lasgd.runtime.lifecycle.component import BackgroundComponent, RequestHandle
 
 POLL_INTERVAL_S = 1.0
 """How often a thread that waits on a queue checks whether the other thread or a peer has failed."""
+
+HAND_OVER_STEPS, MIN_HAND_OVER_S, MAX_HAND_OVER_S = 3, 2.0, 5.0
+"""At the end of the run, the final average waits this many steps for the training loop to end, within these limits."""
 
 
 class Communicator(BackgroundComponent):
@@ -41,6 +46,8 @@ class Communicator(BackgroundComponent):
         """The `time.monotonic()` of the round in which the ranks agreed to finish."""
         self.check_peers: Callable[[], None] = lambda: None
         """Called periodically while no round is requested. It raises PeerError if another rank has failed."""
+        self.has_loop_ended = threading.Event()
+        """Set by the training thread when it will hand over nothing more."""
         self._context, self._rounds = context, rounds
         self._is_awake, self._checkpoint = False, 0
         self._requests: queue.SimpleQueue[tuple[AllReduceMean, bool] | None] = queue.SimpleQueue()
@@ -63,6 +70,7 @@ class Communicator(BackgroundComponent):
     def close(self) -> None:
         """Asks the thread to exit as soon as possible."""
         super().close()
+        self.has_loop_ended.set()
         self.finish()
 
     def wait_mean(self, request: AllReduceMean) -> AllReduceResult | FailedResponse:
@@ -115,6 +123,8 @@ class Communicator(BackgroundComponent):
         self._check_end()
         if isinstance(request, WaitNextRound):
             return self._wait_due(request.not_before_s)
+        if isinstance(request, WaitHandOver):
+            return self._wait_hand_over()
         if isinstance(request, AllReduceMean):
             return self._rounds.wait_mean(request, keeps_mean=True)
         raise InternalError(f"{self._lifecycle.where}: the communicator cannot answer {type(request).__name__}")
@@ -130,6 +140,13 @@ class Communicator(BackgroundComponent):
             self._rounds.membership.wait_between_rounds()
             self._check_end()
         return None if self._is_active() else StopResponse()
+
+    def _wait_hand_over(self) -> None:
+        """Waits briefly for the training loop to end, so that a rank that is busy otherwise delays nobody long."""
+        replica = self._context.replica
+        replica.request_all_copies()
+        timeout_s = min(max(HAND_OVER_STEPS * replica.counters.step_s, MIN_HAND_OVER_S), MAX_HAND_OVER_S)
+        self.has_loop_ended.wait(min(timeout_s, self._context.timeout_s / 3))
 
     def _wait_saved(self) -> None:
         """Postpones a sparse round for two local steps after a checkpoint has become due, in which it is saved.

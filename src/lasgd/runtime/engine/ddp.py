@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult, FailedResponse
-from lasgd.core.flat_layout import TensorCategory
+from lasgd.core.flat_layout import TensorCategory, real_view
 from lasgd.core.rank_counters import IntervalCallback
 from lasgd.core.replica import Replica
 from lasgd.errors import ConfigurationError, PeerError
@@ -44,7 +44,7 @@ class GradientSyncedReplica(Replica):
     def gradient(self) -> AllReduceInput:
         """Returns an empty all-reduce input, whose weight is 0 if any gradient is NaN or Inf."""
         parameters = [slot.tensor() for slot in self.layout.slots if slot.section is not TensorCategory.BUFFER]
-        gradients = [parameter.grad for parameter in parameters if parameter.grad is not None and parameter.numel()]
+        gradients = [real_view(each.grad) for each in parameters if each.grad is not None and each.numel()]
         return AllReduceInput(_EMPTY, weight=float(_is_finite(gradients)), is_gradient=True)
 
     def set_gradient(self, outcome: AllReduceResult | FailedResponse) -> None:

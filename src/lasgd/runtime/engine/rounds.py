@@ -6,11 +6,11 @@ import logging
 import time
 from functools import partial
 
-from lasgd.core.algorithm_requests import AllReduceMean, AllReduceResult, FailedResponse
+from lasgd.core.algorithm_requests import AllReduceMean, AllReduceResult, FailedResponse, RoundPurpose
 from lasgd.core.replica_health import Health
 from lasgd.core.status_header import check_header
 from lasgd.core.timeouts import AdaptiveTimeout
-from lasgd.errors import PeerError
+from lasgd.errors import PeerError, format_count
 from lasgd.runtime.engine.averager import Averager
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.membership.manager import MembershipManager
@@ -32,6 +32,7 @@ class RoundExecutor:
         self._due_s: float | None = None
         self._round_s, self._round_fragments = 0.0, 0
         self._low_forecasts = 0
+        self._reported_writes: set[str] = set()
 
     def schedule(self, delay_s: float) -> float:
         """Schedules the next round `delay_s` after the end of the previous one, and returns that `time.monotonic()`."""
@@ -65,7 +66,8 @@ class RoundExecutor:
         header = run_state.header(
             group.rank, replica.counters, sent.weight, health, self._round_s, self._round_fragments
         )
-        begin_s, kind = time.monotonic(), (replica.layout.size, len(replica.fragments), run_state.codec, request.exact)
+        begin_s, is_ordinary = time.monotonic(), sent.purpose is RoundPurpose.ORDINARY
+        kind = replica.layout.size, len(replica.fragments), run_state.codec, request.exact, sent.purpose
         configured_s = context.config.start_timeout_s if self.arrived_s is None else context.timeout_s
         timeout_s = group.policy.round_timeout_s(configured_s, self._timeout.limit_s(kind))
         context.peer_stats.round_limit_s = timeout_s
@@ -77,18 +79,31 @@ class RoundExecutor:
         check_header(header.numpy(), run_state.members)
         self._timeout.record(kind, arrived_s - begin_s)
         self._warn_if_link_too_slow()
+        self._warn_of_partial_writes()
         context.peer_stats.update(header)
         context.scalars.update(run_state.members, context.peer_stats.latest)
         if sent.values.numel():  # otherwise only the header was sent
             context.record_interval("round", begin_s, arrived_s)
-            if keeps_mean and not request.exact and mean.values is not None:
+            if keeps_mean and is_ordinary and not request.exact and mean.values is not None:
                 context.means.take(sent.begin, mean.values, run_state)
         # The duration includes waking up and taking the snapshot. Otherwise every round would start late by that time.
         self.arrived_s, self._round_s = arrived_s, arrived_s - (self._due_s or begin_s)
         # Sparse rounds omit buffers, so a fragment that consists mostly of them says little about the link.
-        is_typical = not (mean.is_sparse and sent.begin and 2 * sent.buffers > sent.values.numel())
+        is_typical = is_ordinary and not (mean.is_sparse and sent.begin and 2 * sent.buffers > sent.values.numel())
         self._due_s, self._round_fragments = None, len(replica.fragments) if is_typical else 0
         return mean
+
+    def _warn_of_partial_writes(self) -> None:
+        run_state = self._context.run_state
+        names = [name for name in run_state.partial_writes if name not in self._reported_writes]
+        self._reported_writes.update(names)
+        if names and self._context.group.rank == run_state.members[0]:
+            others = f" and {format_count(len(names) - 1, 'other tensor')}" if len(names) > 1 else ""
+            logging.getLogger("lasgd").warning(
+                f"{self._context.lifecycle.where}: only some ranks have written to {names[0]!r}{others} outside of "
+                "optimizer.step(). Parameters continue from the mean of all ranks. If the write is meant for the "
+                "whole run, make it on every rank at the same point of training, such as the end of an epoch"
+            )
 
     def _warn_if_link_too_slow(self) -> None:
         run_state = self._context.run_state

@@ -24,11 +24,13 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lasgd.core.flat_layout import real_view
 from lasgd.core.fragment_views import FragmentViews
 from lasgd.core.outer_momentum import is_normalized
 from lasgd.core.replica import Replica
 from lasgd.core.shard_weighting import ShardWeighting
 from lasgd.runtime.lifecycle.component import RuntimeComponent
+from lasgd.runtime.lifecycle.optimizer_hooks import wrap_closure
 
 GAIN, DECAY, MIN_CYCLE_STEPS = 0.25, 0.99, 2.5
 LR_DECAY = 0.9
@@ -72,21 +74,21 @@ class DriftCorrection(RuntimeComponent):
                 history, lr = self._states.get(rows.slot.tensor(), (None, 0.0))
                 if history is not None and lr:
                     drift = mean[rows.begin - views.fragment.begin : rows.end - views.fragment.begin].view_as(sent)
-                    rows.view(history).mul_(DECAY).add_((drift - sent).mul_(GAIN / (lr * steps)).to(history))
+                    part = rows.view(real_view(history))
+                    part.mul_(DECAY).add_((drift - sent).mul_(GAIN / (lr * steps)).to(part))
 
     def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if (scale := self._weighting.scale(self._replica.counters.rank)) is None:
             return None
-        closure: Callable[[], Any] | None = kwargs.get("closure", args[1] if len(args) > 1 else None)
-        if not callable(closure):
-            return self._correct(optimizer, scale)
 
-        def corrected() -> Any:  # the gradients do not exist until the closure has run
+        def corrected(closure: Callable[[], Any]) -> Any:  # the gradients do not exist until the closure has run
             loss = closure()
             self._correct(optimizer, scale)
             return loss
 
-        return (args, kwargs | {"closure": corrected}) if "closure" in kwargs else ((optimizer, corrected), kwargs)
+        if not any(map(callable, (kwargs.get("closure"), *args[1:2]))):
+            self._correct(optimizer, scale)
+        return wrap_closure(args, kwargs, corrected)
 
     @torch.no_grad()
     def _correct(self, optimizer: Optimizer, scale: float) -> None:

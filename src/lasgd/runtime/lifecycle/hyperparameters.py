@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import statistics
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Sequence
@@ -25,6 +24,7 @@ from lasgd.core.outer_momentum import (
 )
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.lifecycle.component import RuntimeComponent
+from lasgd.runtime.lifecycle.optimizer_hooks import wrap_closure
 
 MAX_BYPASSED_STEPS = 50
 """How many consecutive steps may run without optimizer hooks. A GradScaler skips a few steps legitimately."""
@@ -64,6 +64,7 @@ class HyperparameterOverride(RuntimeComponent):
         self._momenta: dict[Hashable, float] = {}  # by the id and by the memory of each parameter
         self._lr_scales: dict[int, float | None] = dict.fromkeys(map(id, local))  # None: not overridden
         self._intervals: dict[int, deque[int]] = {}  # steps between gradients; the last one is still growing
+        self._unamplified: set[int] = set()
         self._handles = []
         for optimizer in optimizers:
             for index in range(len(optimizer.param_groups)):
@@ -97,6 +98,14 @@ class HyperparameterOverride(RuntimeComponent):
     def set_members(self, members: Sequence[int]) -> None:
         """Updates the world size by which hyperparameters are scaled, from the next step on."""
         self._ranks = len(members)
+
+    def set_unamplified(self, parameters: Iterable[Tensor]) -> None:
+        """Gives the parameters that no longer get outer momentum their full step size, from the next step on."""
+        self._unamplified = set(map(id, parameters))
+        for optimizer, index in self._group_momenta:
+            group = optimizer.param_groups[index]
+            if not is_from_torch(optimizer) and not self._unamplified.isdisjoint(map(id, group["params"])):
+                self._group_momenta[optimizer, index] = 0.0, -1  # its groups cannot be split
 
     def close(self) -> None:
         """Removes the optimizer hooks. It is safe to call this more than once."""
@@ -134,30 +143,40 @@ class HyperparameterOverride(RuntimeComponent):
             return loss
 
         self._override(optimizer)
-        if callable(kwargs.get("closure")):
-            kwargs = kwargs | {"closure": functools.partial(with_originals, kwargs["closure"])}
-        elif len(args) > 1 and callable(args[1]):
-            args = (args[0], functools.partial(with_originals, args[1]), *args[2:])
-        return args, kwargs
+        return wrap_closure(args, kwargs, with_originals)
 
     def _override(self, optimizer: Optimizer) -> None:
         self._bypassed_steps = 0
         self._restore(optimizer)
         originals = self._originals[optimizer] = []
         for index, group in enumerate(tuple(optimizer.param_groups)):
-            overrides = self._local_values(optimizer, group, self._group_momentum(optimizer, index))
-            if (weight := self.lr_scale()) is not None:
-                overrides["lr"] = overrides.get("lr", group["lr"]) * weight
-            if self._lr_scales and overrides and is_from_torch(optimizer):
-                by_scale: dict[float | None, list[Tensor]] = {1.0: []}
-                for parameter in group["params"]:
-                    by_scale.setdefault(self._lr_scales.get(id(parameter), 1.0), []).append(parameter)
-                overrides["params"] = by_scale.pop(1.0)
-                for scale, parameters in by_scale.items():
-                    scaled = {} if scale is None else sparse_hyperparameters(group, overrides, scale)
-                    optimizer.param_groups.append(group | scaled | {"params": parameters, TEMPORARY: True})
+            overrides = self._weighted_values(optimizer, group, self._group_momentum(optimizer, index))
+            if (self._lr_scales or self._unamplified) and overrides and is_from_torch(optimizer):
+                overrides["params"] = self._split_group(optimizer, group, overrides)
             originals.append({name: group[name] for name in overrides})
             group.update(overrides)
+
+    def _weighted_values(self, optimizer: Optimizer, group: Hyperparameters, momentum: float) -> dict[str, Any]:
+        values = self._local_values(optimizer, group, momentum)
+        if (weight := self.lr_scale()) is not None:
+            values["lr"] = values.get("lr", group["lr"]) * weight
+        return values
+
+    def _split_group(self, optimizer: Optimizer, group: dict[str, Any], overrides: Hyperparameters) -> list[Tensor]:
+        """Adds temporary groups for the parameters that need other values than `overrides`, and returns the rest."""
+        by_kind: dict[tuple[float | None, bool], list[Tensor]] = {}
+        for parameter in group["params"]:
+            kind = self._lr_scales.get(id(parameter), 1.0), id(parameter) in self._unamplified
+            by_kind.setdefault(kind, []).append(parameter)
+        ordinary = by_kind.pop((1.0, False), [])
+        for (scale, is_unamplified), parameters in by_kind.items():
+            values = self._weighted_values(optimizer, group, 0.0) if is_unamplified else overrides
+            if scale is None:
+                values = {}
+            elif scale != 1.0:
+                values = sparse_hyperparameters(group, values, scale)
+            optimizer.param_groups.append({**group, **values, "params": parameters, TEMPORARY: True})
+        return ordinary
 
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
         self._restore(optimizer)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import warnings
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, Protocol, TypeVar, cast
 
 import torch
 from torch import Tensor
@@ -17,6 +18,16 @@ WARN_AFTER_STEPS = 1000
 """How many optimizer steps on one batch suggest that the loop has stopped marking its iterations."""
 
 Batch = TypeVar("Batch")
+
+
+class WriteObserver(Protocol):
+    """Distinguishes the changes that optimizers make to a model from those that the script makes."""
+
+    def accept(self) -> None:
+        """Called when an optimizer may have changed the model."""
+
+    def check(self) -> None:
+        """Called when the script may have changed the model."""
 
 
 class OptimizerHooks:
@@ -36,11 +47,17 @@ class OptimizerHooks:
         before: Callable[[], None],
         after: Callable[[int], None],
         averages_gradients: bool = False,
+        writes: WriteObserver | None = None,
     ):
-        """Registers the hooks. With `averages_gradients`, `optimizer.step(closure)` raises ConfigurationError."""
+        """Registers the hooks. With `averages_gradients`, `optimizer.step(closure)` raises ConfigurationError.
+
+        `writes` is called wherever the script runs within a local step: between two optimizers, and in a closure.
+        """
         check_optimizers(optimizers)
         self._optimizers, self._before, self._after = optimizers, before, after
         self._averages_gradients = averages_gradients
+        self._accept_writes = writes.accept if writes else _noop
+        self._check_writes = writes.check if writes else _noop
         self.is_in_use: Callable[[Tensor], bool] | None = None
         """While a local step ends without all optimizers, tells whether a backward pass may still need a tensor."""
         self._stepped: set[Optimizer] = set()
@@ -72,6 +89,7 @@ class OptimizerHooks:
     def boundary(self) -> bool:
         """Marks the end of an iteration. If no hook has run in it, counts a local step and returns True."""
         if is_manual := not self._steps_since_mark and not self._stepped:
+            self._accept_writes()  # the step has run no hooks, so all changes count as its own
             self._begin_step()
             self._stepped.update(self._optimizers)
         self.end_step()
@@ -83,6 +101,7 @@ class OptimizerHooks:
         if not self._stepped or not self._handles:
             return
         if len(self._stepped) < len(self._optimizers):
+            self._check_writes()
             self.is_in_use = _in_use_test([updating] if updating else self._stepped)
         is_repeated = self._is_marked and self._steps_since_mark > 0
         self._in_step, self._stepped = False, set()
@@ -106,7 +125,7 @@ class OptimizerHooks:
             handle.remove()
         self._handles = []
 
-    def _on_pre(self, optimizer: Optimizer, args, kwargs) -> None:
+    def _on_pre(self, optimizer: Optimizer, args, kwargs) -> tuple[Any, Any]:
         if self._averages_gradients and any(callable(arg) for arg in (*args[1:], kwargs.get("closure"))):
             raise ConfigurationError(
                 "a closure computes gradients within the step, when it is too late to average them. Call backward() "
@@ -114,8 +133,17 @@ class OptimizerHooks:
             )
         if optimizer in self._stepped and (self._averages_gradients or not self._is_marked):
             self.end_step(optimizer)
+        if self._stepped and optimizer not in self._stepping:
+            self._check_writes()
         self._stepping.add(optimizer)
         self._begin_step()
+        return wrap_closure(args, kwargs, self._run_closure)
+
+    def _run_closure(self, closure: Callable[[], Any]) -> Any:
+        self._accept_writes()  # an optimizer may perturb the weights before it evaluates the closure
+        loss = closure()
+        self._check_writes()
+        return loss
 
     def _on_post(self, optimizer: Optimizer, args, kwargs) -> None:
         if optimizer not in self._stepping:
@@ -125,11 +153,22 @@ class OptimizerHooks:
         self._stepped.add(optimizer)
         if len(self._stepped) == len(self._optimizers):
             self.end_step()
+        else:
+            self._accept_writes()
 
     def _begin_step(self) -> None:
         if not self._in_step:
             self._in_step = True
             self._before()
+
+
+def wrap_closure(args: Any, kwargs: Any, wrapper: Callable[[Callable[[], Any]], Any]) -> tuple[Any, Any]:
+    """Returns the arguments of a step pre-hook with `wrapper(closure)` in place of the closure, if there is one."""
+    if callable(kwargs.get("closure")):
+        return args, kwargs | {"closure": functools.partial(wrapper, kwargs["closure"])}
+    if len(args) > 1 and callable(args[1]):
+        return (args[0], functools.partial(wrapper, args[1]), *args[2:]), kwargs
+    return args, kwargs
 
 
 def _in_use_test(updating: Iterable[Optimizer]) -> Callable[[Tensor], bool]:

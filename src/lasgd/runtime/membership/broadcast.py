@@ -54,7 +54,8 @@ class Pieces:
     @functools.cached_property
     def digests(self) -> list[bytes]:
         """The digest of each piece. Only `write` updates it."""
-        return [digest(view.cpu().numpy().data) for view in self.views]
+        # A copy, because `numpy` would make the tensor's storage unresizable, and observers resize their buffers.
+        return [digest(view.to("cpu", copy=True).numpy().data) for view in self.views]
 
     @property
     def summary(self) -> str:

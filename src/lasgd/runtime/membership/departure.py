@@ -10,11 +10,15 @@ from __future__ import annotations
 import logging
 import time
 
-from lasgd.core.algorithm_requests import AllReduceInput, AllReduceResult
+from lasgd.core.algorithm_requests import AllReduceInput, AllReduceResult, RoundPurpose
 from lasgd.core.ranges import Ranges, count, union
 from lasgd.core.replica import Replica
 from lasgd.core.replica_health import Health
 from lasgd.core.run_state import MAX_DEPARTURE_S, SharedRunState
+from lasgd.core.status_header import RankRequestFlags, flags_by_rank
+
+MAX_CYCLES_WITHOUT_UPDATES = 3
+"""For this many cycles, a rank that leaves sparse rounds repeats those in which another rank has sent no update."""
 
 
 class Departure:
@@ -36,6 +40,14 @@ class Departure:
         if self._loop_ended_s is None:
             return
         self._rounds += 1
+        if sent.purpose is RoundPurpose.STATUS or not sent.has_update:
+            return
+        # A rank that sends no update keeps the compression errors of this rank's steps, instead of averaging them.
+        assert mean.header is not None
+        is_incomplete = flags_by_rank(mean.header.numpy(), RankRequestFlags.NO_UPDATE).any()
+        is_patient = self._rounds <= MAX_CYCLES_WITHOUT_UPDATES * len(self._replica.fragments)
+        if is_incomplete and is_patient and self._run_state.controller.wire == "sparse":
+            return
         if sent.weight:
             is_complete = not (mean.is_sparse or mean.is_partial) or self._run_state.world_size == 1
         else:  # of the ranks that contribute nothing, only a returning one has progress to send later

@@ -45,7 +45,7 @@ def wait_initial_sync(
     """
     others = _named_not_averaged(model, layout)
     shared = [settings, layout.describe(), [describe_tensor(name, tensor) for name, tensor in others.items()]]
-    details, pieces = zlib.compress(_encode([batch_size, *shared])), Pieces(_unique_state(model, layout.local).values())
+    details, pieces = zlib.compress(_encode([batch_size, *shared])), Pieces(unique_state(model, layout.local).values())
     target = None  # the digest of the weights that an earlier attempt has begun to send
 
     def wait_compared() -> dict[int, int]:
@@ -99,19 +99,17 @@ def not_averaged(model: nn.Module, layout: FlatLayout) -> list[Tensor]:
 def _named_not_averaged(model: nn.Module, layout: FlatLayout) -> dict[str, Tensor]:
     averaged = {memory_key(slot.tensor()) for slot in layout.slots}
     return {
-        name: tensor
-        for name, tensor in _unique_state(model, layout.local).items()
-        if memory_key(tensor) not in averaged
+        name: tensor for name, tensor in unique_state(model, layout.local).items() if memory_key(tensor) not in averaged
     }
 
 
 def check_writable(model: nn.Module) -> None:
     """Raises ConfigurationError if a model tensor has overlapping memory, as after `expand`."""
-    for name, tensor in _unique_state(model).items():
+    for name, tensor in unique_state(model).items():
         check_not_expanded(name, tensor)
 
 
-def _unique_state(model: nn.Module, local: Container[str] = ()) -> dict[str, Tensor]:
+def unique_state(model: nn.Module, local: Container[str] = ()) -> dict[str, Tensor]:
     """Returns the model's parameters and persistent buffers by name, tied ones once, and without the `local` ones."""
     state: dict[Hashable, tuple[str, Tensor]] = {}
     for name, tensor in model.state_dict(keep_vars=True).items():

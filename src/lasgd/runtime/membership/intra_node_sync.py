@@ -155,6 +155,9 @@ class IntraNodeSync(RuntimeComponent):
         replica.may_merge = lambda fragment: current is None or all(rows.slot.name in current for rows in fragment.rows)
         replica.merge()
         replica.may_merge = lambda fragment: False
+        replica.hand_over()
+        if replica.writes is not None:
+            replica.writes.accept()
 
     def _due_names(self) -> list[str]:
         """Returns the tensors that have a pending correction, or that the next rounds will send."""
@@ -169,7 +172,7 @@ class IntraNodeSync(RuntimeComponent):
         if (weights := self.node.weights) is None:
             return
         slots = () if vector is None else self._replica.layout.of(vector).slots
-        values = {} if vector is None else {s.name: vector[s.begin : s.end].view(s.tensor().shape) for s in slots}
+        values = {} if vector is None else {slot.name: slot.view_in(vector) for slot in slots if not slot.is_local}
         names = self.node.wait_gathered("mean_weights", list(values))[0]
         keys = {memory_key(t): key for key, t in model.state_dict(keep_vars=True).items() if isinstance(t, Tensor)}
         weights.wait_distributed({n: state[keys[memory_key(t)]] for n, t in weights.tensors(names).items()}, values)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import compress
 
 import torch
 from torch import Tensor, nn
@@ -15,7 +16,7 @@ from lasgd.runtime.lifecycle.optimizer_hooks import optimizer_parameters
 from lasgd.runtime.lifecycle.phase import RunLifecycle
 
 SAMPLED_ELEMENTS = 64
-MAX_ROUNDS_BETWEEN_COMPARISONS = 128
+MAX_STEPS_BETWEEN_COMPARISONS = 128
 
 
 class TrainedParameterMonitor(RuntimeComponent):
@@ -33,7 +34,7 @@ class TrainedParameterMonitor(RuntimeComponent):
         self._model, self._optimizers, self._replica, self._lifecycle = model, optimizers, replica, lifecycle
         self._checked = len(optimizer_parameters(optimizers))
         self._initial = {id(parameter): parameter for parameter in model.parameters()}
-        self._extends, self._rounds, layout = extends, 0, replica.layout
+        self._extends, self._steps, layout = extends, 0, replica.layout
         self._frozen = {
             name: p for name, p in model.named_parameters() if not (p.requires_grad or name in layout.local)
         }
@@ -43,11 +44,24 @@ class TrainedParameterMonitor(RuntimeComponent):
             if extends and p.is_floating_point() and p.device == layout.device and type(p.data) is Tensor
         }
         self._samples: Tensor | None = None
+        self._has_changed: Tensor | None = None  # on the model's device; the communicator reads it
 
     def step_done(self) -> None:
-        """Samples the frozen parameters after the first step, when checkpoints have been loaded."""
-        if self._samples is None and self._watched:
+        """Samples the frozen parameters after the first step, and compares them with that sample now and then."""
+        if not self._watched:
+            return
+        self._steps += 1
+        is_due = self._steps.bit_count() == 1 or self._steps % MAX_STEPS_BETWEEN_COMPARISONS == 0
+        if self._samples is None:
             self._samples = self._sample()
+        elif is_due or self._replica.counters.wants_extension:
+            self._compare()
+
+    def _compare(self) -> None:
+        if self._samples is not None:
+            has_changed = (self._sample() != self._samples).any(1)
+            self._replica.fences.after_training()
+            self._has_changed = has_changed
 
     def find(self, is_last: bool = False) -> dict[str, bool]:
         """Returns the names of the parameters to add to the layout, and whether an optimizer trains each.
@@ -65,11 +79,12 @@ class TrainedParameterMonitor(RuntimeComponent):
                 f"{self._lifecycle.where}: {names[0]!r} was frozen when lasgd.attach was called and is trainable now. "
                 "Only the algorithm lasgd without multi-GPU nodes supports that. Attach again after unfreezing"
             )
-        self._rounds += 1
-        is_due = self._rounds.bit_count() == 1 or self._rounds % MAX_ROUNDS_BETWEEN_COMPARISONS == 0
-        if self._samples is not None and (is_due or is_last or self._replica.counters.wants_extension):
-            has_changed = (self._sample() != self._samples).any(1).tolist()
-            names += [name for name, changed in zip(self._watched, has_changed, strict=True) if changed]
+        if is_last:
+            self._compare()
+        if (has_changed := self._has_changed) is not None:
+            with self._replica.fences.side_stream():
+                self._replica.fences.before_reading()
+                names += compress(self._watched, has_changed.tolist())
         optimized = set(map(id, parameters)) if names else ()
         found = {
             **self._replica.resumed_additions,
@@ -81,7 +96,7 @@ class TrainedParameterMonitor(RuntimeComponent):
         views = [
             p.detach().as_strided((SAMPLED_ELEMENTS,), (p.numel() // SAMPLED_ELEMENTS,)) for p in self._watched.values()
         ]
-        return torch.stack([view.float() for view in views]).nan_to_num_().cpu()
+        return torch.stack([view.float() for view in views]).nan_to_num_()
 
     def _check_added(self, parameters: Sequence[Tensor]) -> None:
         # A parameter that replaced an averaged one in its module is averaged instead of it.

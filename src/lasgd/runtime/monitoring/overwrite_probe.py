@@ -9,10 +9,9 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lasgd.core.replica import Replica
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.lifecycle.component import RuntimeComponent
-from lasgd.runtime.lifecycle.optimizer_hooks import optimizer_parameters
+from lasgd.runtime.lifecycle.optimizer_hooks import WriteObserver, optimizer_parameters
 from lasgd.runtime.lifecycle.phase import RunLifecycle
 
 OFFSET_STEPS = 32
@@ -29,8 +28,8 @@ class OverwriteProbe(RuntimeComponent):
     4, 8, 16 and so on. Only those steps synchronize the GPU. The communicator never sees the offset.
     """
 
-    def __init__(self, optimizer: Optimizer, replica: Replica, lifecycle: RunLifecycle):
-        self._replica, self._lifecycle, self._steps = replica, lifecycle, 0
+    def __init__(self, optimizer: Optimizer, writes: WriteObserver, lifecycle: RunLifecycle):
+        self._writes, self._lifecycle, self._steps = writes, lifecycle, 0
         self._parameter: Tensor | None = None
         self._before: Tensor | None = None  # the parameter's values before the step in progress
         self._offset: Tensor | None = None
@@ -50,15 +49,17 @@ class OverwriteProbe(RuntimeComponent):
             values = self._parameter.data
             self._before = values.clone()
             if self._offset is not None:
-                self._undo.enter_context(self._replica.swapped_weights(self._parameter))
+                self._writes.check()
                 self._undo.callback(values.sub_, self._offset)
                 values.add_(self._offset)
+                self._writes.accept()
 
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
         self._steps += 1
         if self._parameter is None and not self._is_done and self._steps.bit_count() == 1:
             # The parameters of the lowest precision are the most likely to have a master copy.
             trained = [p for p in optimizer_parameters([optimizer]) if p.grad is not None and type(p.data) is Tensor]
+            trained = [p for p in trained if not p.is_complex()]
             trained.sort(key=lambda p: (p.element_size(), p.numel() < MIN_ELEMENTS, p.numel()))
             self._parameter = next(iter(trained), None)
         if self._parameter is None or self._before is None:

@@ -1,4 +1,4 @@
-"""Detects mistakes in a training script: weights loaded mid-run, local schedules, and unsharded data."""
+"""Detects mistakes in a training script: local schedules and unsharded data."""
 
 from __future__ import annotations
 
@@ -12,37 +12,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lasgd.core.rank_counters import RankCounters
-from lasgd.core.replica import Replica
 from lasgd.core.status_header import RankMetricField
 from lasgd.errors import format_ranks
-from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.lifecycle.optimizer_hooks import CopySafeHook
-
-
-class WeightLoadingMonitor(RuntimeComponent):
-    """Warns if the model's `load_state_dict` is called between two local steps."""
-
-    def __init__(self, model: nn.Module, replica: Replica):
-        self._replica, self._has_begun = replica, False
-        self._handle = model.register_load_state_dict_post_hook(CopySafeHook(self._on_load))
-
-    def begin(self) -> None:
-        """Enables the warning about loaded weights. Loading a checkpoint before the first gradient is legitimate."""
-        self._has_begun = True
-
-    def close(self) -> None:
-        """Removes the `load_state_dict` hook."""
-        self._handle.remove()
-
-    def _on_load(self, model: nn.Module, keys: Any) -> None:
-        if not self._has_begun or self._replica.is_frozen or self._replica.has_swapped_weights:
-            return
-        warnings.warn(
-            "weights were loaded into the model in the middle of the run. Averaging treats the difference as a "
-            "training update, and outer momentum amplifies it. To evaluate other weights, use "
-            "`with averaging.other_weights():`. To roll back, close this averaging, load them, and attach again",
-            stacklevel=4,
-        )
 
 
 class LocalScheduleCheck:

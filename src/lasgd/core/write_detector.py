@@ -1,0 +1,169 @@
+"""Detects external writes: changes of the model's tensors that no optimizer step has made.
+
+Loading weights, masking, clamping and rolling back are such writes. The detector takes a fingerprint of every tensor,
+its norm and one element, at the end of each optimizer step, and compares it at the start of the next. Weights that
+were swapped out and restored in between do not count. All of this stays on the model's device, so the training thread
+does not synchronize with it. The communicator reads the result.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from itertools import compress
+
+import torch
+from torch import Tensor
+
+from lasgd.core.flat_layout import FlatLayout, FlatTensorEntry, TensorCategory
+
+RELATIVE_TOLERANCE = 1e-6
+"""Smaller changes of a fingerprint, relative to the norm, are rounding errors, as from undoing a perturbation."""
+
+MAX_MEASURED_ELEMENTS = 2**22
+"""Of a larger tensor, only evenly spaced rows are measured. A step may touch very little of a large embedding table."""
+
+LARGE_WRITE_FACTOR, RECENT_DECAY = 10.0, 0.9
+"""If a parameter is written repeatedly, only a write this many times as large as the recent ones is reported."""
+
+CALIBRATION_STEPS = 2
+"""Buffers that keep changing during this many first steps are running statistics or counters, and never reported."""
+
+
+class WriteDetector:
+    """Counts the external writes to each tensor of a layout.
+
+    The training thread calls `check`, `accept` and `publish`. `publish` and all access to `reported` need the replica's
+    lock.
+    """
+
+    @torch.inference_mode(False)
+    def __init__(self, layout: FlatLayout):
+        """Accepts the model's current values. Parameters that no optimizer trains, such as an EMA, are ignored."""
+        self.layout = layout
+        self.slots = [slot for slot in layout.slots if slot.is_optimized]
+        has_double = any(slot.dtype == torch.float64 for slot in self.slots)
+        self._dtype = torch.float64 if has_double else torch.float32
+        zeros = torch.zeros(len(self.slots), dtype=self._dtype, device=layout.device)
+        self.reported = zeros.clone()
+        """The number of writes to each tensor that are in the handed-over copies and not yet in the mean, (T,)."""
+        self.repeated: Collection[str] = ()
+        """The tensors that the ranks have agreed to treat as written repeatedly. The communicator replaces it."""
+        self._unreported, self._recent = zeros.clone(), zeros.clone()
+        self._factors = zeros.clone()  # a write counts if it exceeds this multiple of the recent ones
+        self._applied_repeated = self.repeated
+        self._is_buffer = self._mask([slot.name for slot in self.slots if slot.section is TensorCategory.BUFFER])
+        self._accepted = zeros.new_empty(2, len(self.slots))  # the norms and the sampled elements
+        self._current = torch.empty_like(self._accepted)
+        self._addresses: list[int] = []
+        self._measured: list[Tensor] = []
+        self._sampled: list[Tensor] = []
+        self._steps, self._has_checked, self._has_changed_buffers = 0, False, False
+        self.accept()
+
+    @property
+    def holds_copies(self) -> bool:
+        """True while the model must not be handed over, because running statistics would be reported as writes."""
+        return self._has_changed_buffers and self._steps < CALIBRATION_STEPS
+
+    def accept(self) -> None:
+        """Records the model's current values as the result of training."""
+        self._fingerprint(self._accepted)
+
+    @torch.no_grad()
+    def check(self) -> None:
+        """Counts a write for every tensor that has changed since the latest `accept` or `check`."""
+        self._apply_repeated()
+        change, has_changed = self._compare()
+        self._accepted, self._current = self._current, self._accepted
+        if self._steps < CALIBRATION_STEPS and self._has_checked:
+            is_running = has_changed & self._is_buffer
+            self._factors.masked_fill_(is_running, math.inf)
+            self._unreported.masked_fill_(is_running, 0.0)
+        self._has_checked = True
+        self._unreported.add_(has_changed & (change > self._factors * self._recent))
+        torch.where(has_changed, torch.maximum(change, RECENT_DECAY * self._recent), self._recent, out=self._recent)
+
+    def count_step(self) -> None:
+        """Counts a completed step boundary."""
+        self._steps += 1
+        if self._steps == CALIBRATION_STEPS:
+            self._exclude_masks()
+
+    def hold_until_calibrated(self) -> None:
+        """Sets `holds_copies` for the first steps, because buffers have changed that may or may not keep changing."""
+        self._has_changed_buffers = True
+
+    def publish(self) -> None:
+        """Reports the writes counted so far. Call it together with handing over copies of the model."""
+        self.reported.add_(self._unreported)
+        self._unreported.zero_()
+
+    def discard(self) -> None:
+        """Forgets all writes, because the model has been overwritten with the mean."""
+        self._unreported.zero_()
+        self.reported.zero_()
+
+    def mark(self, names: Collection[str]) -> None:
+        """Counts a write for each of the named tensors."""
+        self._unreported.add_(self._mask(names))
+
+    def wait_changed(self) -> list[FlatTensorEntry]:
+        """Returns the tensors that have changed since the latest `accept`, without counting that. Synchronizes."""
+        has_changed = self._compare()[1].tolist()
+        return [slot for slot, changed in zip(self.slots, has_changed, strict=True) if changed]
+
+    def wait_pending(self) -> list[str]:
+        """Returns the names of the tensors with writes that are not in the mean yet. Synchronizes."""
+        counts = (self.reported + self._unreported).tolist()
+        return [slot.name for slot, count in zip(self.slots, counts, strict=True) if count > 0]
+
+    def _compare(self) -> tuple[Tensor, Tensor]:
+        """Returns by how much each fingerprint has changed, and whether that is more than a rounding error, (T,)."""
+        self._fingerprint(self._current)
+        change = (self._current - self._accepted).abs_().amax(0)
+        # A rank whose weights have become NaN or Inf recovers from the mean of the others instead.
+        change.nan_to_num_(0.0, 0.0)
+        return change, change > RELATIVE_TOLERANCE * self._accepted[0]
+
+    @torch.no_grad()
+    def _fingerprint(self, out: Tensor) -> None:
+        addresses = [slot.tensor().data_ptr() for slot in self.slots]
+        if addresses != self._addresses:  # the script has assigned other tensors, or this is the first call
+            values = [slot.values().detach() for slot in self.slots]
+            self._measured = [_measured_rows(each) for each in values]
+            self._sampled = [each[tuple(size // 2 for size in each.shape)] for each in values]
+            self._addresses = addresses
+        norms = torch._foreach_norm(self._measured, 2, self._dtype)
+        torch.stack([*norms, *self._sampled], out=out.view(-1))
+
+    def _apply_repeated(self) -> None:
+        repeated = self.repeated
+        if repeated is not self._applied_repeated:
+            self._applied_repeated = repeated
+            is_repeated = self._mask(repeated)
+            self._factors.masked_fill_(is_repeated, LARGE_WRITE_FACTOR)
+            self._factors.masked_fill_(is_repeated & self._is_buffer, math.inf)
+            self._exclude_masks()
+
+    def _exclude_masks(self) -> None:
+        """Stops averaging the masks among the buffers that keep changing, which would get fractional values."""
+        if all(slot.section is not TensorCategory.BUFFER for slot in self.slots):
+            return
+        slots = list(compress(self.slots, self._factors.isinf().tolist()))
+        are_masks = [_is_mask(slot.values()) for slot in slots]
+        if slots:
+            self.layout.excluded.update(slot.name for slot in compress(slots, torch.stack(are_masks).tolist()))
+
+    def _mask(self, names: Collection[str]) -> Tensor:
+        return torch.tensor([slot.name in names for slot in self.slots], device=self.layout.device)
+
+
+def _is_mask(tensor: Tensor) -> Tensor:
+    """Returns whether a tensor consists of zeros and ones, and has both."""
+    return ((tensor == 0) | (tensor == 1)).all() & (tensor.amin() < tensor.amax())
+
+
+def _measured_rows(tensor: Tensor) -> Tensor:
+    stride = math.ceil(tensor.numel() / MAX_MEASURED_ELEMENTS)
+    return tensor[::stride] if stride > 1 else tensor

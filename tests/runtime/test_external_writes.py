@@ -1,0 +1,326 @@
+"""What a script does to its weights between two steps has the effect that it has under DDP. In virtual time.
+
+The gradient is constant, so every step moves each weight by a known amount, and any amplified write would show.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import pytest
+import torch
+from torch import nn
+
+import lasgd
+from shared.faults.schedule import Fault
+from shared.faults.scripts import Machine, run_script
+
+WIRES = ("sparse", pytest.param("fp32", marks=pytest.mark.slow), pytest.param("int8", marks=pytest.mark.slow))
+STEPS, LR = 60, 1e-3
+"""The steps of the average rank, and a learning rate at which SGD with momentum moves a weight by 0.01 per step."""
+TRAINED = 0.01 * STEPS
+"""An upper bound on how far a run moves a weight."""
+
+
+class Model(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.weight = nn.Parameter(torch.ones(32, 32))
+        self.other = nn.Parameter(torch.ones(32, 32))
+        self.register_buffer("mask", torch.ones(32))
+
+
+@dataclass
+class Rank:
+    """The state of a script, as its callbacks see it."""
+
+    machine: Machine
+    model: Model
+    averaging: lasgd.Averaging
+    step: int = 0
+    epoch: int = 0
+
+
+Callback = Callable[[Rank], object]
+
+
+def train(
+    *,
+    started: Callback = id,
+    stepped: Callback = id,
+    epoch_done: Callback = id,
+    wire: str = "sparse",
+    epochs: int = 2,
+    steps: int = STEPS,
+    saves: bool = False,
+    create_model: Callable[[], Model] = Model,
+    step_s: tuple[float, ...] = (0.4, 0.5),
+    **options,
+):
+    """Returns the final model of the run, after checking that it is identical on all ranks, and the warnings."""
+
+    def script(machine: Machine) -> Model:
+        model = create_model()
+        optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=0.9)
+        config, run = lasgd.AveragingConfig(wire=wire, transport="zeromq"), machine.folder if saves else None
+        averaging = lasgd.attach(model, optimizer, samples=steps * len(step_s), batch_size=1, config=config, run=run)
+        rank = Rank(machine, model, averaging)
+        started(rank)
+        with averaging:
+            for rank.epoch in averaging.epochs(epochs):
+                for _ in averaging.batches(range(1000)):
+                    machine.compute()
+                    for parameter in model.parameters():
+                        parameter.grad = -torch.ones_like(parameter)
+                    optimizer.step()
+                    rank.step += 1
+                    with torch.no_grad():
+                        stepped(rank)
+                if rank.epoch < epochs - 1:
+                    with torch.no_grad():
+                        epoch_done(rank)
+        return model
+
+    results = run_script(script, step_s, **options)
+    first, *others = results.values.values()
+    for other in others:
+        torch.testing.assert_close(other.state_dict(), first.state_dict(), rtol=0, atol=0)
+    return first.requires_grad_(False), results.warnings
+
+
+def assert_trained_from(tensor: torch.Tensor, start: float, bound: float = TRAINED) -> None:
+    assert start < tensor.mean() < start + bound
+    assert start - bound / 10 < tensor.min() and tensor.max() < start + 2 * bound  # sparse rounds are uneven
+
+
+@pytest.mark.parametrize("wire", WIRES)
+def test_weights_that_are_swapped_in_between_two_steps_never_reach_the_other_ranks(wire):
+    def evaluate(rank: Rank) -> None:
+        if rank.machine.index == 0 and rank.step % 10 == 5:
+            trained = {name: tensor.clone() for name, tensor in rank.model.state_dict().items()}
+            rank.model.load_state_dict({name: tensor * 0 + 1e6 for name, tensor in trained.items()})
+            rank.machine.compute(6)
+            rank.model.load_state_dict(trained)
+
+    def pause(rank: Rank) -> None:
+        if rank.machine.index == 0 and rank.step % 10 == 5:
+            rank.machine.compute(6)
+
+    swapped, warnings = train(stepped=evaluate, wire=wire)
+    assert torch.equal(swapped.weight, train(stepped=pause, wire=wire)[0].weight) and not warnings
+
+
+def test_asking_for_the_mean_while_other_weights_are_swapped_in_keeps_the_final_average():
+    def script(machine: Machine) -> tuple[torch.Tensor, ...]:
+        model = Model()
+        optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=0.9)
+        with lasgd.attach(model, optimizer, samples=40, batch_size=1) as averaging:
+            while not averaging.finished:
+                machine.compute()
+                model.weight.grad = torch.full_like(model.weight, -1.0 - machine.index)
+                optimizer.step()
+            trained, model.weight.data = model.weight.data, torch.full((32, 32), 1e6)
+            mean = averaging.mean_weights()["weight"]
+            assert model.weight.min() == 1e6
+            model.weight.data = trained
+        return model.weight.detach(), mean
+
+    (weight, mean), (other_weight, _) = run_script(script).values.values()
+    assert torch.equal(weight, other_weight) and torch.equal(weight, mean)
+    assert_trained_from(weight, 1.0)
+
+
+@pytest.mark.parametrize("wire", WIRES)
+def test_weights_that_are_loaded_after_attach_are_where_training_starts(wire):
+    model, warnings = train(started=lambda rank: nn.init.constant_(rank.model.weight, 100.0), wire=wire)
+    assert_trained_from(model.weight, 100.0)
+    assert not warnings
+
+
+def test_equal_weights_that_are_loaded_before_the_first_step_are_not_sent():
+    def bytes_sent(value: Callable[[Rank], float]) -> int:
+        averagings = []
+
+        def load(rank: Rank) -> None:
+            averagings.append(rank.averaging)
+            nn.init.constant_(rank.model.weight, value(rank))
+
+        train(started=load, steps=20)
+        return averagings[0].bytes_sent
+
+    assert bytes_sent(lambda rank: 5.0 + rank.machine.index) - bytes_sent(lambda rank: 5.0) > 3 * 32 * 32
+
+
+@pytest.mark.parametrize("wire", WIRES)
+def test_different_initializations_from_data_give_their_mean(wire):
+    model, _ = train(started=lambda rank: nn.init.constant_(rank.model.weight, 100.0 * rank.machine.index), wire=wire)
+    assert_trained_from(model.weight, 50.0)
+
+
+@pytest.mark.parametrize("wire", WIRES)
+@pytest.mark.parametrize("step_s", [(0.4, 0.5), (0.4, 0.4, 2.0)], ids=["similar", "straggler"])
+def test_a_rollback_that_ranks_make_at_different_moments_counts_once(wire, step_s):
+    def roll_back(rank: Rank) -> None:
+        rank.machine.compute(5 * (rank.machine.index == 0))  # it evaluates first
+        rank.model.weight.fill_(-100.0)
+
+    model, warnings = train(epoch_done=roll_back, wire=wire, step_s=step_s)
+    assert_trained_from(model.weight, -100.0)
+    assert_trained_from(model.other, 1.0)
+    assert not warnings
+
+
+def test_a_scaling_of_the_weights_counts_once():
+    model, _ = train(epoch_done=lambda rank: rank.model.weight.mul_(100.0))
+    assert 100 < model.weight.mean() < 100 * (1 + TRAINED / 2) + TRAINED
+
+
+def test_a_write_to_a_single_element_is_not_amplified():
+    model, _ = train(epoch_done=lambda rank: rank.model.weight.data[3, 7].fill_(10.0))
+    assert 10 <= model.weight[3, 7] < 10 + TRAINED
+
+
+def test_a_write_that_keeps_the_norm_is_not_amplified():
+    model, _ = train(epoch_done=lambda rank: rank.model.weight.neg_())
+    assert -1 - TRAINED / 2 < model.weight.mean() < -1 + TRAINED / 2
+
+
+def test_the_boost_does_not_amplify_a_write():
+    model, _ = train(epoch_done=lambda rank: rank.model.weight.fill_(-100.0), wire="fp32", step_s=(0.4,) * 5, steps=40)
+    assert_trained_from(model.weight, -100.0, bound=4 * TRAINED)  # the boost adds three times the update
+
+
+def test_a_write_on_one_rank_gives_the_mean_and_a_warning_that_names_the_tensor():
+    def write(rank: Rank) -> None:
+        if rank.machine.index == 0 and rank.step == 10:
+            rank.model.weight.fill_(101.0)
+
+    model, warnings = train(stepped=write, steps=100)
+    assert_trained_from(model.weight, 51.0, bound=1.0)
+    assert len(warnings) == 1 and "only some ranks have written to 'weight'" in warnings[0]
+
+
+@pytest.mark.parametrize("wire", WIRES)
+def test_masked_weights_end_as_zeros_and_the_others_learn_at_full_speed(wire):
+    mask = torch.arange(32) % 4 == 0
+    model, _ = train(stepped=lambda rank: rank.model.weight.data.mul_(mask), wire=wire, steps=100)
+    assert not model.weight[:, ~mask].any()
+    assert model.weight[:, mask].mean() - 1 == pytest.approx(model.other.mean().item() - 1, rel=0.25)
+
+
+@pytest.mark.parametrize("wire", WIRES)
+def test_weight_decay_that_the_script_applies_itself_is_not_amplified(wire):
+    """Steps add 0.01 and the decay removes a twentieth, so the weights settle at 0.19."""
+    model, _ = train(stepped=lambda rank: rank.model.weight.mul_(0.95), wire=wire, steps=150)
+    assert model.weight.mean() == pytest.approx(0.19, abs=0.02)
+
+
+@pytest.mark.parametrize("wire", WIRES)
+def test_ranks_that_keep_writing_different_values_end_with_their_mean(wire):
+    model, _ = train(stepped=lambda rank: rank.model.weight.fill_(10.0 * rank.machine.index), wire=wire)
+    assert model.weight.mean() == pytest.approx(5.0, abs=0.5) and (model.weight - 5).abs().max() <= 5
+
+
+def test_a_rollback_of_weights_that_are_clamped_in_every_step_counts_once():
+    def clamp(rank: Rank) -> None:
+        rank.model.weight[0].clamp_(max=1.0)
+
+    def roll_back(rank: Rank) -> None:
+        rank.machine.compute(5 * rank.machine.index)
+        rank.model.weight.fill_(-100.0)
+
+    model, _ = train(stepped=clamp, epoch_done=roll_back, steps=100)
+    assert_trained_from(model.weight, -100.0, bound=1.0)
+
+
+def test_a_write_just_before_the_end_survives_a_link_that_is_too_slow_for_an_exact_final_average():
+    def create_model() -> Model:
+        model = Model()
+        model.other = nn.Parameter(torch.ones(768, 512))
+        return model
+
+    def write(rank: Rank) -> None:
+        if rank.averaging.finished:
+            assert rank.averaging.run_state.flush_cycles
+            rank.model.weight.fill_(7.0)
+
+    model, _ = train(stepped=write, create_model=create_model, bytes_per_s=3e4, step_s=(0.4, 0.4), steps=30)
+    assert model.weight.mean() == pytest.approx(7.0, abs=0.1)
+
+
+@pytest.mark.parametrize("fault", [Fault("join", (2,), 8.0), Fault("crash", (0, 1), 15.0, 1.0)], ids=["join", "resume"])
+def test_loading_initial_weights_after_attach_does_not_roll_back_a_run_in_progress(fault):
+    def load(rank: Rank) -> None:
+        nn.init.constant_(rank.model.weight, 1.0)
+
+    model, warnings = train(started=load, faults=[fault], saves=True, wire="fp32")
+    assert model.weight.mean() == pytest.approx(model.other.mean().item(), abs=0.02)
+    assert any("has overwritten 'weight'" in warning for warning in warnings)
+
+
+@pytest.mark.parametrize("wire", WIRES)
+@pytest.mark.parametrize("when", ["started", "epoch_done", "stepped"])
+def test_masks_that_differ_between_ranks_end_as_that_of_one_rank(wire, when):
+    def prune(rank: Rank) -> None:
+        rank.model.mask = rank.model.mask * (torch.arange(32) != 16 * rank.machine.index + min(rank.step // 4, 15))
+
+    model, _ = train(**{when: prune}, wire=wire)
+    assert set(model.mask.tolist()) == {0.0, 1.0}
+    assert model.mask[:16].all() != model.mask[16:].all()
+
+
+@pytest.mark.parametrize("wire", WIRES)
+def test_counters_and_running_statistics_follow_the_steps_of_the_average_rank(wire):
+    def create_model() -> Model:
+        model = Model()
+        model.register_buffer("float_steps", torch.zeros(()))
+        model.register_buffer("integer_steps", torch.zeros((), dtype=torch.int64))
+        model.register_buffer("running", torch.zeros(4))
+        return model
+
+    steps = {}
+
+    def count(rank: Rank) -> None:
+        rank.model.float_steps += 1
+        rank.model.integer_steps += 1
+        rank.model.running.lerp_(torch.full((4,), 2.0 * rank.machine.index), 0.2)
+        steps[rank.averaging.rank] = rank.step
+
+    model, _ = train(stepped=count, create_model=create_model, wire=wire, step_s=(0.4, 0.4))
+    assert model.float_steps == pytest.approx(sum(steps.values()) / 2, abs=1e-3)
+    assert model.integer_steps == steps[0]
+    assert model.running.mean() == pytest.approx(1.0, abs=0.25)
+
+
+def test_buffers_that_the_first_forward_pass_resizes_end_as_those_of_one_rank():
+    def observe(rank: Rank) -> None:
+        rank.model.mask.resize_(50).fill_(rank.step + 1000 * rank.averaging.rank)
+        assert rank.averaging.mean_model().mask.shape == (50,)
+
+    model, _ = train(stepped=observe, saves=True)
+    assert model.mask.shape == (50,) and 0 < model.mask[0] < 1000
+
+
+@pytest.mark.parametrize("style", ["closure", "two optimizers"])
+def test_writes_within_a_local_step_are_not_amplified(style):
+    def script(machine: Machine) -> torch.Tensor:
+        model = Model()
+        groups = [[model.weight], [model.other]] if style == "two optimizers" else [list(model.parameters())]
+        first, *others = optimizers = [torch.optim.SGD(group, lr=LR, momentum=0.9) for group in groups]
+
+        def decay() -> None:
+            model.weight.data.mul_(0.95)
+
+        with lasgd.attach(model, optimizers, samples=300, batch_size=1) as averaging:
+            for _ in averaging.batches(range(1000)):
+                machine.compute()
+                for parameter in model.parameters():
+                    parameter.grad = -torch.ones_like(parameter)
+                first.step(None if others else decay)
+                for other in others:
+                    decay()
+                    other.step()
+        return model.weight.detach()
+
+    assert run_script(script).values[0].mean() == pytest.approx(0.195, abs=0.02)
