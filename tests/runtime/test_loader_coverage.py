@@ -330,6 +330,31 @@ def test_a_wrapper_that_is_created_in_every_epoch_gets_its_loader_back(wrap):
     assert [wrapper.loader for wrapper in wrappers] == [loader, loader]
 
 
+def test_a_wrapper_can_be_used_again_while_an_abandoned_iterator_over_it_exists():
+    wrapper, abandoned = Lookahead(token_batches(lasgd.ElasticSampler(DATA))), []
+
+    def batches(averaging):
+        if not abandoned:
+            abandoned.append(averaging.batches(wrapper))
+            next(abandoned[0])
+        return averaging.batches(wrapper)
+
+    assert sorted(train_alone(batches)) == sorted(2 * ONE_PASS)
+
+
+def test_fixed_shards_after_an_early_step_are_reported(caplog):
+    network, models = ScriptedNetwork(2, deliver_at_once=True), [small_model(), small_model()]
+
+    def rank(r):
+        optimizer = torch.optim.SGD(models[r].parameters(), lr=0.01)
+        averaging = lasgd.attach(models[r], optimizer, samples=2 * N, batch_size=8, group=network.group(r))
+        train_step(models[r], optimizer, seed=r)
+        train(averaging, models[r], optimizer, lambda averaging: averaging.batches(sharded(r, 2)))
+
+    raise_any(wait_all([lambda: rank(0), lambda: rank(1)]))
+    assert "has stepped before the first batch" in caplog.text
+
+
 def test_ranks_that_prefetch_on_threads_omit_no_sample():
     counts = Counter(x for seen in raise_any(train_two_ranks(lambda r: Threaded(sharded(r, 2)))) for x in seen)
     assert min(counts[x] for x in ONE_PASS) >= 2  # a late round may repeat some

@@ -196,6 +196,8 @@ class BatchIterator:
             if (previous := self._wrapped.get(slot, (None, None))[1]) is not None:
                 previous.close()
             self._wrapped[slot] = inner, SharedLoader.find(inner, world_size)
+            if shared is None and not slot:
+                self._warn_if_not_shared(inner)
         if (wrapped := self._wrapped[slot][1]) is not None:
             wrapped.shard = self.shard()
             if shared is not None:
@@ -209,12 +211,23 @@ class BatchIterator:
         self._cycles += [LocalLoaderCycle() for _ in range(len(self._cycles), slot + 1)]
         if wrapped is None or wrapper is not None:
             return self._local_batches(self._cycles[slot].iterator(loader), is_new, could_share=shared is not None)
-        if is_new and wrapped.has_own_batches and not slot:
+        return self._local_batches(self._cycles[slot].iterator(wrapped))
+
+    def _warn_if_not_shared(self, loader: Any) -> None:
+        """Warns if the epochs of a loader that could be shared are not passes over its dataset, as this run cannot."""
+        ranks = self.shard()[1]
+        if ranks == 1 or (shareable := SharedLoader.find(loader, ranks)) is None:
+            return
+        if self.shared is not None:
+            logging.getLogger("lasgd").warning(
+                "the optimizer has stepped before the first batch of averaging.batches, so every rank keeps a fixed "
+                "shard, of which fast ranks repeat samples and slow ranks omit some. Take such steps before attach"
+            )
+        elif shareable.has_own_batches:
             logging.getLogger("lasgd").warning(
                 "this run cannot rebalance samples, so it counts every step as batch_size samples, whatever the sizes "
                 "of the batch sampler's batches. Its epochs are therefore only approximately passes over the dataset"
             )
-        return self._local_batches(self._cycles[slot].iterator(wrapped))
 
     def _local_batches(
         self, cycle: Iterator[Batch], checks: bool = False, could_share: bool = False

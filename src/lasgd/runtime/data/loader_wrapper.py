@@ -40,6 +40,8 @@ def _loader_attributes(wrapper: Any, depth: int = 0) -> Iterator[tuple[dict[str,
     for name, value in list(attributes.items()):
         if isinstance(value, DataLoader | SharedLoader):
             yield attributes, name, value
+        elif isinstance(value, _Feed):  # of a pass that the script has abandoned without closing it
+            yield attributes, name, value.wrapped_loader
         elif isinstance(value, Iterable):
             yield from _loader_attributes(value, depth + 1)
 
@@ -70,7 +72,7 @@ class _Feed:
     """Replaces the loader of a wrapper for one pass. All other attributes are those of the loader."""
 
     def __init__(self, loader: Any, batches: Iterator[LoadedBatch], wrapper_name: str):
-        self._loader, self._batches, self._wrapper_name = loader, batches, wrapper_name
+        self.wrapped_loader, self._batches, self._wrapper_name = loader, batches, wrapper_name
         self.pending: deque[tuple[int, int]] = deque()
         """The positions and the samples of each batch that the wrapper has read and not yielded."""
         self.is_exhausted = False
@@ -84,10 +86,10 @@ class _Feed:
         self.is_exhausted = True
 
     def __len__(self) -> int:
-        return len(self._loader)
+        return len(self.wrapped_loader)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)
+        return getattr(self.wrapped_loader, name)
 
     def error(self, problem: str) -> ConfigurationError:
         return ConfigurationError(
