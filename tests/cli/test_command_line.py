@@ -224,6 +224,7 @@ def finished_run(folder: Path, **settings) -> Path:
 def test_a_larger_budget_extends_a_finished_run_and_keeps_its_model(launched, capsys, tmp_path, stored, option):
     run = finished_run(tmp_path / "run", warmup=0.0, **stored)
     budget = 2 * stored.get(option, 60)
+    (run / "progress.jsonl").write_text('{"samples":77,"elapsed_s":1,"ranks":{"state":["left"]}}\n')
     assert main(["train", "--resume", "run", f"--{option}", str(budget)]) == 0
     said, settings = capsys.readouterr().out, launched.calls[0][0]
     assert settings == TrainSettings(ranks=3, warmup=0.0, **{option: budget})
@@ -231,6 +232,7 @@ def test_a_larger_budget_extends_a_finished_run_and_keeps_its_model(launched, ca
     assert "the finished model is kept in run/finished-at-77" in said
     assert sorted(path.name for path in (run / "finished-at-77").iterdir()) == ["model.safetensors", "run.json"]
     assert (run / "model.safetensors").read_text() == "trained" and not (run / "run.json").exists()
+    assert (run / "progress.jsonl").read_text() == '{"samples":77,"elapsed_s":1}\n'
 
 
 def test_extending_into_another_folder_leaves_the_finished_run_as_it_is(launched, tmp_path):

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from lasgd.errors import ConfigurationError
 from lasgd.run_folder.file_utils import atomic_write
+from lasgd.run_folder.progress import drop_current_state
 from lasgd.run_folder.records import has_checkpoint, read_run
 
 
@@ -33,6 +34,7 @@ def reopen_finished(out: Path) -> Path | None:
                 _link_or_copy(path, target / path.name)
         with contextlib.suppress(FileNotFoundError):  # another rank was faster
             (out / "run.json").replace(target / "run.json")
+            drop_current_state(out)
     except OSError as error:
         raise ConfigurationError(f"{out}: the finished model cannot be kept in {target}: {error.strerror}.") from error
     return target

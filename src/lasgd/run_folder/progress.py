@@ -82,6 +82,12 @@ def read_progress(out: Path) -> list[dict[str, Any]]:
     return [line for line in lines if isinstance(line, dict) and {"samples", "elapsed_s"} <= line.keys()]
 
 
+def drop_current_state(out: Path) -> None:
+    """Reduces progress.jsonl to its history, so that a run that is extended is not shown as done. Raises OSError."""
+    if lines := read_progress(out):
+        (out / PROGRESS_FILE).write_bytes(b"".join(_encode(_history_line(line)) for line in lines))
+
+
 def _history_line(line: Mapping[str, Any]) -> dict[str, Any]:
     return {name: line[name] for name in line if name not in ("ranks", "lost", "title", "started_at", "at", "host")}
 
