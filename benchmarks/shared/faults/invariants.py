@@ -102,6 +102,7 @@ class _Rank:
     held: int = 0  # every step that its model has had and must keep
     own: int = 0  # the steps that it has taken
     own_in_generation: int = 0  # those since the members last changed
+    own_since_round: int = 0
     steps_alone: int = 0
     generation: str = ""
     members: tuple[int, ...] = ()  # of its latest round
@@ -194,6 +195,7 @@ class History:
         self._trained_samples.update(samples)
         self._taken |= _bit(step)
         rank.own_in_generation |= _bit(step)
+        rank.own_since_round |= _bit(step)
         rank.steps_alone += 1
         if rank.allowance is not None:  # the models were compared before this step
             rank.allowance += 1
@@ -216,6 +218,7 @@ class History:
         if generation != rank.generation:
             rank.own_in_generation, rank.rounds_in_generation = 0, 0
         rank.generation, rank.members, rank.steps_alone = generation, tuple(members), 0
+        rank.own_since_round = 0
         rank.rounds_in_generation += 1
 
     def _on_left(self, rank: _Rank) -> None:
@@ -276,6 +279,7 @@ class History:
                 if has_continued or other.steps_alone > self._schedule.max_steps_alone:
                     # The other model cannot have more new steps than all ranks together have taken.
                     rank.allowance = (self._taken & ~rank.held).bit_count() + STEPS_SINCE_COMPARISON
+                    rank.own &= rank.own_since_round  # earlier steps may be in a mean that is given up
                     rank.inherited = {}
                     if has_ended and has_continued:  # the run has finished without this rank, as if it were lost
                         rank.allowance = rank.held.bit_count()
