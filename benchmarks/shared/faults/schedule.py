@@ -86,9 +86,9 @@ class Schedule:
 
 
 def draw_virtual_schedule(seed: int) -> Schedule:
-    """Returns a schedule of about 20 steps per rank."""
+    """Returns a schedule of about 20 steps per rank, or of 8, in which faults often hit the start and the end."""
     generator = random.Random(f"virtual {seed}")
-    ranks, duration_s = _draw_ranks(generator), 11.0
+    ranks, duration_s = _draw_ranks(generator), generator.choice((4.5, 11.0))
     step_s = tuple(generator.choice((0.5, 0.5, 0.6, 0.6, 0.9)) for _ in ranks)
     return Schedule(
         ranks,
@@ -151,7 +151,7 @@ def _draw_faults(
     for _ in range(generator.randint(1, MAX_FAULTS)):
         kind, at_s, after_end = generator.choice(kinds), generator.uniform(first_s, duration_s), False
         timing = generator.random()
-        if timing < 0.1 and kind != "join":
+        if timing < 0.15 and kind != "join":
             at_s, after_end = generator.expovariate(10.0), True
         elif timing < 0.5 and faults:  # recovery is when a system is most vulnerable
             previous = faults[-1]
