@@ -84,3 +84,9 @@ def test_a_rank_that_leaves_while_it_catches_up_does_not_overwrite_its_checkpoin
     outcome = run((1, 1), cut_off, leave, *inspections, workload={"saves": True, "samples": 160, "fragments": 4})
     assert not events(outcome, "stepped", 1)[-1]["is_healthy"]
     assert [each["samples"] for each in events(outcome, "disk", None) if each["machine"] == 1][-1] > 0
+
+
+def test_the_first_machine_can_rejoin_after_a_power_loss_before_the_first_round():
+    outcome = run((1, 1), Fault("crash", (0,), at_s=1.7, duration_s=2.0), workload={"samples": 30})
+    assert not events(outcome, "round", 0) and events(outcome, "attached", 0)
+    assert not events(outcome, "failed", 2)

@@ -313,7 +313,9 @@ class LighthouseRendezvous(Rendezvous):
                     self.is_change_requested = reply.is_change_requested
                     if reply.has_failed:
                         self.on_peer_lost()
-                if self.generation and self.rank == self.members[0]:
+                # The lowest member may have been lost with the previous lighthouse, so that nobody has evicted it.
+                silent = {rank for rank, link in links.items() if link.silent_s > 2 * link.keepalive_s}
+                if self.generation and silent.issuperset(rank for rank in self.members if rank < self.rank):
                     self._maintain_store(SharedStore(self._heartbeat_client, timeout_s=VALUE_TIMEOUT_S))
             except (TimeoutError, PeerError):
                 pass  # the next heartbeat retries
