@@ -9,7 +9,6 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 from lasgd.errors import ConfigurationError
-from lasgd.integrations.lightning_checkpoints import _move_paths
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]  # Lightning's own, of which there are many
 
@@ -134,6 +133,8 @@ def test_an_epoch_that_drops_its_last_samples_repeats_none(fit):
 
 @pytest.mark.parametrize("origin", [{"dirpath": "/theirs"}, {}])
 def test_the_files_that_a_received_model_checkpoint_may_delete_are_in_its_own_folder(origin, tmp_path):
+    from lasgd.integrations.lightning_checkpoints import _move_paths
+
     paths = ["/theirs/../../etc/passwd", "/home/user/thesis.tex", "../x", "/theirs/loss:0.5.ckpt"]
     state = origin | {"best_k_models": dict.fromkeys(paths, 0.0), "last_model_path": paths[1], "best_model_path": ""}
     _move_paths(state, str(tmp_path))
