@@ -31,32 +31,36 @@ class LatestMean:
 
     def __init__(self, values: Tensor, is_on_host: bool):
         """Takes ownership of the flat tensor `values` as storage. It holds the initial weights until means arrive."""
-        self.values = values
-        """The flat vector. Unlike `view`, it may contain initial weights."""
+        self._values = values
         self._chunk_size = CPU_CHUNK_SIZE if is_on_host else GPU_CHUNK_SIZE
         self._known: set[int] = set()
         """The indices of the fragments that have been averaged at least once."""
         self._fragments: Sequence[ModelFragment] = ()
         self._boost: BoostPreconditioner | None = None
         self._previous: Tensor | None = None
-        """The previous mean of the fragment being averaged. Needed only if the averager overwrites `values`."""
+        """The previous mean of the fragment being averaged. Needed only if the averager overwrites `_values`."""
+
+    @property
+    def values(self) -> Tensor:
+        """The flat vector. Unlike `view`, it is available while some fragments still hold the initial weights."""
+        return self._values
 
     def set_fragments(self, fragments: Sequence[ModelFragment], largest: int) -> None:
         """Resizes the scratch buffers for a new partition into `fragments` of at most `largest` elements."""
         is_complete = self._is_complete()
         self._fragments, self._boost = fragments, None
         self._known = set(range(len(fragments))) if is_complete else set()
-        self._previous = None if self._previous is None else self.values.new_empty(largest)
-        self._scratch = self.values.new_empty(min(largest, self._chunk_size))
+        self._previous = None if self._previous is None else self._values.new_empty(largest)
+        self._scratch = self._values.new_empty(min(largest, self._chunk_size))
 
     def relocate(self, convert: Callable[[Tensor], Tensor]) -> None:
         """Replaces the storage by `convert(storage)` for a new layout, in which no previous mean is known."""
-        self.values, self._known = convert(self.values), set()
+        self._values, self._known = convert(self._values), set()
 
     def share(self, largest: int) -> Tensor:
         """Returns the storage, for an averager that writes each new mean (at most `largest` elements) into it."""
-        self._previous = self.values.new_empty(largest)
-        return self.values
+        self._previous = self._values.new_empty(largest)
+        return self._values
 
     def save_previous(self, views: FragmentViews) -> None:
         """Saves a fragment's previous mean at the start of a round, if the averager is going to overwrite it."""
@@ -100,17 +104,17 @@ class LatestMean:
             update = torch.sub(mean[begin:end], self.previous(views)[begin:end], out=views.sent[begin:end])
             views.residual_parameters[begin:end].add_(update, alpha=beta)
         if self._previous is None:
-            self.values[views.fragment.begin : views.fragment.end].copy_(mean)
+            self._values[views.fragment.begin : views.fragment.end].copy_(mean)
         self._known.add(views.fragment.index)
 
     def overwrite(self, begin: int, mean: Tensor) -> None:
         """Replaces the elements from offset `begin` on, so that the change does not count as an update of the mean."""
-        self.values[begin : begin + mean.numel()].copy_(mean)
+        self._values[begin : begin + mean.numel()].copy_(mean)
         self._boost = None
 
     def of(self, fragment: ModelFragment) -> Tensor:
         """Returns a view of a fragment's latest mean, including its buffers."""
-        return self.values[fragment.begin : fragment.end]
+        return self._values[fragment.begin : fragment.end]
 
     def without_gain(self, views: FragmentViews, mean: Tensor, momenta: Sequence[tuple[int, float]]) -> Tensor:
         """Returns a copy of `mean` as it would be if a sparse round had not amplified its update."""
@@ -145,15 +149,15 @@ class LatestMean:
 
     def view(self) -> Tensor | None:
         """Returns the flat vector itself, which must not be modified, or None until every fragment has a mean."""
-        return self.values if self._is_complete() else None
+        return self._values if self._is_complete() else None
 
     def copy(self) -> Tensor:
         """Returns a flat CPU copy of the latest mean, filled with NaN until every fragment has been averaged."""
-        return self.values.to("cpu", copy=True) if self._is_complete() else torch.full(self.values.shape, math.nan)
+        return self._values.to("cpu", copy=True) if self._is_complete() else torch.full(self._values.shape, math.nan)
 
     def load(self, latest: Tensor) -> None:
         """Restores the latest mean from a checkpointed `copy` that is not NaN. Call it before the first round."""
-        self.values.copy_(latest)
+        self._values.copy_(latest)
         self._known = set(range(len(self._fragments)))
 
     def _is_complete(self) -> bool:
@@ -161,4 +165,4 @@ class LatestMean:
 
     def _slice(self, views: FragmentViews) -> Tensor:
         begin = views.fragment.begin
-        return self.values[begin : begin + views.parameter_end]
+        return self._values[begin : begin + views.parameter_end]
