@@ -377,12 +377,13 @@ class Replica:
         """
         if isinstance(outcome, FailedResponse) or outcome.values is None:
             return
-        with self.fences.side_stream(), self._lock:
-            entry = self._states[fragment.index]
-            self.fences.before_reading()
-            entry.replace(outcome.values)
-            entry.awaits_mean = False
-            self.fences.after_residual_access()
+        entry = self._states[fragment.index]
+        with self.fences.side_stream():
+            with self._lock:
+                self.fences.before_reading()
+                entry.replace(outcome.values)
+                entry.awaits_mean = False
+            self.fences.wait_side_stream()  # after sparse rounds, this is a copy within the device
 
     def _check_health(self, entry: FragmentState) -> None:
         """Starts a reset to the other ranks' mean if the weights to send hold NaN or Inf, or have drifted too far."""

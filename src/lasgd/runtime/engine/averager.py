@@ -87,10 +87,8 @@ class CompressingAverager(Averager):
         super().__init__(group, replica)
         self._run_state = run_state
         self._host_codes = StagingBuffer(replica.fences.host_buffer)
-        replica.fences.after_training()  # the initial broadcast may still be writing to the model
-        with replica.fences.side_stream():
-            replica.fences.before_reading()
-            latest = replica.parameters(replica.share_mean())
+        latest = replica.parameters(replica.share_mean())
+        replica.fences.after_training()  # orders the communicator's first access after that copy
         self._all_reduce = CompressedAllReduce(group.rank, group.members, latest)
         self._transfer = self.mean_transfer = MeanTransfer(self._all_reduce, group, replica, run_state)
         replica.sends_from_device = True
