@@ -40,7 +40,7 @@ from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 SEEDS = {"virtual": 10_000, "real": 50}
 QUICK_SEEDS = {"virtual": 10, "real": 1}
-MAX_SEEDS_PER_DEFECT = 1000
+MAX_SEEDS_PER_DEFECT = 10_000
 COUNTED_EVENTS = ("started", "stepped", "round", "killed", "left", "failed", "finished", "repeat")
 
 
