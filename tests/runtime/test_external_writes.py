@@ -37,6 +37,7 @@ class Rank:
 
     machine: Machine
     model: Model
+    optimizer: torch.optim.Optimizer
     averaging: lasgd.Averaging
     step: int = 0
     epoch: int = 0
@@ -65,7 +66,7 @@ def train(
         optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=0.9)
         config, run = lasgd.AveragingConfig(wire=wire, transport="zeromq"), machine.folder if saves else None
         averaging = lasgd.attach(model, optimizer, samples=steps * len(step_s), batch_size=1, config=config, run=run)
-        rank = Rank(machine, model, averaging)
+        rank = Rank(machine, model, optimizer, averaging)
         started(rank)
         with averaging:
             for rank.epoch in averaging.epochs(epochs):
@@ -182,8 +183,8 @@ def test_a_write_to_a_single_element_is_not_amplified():
 
 
 def test_a_write_that_keeps_the_norm_is_not_amplified():
-    model, _ = train(epoch_done=lambda rank: rank.model.weight.neg_())
-    assert -1 - TRAINED / 2 < model.weight.mean() < -1 + TRAINED / 2
+    model, _ = train(epoch_done=lambda rank: rank.model.weight[3].neg_())
+    assert -1 - TRAINED / 2 < model.weight[3].mean() < -1 + TRAINED / 2
 
 
 def test_the_boost_does_not_amplify_a_write():
@@ -298,7 +299,10 @@ def test_buffers_that_the_first_forward_pass_resizes_end_as_those_of_one_rank():
         rank.model.mask.resize_(50).fill_(rank.step + 1000 * rank.averaging.rank)
         assert rank.averaging.mean_model().mask.shape == (50,)
 
-    model, _ = train(stepped=observe, saves=True)
+    def check_shape(rank: Rank) -> None:
+        assert rank.model.mask.shape == ((50,) if rank.averaging.has_joined else (32,))
+
+    model, _ = train(stepped=observe, started=check_shape, saves=True, faults=[Fault("join", (2,), 8.0)])
     assert model.mask.shape == (50,) and 0 < model.mask[0] < 1000
 
 
@@ -324,3 +328,56 @@ def test_writes_within_a_local_step_are_not_amplified(style):
         return model.weight.detach()
 
     assert run_script(script).values[0].mean() == pytest.approx(0.195, abs=0.02)
+
+
+@pytest.mark.parametrize("kind", ["pre", "post"])
+def test_writes_in_the_scripts_own_optimizer_hooks_are_not_amplified(kind):
+    def script(machine: Machine) -> torch.Tensor:
+        model = Model()
+        optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=0.9)
+
+        def mask(*_: object) -> None:
+            model.weight.data[:16] = 0.0
+
+        if kind == "post":
+            optimizer.register_step_post_hook(mask)
+        config = lasgd.AveragingConfig(wire="sparse")
+        with lasgd.attach(model, optimizer, samples=80, batch_size=1, config=config) as averaging:
+            if kind == "pre":
+                optimizer.register_step_pre_hook(mask)
+            for _ in averaging.batches(range(1000)):
+                machine.compute()
+                model.weight.grad = -torch.ones_like(model.weight)
+                optimizer.step()
+        return model.weight.detach()
+
+    assert run_script(script).values[0][:16].abs().max() < 0.05
+
+
+@pytest.mark.parametrize("wire", WIRES)
+def test_a_rollback_right_after_a_step_that_gave_nan_on_all_ranks_continues_the_run(wire):
+    def spoil_and_roll_back(rank: Rank) -> None:
+        if rank.step == 19:
+            rank.optimizer.param_groups[0]["lr"] = float("nan")
+        if rank.step == 20:
+            rank.machine.compute(4)
+            rank.optimizer.param_groups[0]["lr"] = LR
+            for parameter in rank.model.parameters():
+                parameter.fill_(-100.0)
+
+    model, _ = train(stepped=spoil_and_roll_back, wire=wire, step_s=(0.4, 0.4))
+    assert_trained_from(model.weight, -100.0)
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [Fault("crash", (0, 1), 15.0, 1.0), Fault("join", (2,), 13.0)],
+    ids=["resume", "join"],
+)
+def test_a_write_at_the_end_of_an_epoch_survives_a_resume_or_a_join_at_that_moment(fault):
+    def write(rank: Rank) -> None:
+        rank.machine.compute(10)
+        rank.model.weight.fill_(100.0)
+
+    model, _ = train(epoch_done=write, faults=[fault], saves=True, step_s=(0.4, 0.4))
+    assert_trained_from(model.weight, 100.0, bound=1.0)

@@ -115,9 +115,10 @@ def fp32_rounds(monkeypatch) -> list[int]:
     """The ranks that have taken part in an fp32 round before the final average."""
     found, wait_all_reduce = [], lasgd.RankGroup.wait_all_reduce
 
-    def recorded(self, *arguments):
-        found.extend([] if self.rendezvous._is_ending else [self.rank])
-        return wait_all_reduce(self, *arguments)
+    def recorded(self, header, vector, timeout_s):
+        is_survey = vector.numel() < 100
+        found.extend([] if self.rendezvous._is_ending or is_survey else [self.rank])
+        return wait_all_reduce(self, header, vector, timeout_s)
 
     monkeypatch.setattr(lasgd.RankGroup, "wait_all_reduce", recorded)
     return found

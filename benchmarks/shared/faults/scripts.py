@@ -46,6 +46,8 @@ def run_script(
 ) -> ScriptResults:
     """Runs `script` as one rank on each of `len(step_s)` machines. Raises the first exception of any of them.
 
+    The `faults` may be freezes, partitions, joins and crashes of machines.
+
     All scripts share the global random generators, so they should use generators of their own.
     """
     ranks, workload = (1,) * len(step_s), Workload(saves=False)

@@ -42,8 +42,9 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
     if not run_state.has_final_average:
         return
     replica.freeze()
-    if run_state.flush_cycles and replica.detects_writes:
-        yield from survey(replica, run_state)  # a few sparse rounds would send only a part of a write
+    # A few sparse rounds would send only a part of a write, and an exact average would count the absent ranks.
+    if replica.detects_writes and (run_state.flush_cycles or run_state.awaits_writes):
+        yield from survey(replica, run_state)
     for fragment in replica.fragments * run_state.flush_cycles:
         sent = replica.snapshot(fragment, treatment=run_state.treatment)
         if isinstance(outcome := (yield AllReduceMean(sent)), FailedResponse):

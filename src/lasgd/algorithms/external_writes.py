@@ -49,9 +49,9 @@ def survey(replica: Replica, run_state: SharedRunState) -> Requests:
 
     written = set(result.written)
     names = written | result.treatment.unamplified if is_final else written
-    buffer_weight = run_state.first_writer_weight(replica.counters.rank, outcome)
+    factors = run_state.reset_factors(replica.counters.rank, outcome)
     for fragment in replica.fragments:
-        sent = replica.reset_input(fragment, names, written, buffer_weight)
+        sent = replica.reset_input(fragment, names, written, factors)
         if sent is None:
             continue
         outcome = yield AllReduceMean(sent)

@@ -111,6 +111,8 @@ class Replica:
         self._copies: dict[str, Tensor] | None = None  # unless the memory of the residual holds them
         self._copy_schedule, self._uses_copies = CopySchedule(), False
         self._handed_step = 0
+        self._first_invalid_step: int | None = None  # of a copy with NaN or Inf
+        self._joined_step = -math.inf
         self._wants_all_since: int | None = None  # the step since which the communicator needs all fragments
         self._has_remainders = any(slot.section is TensorCategory.LOW_PRECISION for slot in self.layout.slots)
         self._reporter, self._scales = WriteReporter(), UpdateScales()
@@ -208,9 +210,12 @@ class Replica:
                     entry.read_copy()
                     self.fences.after_residual_access()
             if has_update and not self.is_recovering:
-                self._check_health(entry)
-                self._measure_scales(entry.views, treatment)
-            elif not has_update:
+                is_finite = self._is_finite(entry.views.sent)
+                has_update = is_finite or not self._may_roll_back(entry.sent_step)
+                if has_update:
+                    self._check_health(entry, is_finite)
+                    self._measure_scales(entry.views, treatment)
+            if not has_update:
                 assert self._latest is not None, "without a latest mean, every fragment always has a copy"
                 entry.views.sent.copy_(self._latest.of(fragment))
                 entry.sent_step = self.counters.local_steps
@@ -228,8 +233,16 @@ class Replica:
                 entry.read_model(self.counters.local_steps)
                 self.fences.after_residual_access()
             if not self.is_recovering:
-                self._check_health(entry)
+                self._check_health(entry, self._is_finite(entry.views.sent))
             return self._create_input(entry.views, momentum, treatment, has_update=True)
+
+    def _may_roll_back(self, step: int) -> bool:
+        """Returns whether the script may still undo the NaN or Inf in the copy from `step` before its next step."""
+        if self.writes is None or self.is_released:
+            return False
+        if self._first_invalid_step is None:
+            self._first_invalid_step = step
+        return step == self._first_invalid_step
 
     def _create_input(
         self, views: FragmentViews, momentum: float, treatment: TensorTreatment, has_update: bool
@@ -385,9 +398,9 @@ class Replica:
                 entry.awaits_mean = False
             self.fences.wait_side_stream()  # after sparse rounds, this is a copy within the device
 
-    def _check_health(self, entry: FragmentState) -> None:
+    def _check_health(self, entry: FragmentState, is_finite: bool) -> None:
         """Starts a reset to the other ranks' mean if the weights to send hold NaN or Inf, or have drifted too far."""
-        if not self._is_finite(entry.views.sent):
+        if not is_finite:
             self._set_health(Health.NOT_FINITE)
         elif self.node_health is NodeHealth.UNHEALTHY and self.is_healthy:
             self._set_health(Health.DIVERGED)
@@ -403,6 +416,9 @@ class Replica:
     def _set_health(self, health: Health) -> None:
         """Starts a reset to the other ranks' mean for the reason `health`, or cancels it if `health` is HEALTHY."""
         self._divergence.reset()
+        self._first_invalid_step = None
+        if health is Health.JOINING:
+            self._joined_step = self.counters.local_steps
         with self._lock:
             self._health, self.reset_reason = health, health or self.reset_reason
             for entry in self._states:
@@ -420,12 +436,14 @@ class Replica:
         if (writes := self.writes) is None:
             return
         if treatment is not None:
-            writes.repeated = treatment.unamplified
+            writes.repeated |= treatment.unamplified
         self._reporter.update(writes, self.counters.local_steps)
         self.counters.has_writes = self._reporter.has_writes
 
     def prepare_reset(self) -> AllReduceInput:
         """Asks for copies of the whole model, and returns an empty input whose status says if this rank is ready."""
+        if self.is_released and self._wants_all_since is None:
+            self._joined_step = math.inf  # its loop had ended before the others wrote
         self.request_all_copies()
         assert self._wants_all_since is not None
         with self.fences.side_stream(), self._lock:
@@ -447,6 +465,9 @@ class Replica:
                 report = self._reporter.begin_survey(writes)
                 self.fences.after_residual_access()
         self.counters.wants_survey = self.counters.is_ready_for_reset = False
+        # A rank that has just joined or has ended its loop was not there to write, and must not dilute the write.
+        was_absent = (self._wants_all_since or 0) - self._joined_step < MAX_WAITED_STEPS
+        self.counters.has_update = self.counters.has_writes or not (includes_writes and was_absent)
         if self.counters.has_writes:
             self._scales = UpdateScales()  # the writes may have changed the sizes of the updates
         values = replace(report, exponents=self._scales.exponents()).encode(self.layout.slot_names, self.layout.dtype)
@@ -455,12 +476,12 @@ class Replica:
 
     @torch.no_grad()
     def reset_input(
-        self, fragment: ModelFragment, names: Container[str], copied: Container[str], copy_weight: float
+        self, fragment: ModelFragment, names: Container[str], copied: Container[str], factors: tuple[float, float]
     ) -> AllReduceInput | None:
         """Returns the shortest range of a fragment's weights that covers the tensors `names`, or None if it has none.
 
-        The mean of the buffers that are named in `copied` will be the values of one rank. That rank passes the total
-        weight of all ranks as `copy_weight`, and the others pass 0.
+        This rank's difference from the latest mean is multiplied by the first of the `factors`, or for the buffers that
+        are named in `copied` by the second. A rank with the factor 0 has no influence on their mean.
         """
         ranges = [rows for rows in fragment.rows if rows.slot.name in names]
         if not ranges:
@@ -479,9 +500,10 @@ class Replica:
                 self._set_health(Health.NOT_FINITE)
             values = entry.views.sent.clone()
             for rows in ranges:
-                if rows.slot.section is TensorCategory.BUFFER and rows.slot.name in copied:
+                is_copied = rows.slot.section is TensorCategory.BUFFER and rows.slot.name in copied
+                if (factor := factors[is_copied]) != 1.0:
                     part = slice(rows.begin - fragment.begin, rows.end - fragment.begin)
-                    values[part].sub_(latest[part]).mul_(copy_weight).add_(latest[part])
+                    values[part].sub_(latest[part]).mul_(factor).add_(latest[part])
             begin, end = ranges[0].begin, ranges[-1].end
             values = values[begin - fragment.begin : end - fragment.begin].cpu()
         if self.is_recovering:
@@ -509,6 +531,7 @@ class Replica:
     def finish_reset(self, names: Iterable[str], treatment: TensorTreatment) -> None:
         """Records that the writes to the tensors `names` are now part of the mean."""
         self._divergence.reset()
+        self._first_invalid_step = None
         with self.fences.side_stream(), self._lock:
             self.fences.before_reading()
             self._reporter.finish_survey(list(names), self.counters.local_steps)

@@ -470,19 +470,28 @@ class SharedRunState:
     def record_survey(self, result: SurveyResult) -> None:
         """Adopts the treatment of tensors on which a survey has agreed."""
         self.treatment = result.treatment
-        self.partial_writes = [name for name, fraction in result.written.items() if fraction < 1]
+        self.partial_writes = [
+            name for name, fraction in result.written.items() if fraction < 0.999 * self.updating_share
+        ]
 
     def finish_reset(self) -> None:
         """Resumes ordinary rounds after the written tensors have been averaged."""
         self.awaits_writes = self.survey_due = False
 
-    def first_writer_weight(self, rank: int, survey: AllReduceResult) -> float:
-        """Returns the total weight of a `survey` if `rank` is the first healthy one with writes, and otherwise 0."""
+    def reset_factors(self, rank: int, survey: AllReduceResult) -> tuple[float, float]:
+        """Returns the factors with which `rank` contributes parameters and buffers to the reset after a `survey`.
+
+        Parameters are averaged over the ranks that have an update, and buffers are those of the first rank that wrote.
+        """
         assert survey.header is not None
-        table = survey.header.numpy()
+        table, row = survey.header.numpy(), self.members.index(rank)
         weights = table[:, RankStatusField.WEIGHT]
+        counted = weights * ~flags_by_rank(table, RankRequestFlags.NO_UPDATE)
         is_writer = flags_by_rank(table, RankRequestFlags.WRITES) & (weights > 0)
-        return float(weights.sum()) if self.members[int(is_writer.argmax())] == rank else 0.0
+        if not (is_writer.any() and counted.any()):
+            return 1.0, 1.0
+        total = float(weights.sum())
+        return total * bool(counted[row]) / float(counted.sum()), total * (row == is_writer.argmax().item())
 
     def diverge(self) -> None:
         """Ends the run as diverged, because no rank had finite values to contribute to the final average."""

@@ -1,7 +1,7 @@
 """Detects external writes: changes of the model's tensors that no optimizer step has made.
 
 Loading weights, masking, clamping and rolling back are such writes. The detector takes a fingerprint of every tensor,
-its norm and one element, at the end of each optimizer step, and compares it at the start of the next. Weights that
+its sum and one element, at the end of each optimizer step, and compares it at the start of the next. Weights that
 were swapped out and restored in between do not count. All of this stays on the model's device, so the training thread
 does not synchronize with it. The communicator reads the result.
 """
@@ -20,11 +20,13 @@ from lasgd.core.flat_layout import FlatLayout, FlatTensorEntry, TensorCategory
 RELATIVE_TOLERANCE = 1e-6
 """Smaller changes of a fingerprint, relative to the norm, are rounding errors, as from undoing a perturbation."""
 
-MAX_MEASURED_ELEMENTS = 2**22
+MAX_MEASURED_ELEMENTS = 2**24
 """Of a larger tensor, only evenly spaced rows are measured. A step may touch very little of a large embedding table."""
 
 LARGE_WRITE_FACTOR, RECENT_DECAY = 10.0, 0.9
 """If a parameter is written repeatedly, only a write this many times as large as the recent ones is reported."""
+
+MAX_STEPS_BETWEEN_NORMS = 64
 
 CALIBRATION_STEPS = 2
 """Buffers that keep changing during this many first steps are running statistics or counters, and never reported."""
@@ -47,19 +49,21 @@ class WriteDetector:
         zeros = torch.zeros(len(self.slots), dtype=self._dtype, device=layout.device)
         self.reported = zeros.clone()
         """The number of writes to each tensor that are in the handed-over copies and not yet in the mean, (T,)."""
-        self.repeated: Collection[str] = ()
-        """The tensors that the ranks have agreed to treat as written repeatedly. The communicator replaces it."""
+        self.repeated: frozenset[str] = frozenset()
+        """The tensors that are treated as written repeatedly. The communicator replaces it by larger sets."""
         self._unreported, self._recent = zeros.clone(), zeros.clone()
         self._factors = zeros.clone()  # a write counts if it exceeds this multiple of the recent ones
         self._applied_repeated = self.repeated
         self._is_buffer = self._mask([slot.name for slot in self.slots if slot.section is TensorCategory.BUFFER])
-        self._accepted = zeros.new_empty(2, len(self.slots))  # the norms and the sampled elements
+        self._is_running = torch.zeros_like(self._is_buffer)  # the buffers that keep changing
+        self._accepted = zeros.new_empty(2, len(self.slots))  # the sums and the sampled elements
         self._current = torch.empty_like(self._accepted)
         self._addresses: list[int] = []
         self._measured: list[Tensor] = []
         self._sampled: list[Tensor] = []
         self._steps, self._has_checked, self._has_changed_buffers = 0, False, False
         self.accept()
+        self._norms = self._measure_norms()
 
     @property
     def holds_copies(self) -> bool:
@@ -77,9 +81,7 @@ class WriteDetector:
         change, has_changed = self._compare()
         self._accepted, self._current = self._current, self._accepted
         if self._steps < CALIBRATION_STEPS and self._has_checked:
-            is_running = has_changed & self._is_buffer
-            self._factors.masked_fill_(is_running, math.inf)
-            self._unreported.masked_fill_(is_running, 0.0)
+            self._is_running |= has_changed & self._is_buffer
         self._has_checked = True
         self._unreported.add_(has_changed & (change > self._factors * self._recent))
         torch.where(has_changed, torch.maximum(change, RECENT_DECAY * self._recent), self._recent, out=self._recent)
@@ -87,6 +89,8 @@ class WriteDetector:
     def count_step(self) -> None:
         """Counts a completed step boundary."""
         self._steps += 1
+        if self._steps.bit_count() == 1 or self._steps % MAX_STEPS_BETWEEN_NORMS == 0:
+            self._norms = self._measure_norms()
         if self._steps == CALIBRATION_STEPS:
             self._exclude_masks()
 
@@ -97,6 +101,7 @@ class WriteDetector:
     def publish(self) -> None:
         """Reports the writes counted so far. Call it together with handing over copies of the model."""
         self.reported.add_(self._unreported)
+        self.reported.masked_fill_(self._is_running, 0.0)
         self._unreported.zero_()
 
     def discard(self) -> None:
@@ -115,16 +120,16 @@ class WriteDetector:
 
     def wait_pending(self) -> list[str]:
         """Returns the names of the tensors with writes that are not in the mean yet. Synchronizes."""
-        counts = (self.reported + self._unreported).tolist()
+        counts = ((self.reported + self._unreported) * ~self._is_running).tolist()
         return [slot.name for slot, count in zip(self.slots, counts, strict=True) if count > 0]
 
     def _compare(self) -> tuple[Tensor, Tensor]:
         """Returns by how much each fingerprint has changed, and whether that is more than a rounding error, (T,)."""
         self._fingerprint(self._current)
-        change = (self._current - self._accepted).abs_().amax(0)
+        accepted = self._accepted.nan_to_num(0.0, 0.0, 0.0)  # so that a rollback from NaN or Inf is a change
         # A rank whose weights have become NaN or Inf recovers from the mean of the others instead.
-        change.nan_to_num_(0.0, 0.0)
-        return change, change > RELATIVE_TOLERANCE * self._accepted[0]
+        change = (self._current - accepted).abs_().amax(0).nan_to_num_(0.0, 0.0)
+        return change, change > RELATIVE_TOLERANCE * torch.maximum(self._norms, accepted[0].abs())
 
     @torch.no_grad()
     def _fingerprint(self, out: Tensor) -> None:
@@ -134,23 +139,29 @@ class WriteDetector:
             self._measured = [_measured_rows(each) for each in values]
             self._sampled = [each[tuple(size // 2 for size in each.shape)] for each in values]
             self._addresses = addresses
-        norms = torch._foreach_norm(self._measured, 2, self._dtype)
-        torch.stack([*norms, *self._sampled], out=out.view(-1))
+        if self.layout.device.type == "cpu":
+            sums = [each.sum(dtype=self._dtype) for each in self._measured]
+        else:  # sums of magnitudes, which miss a change of sign but need few kernels
+            sums = torch._foreach_norm(self._measured, 1, self._dtype)
+        torch.stack([*sums, *self._sampled], out=out.view(-1))
+
+    def _measure_norms(self) -> Tensor:
+        return torch.stack(torch._foreach_norm(self._measured, 2, self._dtype)).nan_to_num_(0.0, 0.0)
 
     def _apply_repeated(self) -> None:
         repeated = self.repeated
-        if repeated is not self._applied_repeated:
+        if len(repeated) > len(self._applied_repeated):
             self._applied_repeated = repeated
             is_repeated = self._mask(repeated)
             self._factors.masked_fill_(is_repeated, LARGE_WRITE_FACTOR)
-            self._factors.masked_fill_(is_repeated & self._is_buffer, math.inf)
+            self._is_running |= is_repeated & self._is_buffer
             self._exclude_masks()
 
     def _exclude_masks(self) -> None:
         """Stops averaging the masks among the buffers that keep changing, which would get fractional values."""
         if all(slot.section is not TensorCategory.BUFFER for slot in self.slots):
             return
-        slots = list(compress(self.slots, self._factors.isinf().tolist()))
+        slots = list(compress(self.slots, self._is_running.tolist()))
         are_masks = [_is_mask(slot.values()) for slot in slots]
         if slots:
             self.layout.excluded.update(slot.name for slot in compress(slots, torch.stack(are_masks).tolist()))

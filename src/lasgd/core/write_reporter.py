@@ -7,12 +7,15 @@ from collections.abc import Collection
 
 from torch import Tensor
 
-from lasgd.core.flat_layout import FlatTensorEntry
+from lasgd.core.flat_layout import FlatTensorEntry, TensorCategory
 from lasgd.core.tensor_survey import TensorReport
 from lasgd.core.write_detector import WriteDetector
 
 REPEAT_STEPS = 10
 """A tensor is written repeatedly if a write follows within this many steps after the previous one was averaged."""
+
+REPEAT_COUNT = 3
+"""A tensor is also written repeatedly if this many writes to it are pending."""
 
 MAX_WAITED_STEPS = 50
 """The other ranks wait for a rank to make the same write until it has taken this many local steps without it."""
@@ -24,6 +27,7 @@ class WriteReporter:
     def __init__(self) -> None:
         self.first_seen: dict[str, int] = {}
         """The tensors with pending writes, each with the local step at which the communicator has learned of that."""
+        self._frequent: list[FlatTensorEntry] = []  # those with at least REPEAT_COUNT pending writes
         self._initialized: list[str] = []
         self._digest = 0
         self._averaged_steps: dict[str, int] = {}
@@ -45,6 +49,9 @@ class WriteReporter:
         counts = detector.reported.tolist()
         names = [slot.name for slot, count in zip(detector.slots, counts, strict=True) if count > 0]
         self.first_seen = {name: self.first_seen.get(name, step) for name in names}
+        self._frequent = [slot for slot, count in zip(detector.slots, counts, strict=True) if count >= REPEAT_COUNT]
+        # Buffers are never amplified, so a rank can stop reporting them without the agreement of the others.
+        detector.repeated |= {slot.name for slot in self._frequent if slot.section is TensorCategory.BUFFER}
 
     def begin_survey(self, detector: WriteDetector) -> TensorReport:
         """Returns the report of the pending writes. They stay pending until `finish_survey`."""
@@ -54,6 +61,7 @@ class WriteReporter:
             for name, step in self.first_seen.items()
             if name in self._averaged_steps and step - self._averaged_steps[name] < REPEAT_STEPS
         ]
+        repeated += [slot.name for slot in self._frequent]
         return TensorReport(set(self.first_seen), repeated, set(self._initialized), self._digest)
 
     def finish_survey(self, averaged: Collection[str], step: int) -> None:

@@ -320,6 +320,10 @@ class Averaging:
         """
         if self.algorithm.communicate is None:  # a mean for evaluation has to be kept when a local step brings it
             self._context.means.keep()
+        # A resumed run may repeat the end of an epoch before its first step, and must keep what that writes. A joining
+        # rank repeats the ends of epochs that the others have completed.
+        if not self.has_joined:
+            self._runtime.write_monitor.undo_initial_writes()
         return self._loop.epochs(n, self.run_state.budget)
 
     def start(self) -> None:

@@ -29,7 +29,7 @@ from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.runtime.lifecycle.write_monitor import WriteMonitor
 from lasgd.runtime.membership.final_buffers import wait_equal_buffers
 from lasgd.runtime.membership.frozen_weights import FrozenWeightServer
-from lasgd.runtime.membership.initial_sync import not_averaged
+from lasgd.runtime.membership.initial_sync import sent_to_joining_ranks
 from lasgd.runtime.membership.intra_node_sync import IntraNodeSync
 from lasgd.runtime.membership.manager import MembershipManager
 from lasgd.runtime.membership.min_ranks import MinRanksGuard
@@ -83,7 +83,7 @@ class RankRuntime:
         self.averager = (
             CompressingAverager(group, replica, run_state) if run_state.may_compress else Averager(group, replica)
         )
-        frozen = not_averaged(self._averaged_model, replica.layout)
+        frozen = sent_to_joining_ranks(self._averaged_model, replica.layout)
         membership = MembershipManager(group, replica, run_state, config.start_timeout_s, self.averager.mean_transfer)
         extends = algorithm.supports_fragments and node_sync is None
         self._trained = TrainedParameterMonitor(model, optimizers, replica, context.lifecycle, extends)
@@ -235,7 +235,7 @@ class RankRuntime:
             elif algorithm.shares_run_state and not self.context.is_follower:
                 group, layout, timeout_s = self.context.group, self.context.replica.layout, self.context.timeout_s
                 wait_equal_buffers(group, self._averaged_model, layout, counters.local_steps > 0, timeout_s)
-        elif self.context.replica.is_released and self.context.replica.is_healthy:
+        elif node_sync is None and self.context.replica.is_released and self.context.replica.is_healthy:
             self.context.replica.apply_final_average()  # which is this rank's own weights with their last corrections
         if node_sync is not None:
             node_sync.wait_ended()

@@ -66,17 +66,23 @@ class OptimizerHooks:
         self._steps_since_mark = 0
         self._skipped = SkippedStepCounter()
         self._found_inf: list[Tensor | None] = []
-        self._handles = []
         # A compiled `optimizer.step` must not trace the hooks, which use clocks and locks.
         pre: Any = torch.compiler.disable(self._on_pre)
         post: Any = torch.compiler.disable(self._on_post)
-        for optimizer in optimizers:
-            self._handles.append(optimizer.register_step_pre_hook(pre))
-            self._handles.append(optimizer.register_step_post_hook(post))
+        self._pre_hooks = {optimizer: optimizer.register_step_pre_hook(pre) for optimizer in optimizers}
+        post_hooks = [optimizer.register_step_post_hook(post) for optimizer in optimizers]
+        self._handles = [*self._pre_hooks.values(), *post_hooks]
+        # The script's own hooks may write to the weights, so they must run outside of these.
+        for handle in post_hooks:
+            hooks: Any = handle.hooks_dict_ref()
+            for key in [key for key, hook in hooks.items() if not _is_ours(hook)]:
+                hooks.move_to_end(key)
 
     def iterate(self, batches: Generator[Batch, None, None]) -> Iterator[Batch]:
         """Yields from `batches`, and ends each batch's iteration before it requests the next."""
         self.end_step()  # an earlier loop may have been left with `break`
+        for optimizer in self._optimizers:
+            self._run_last(optimizer)
         try:
             for batch in batches:
                 self._is_marked, self._steps_since_mark = True, 0
@@ -149,6 +155,7 @@ class OptimizerHooks:
         if optimizer not in self._stepping:
             return  # a subclass whose step calls its parent's: torch runs the hooks for both, pre, pre, post, post
         self._stepping.discard(optimizer)
+        self._run_last(optimizer)
         self._found_inf.append(getattr(optimizer, "found_inf", None))
         self._stepped.add(optimizer)
         if len(self._stepped) == len(self._optimizers):
@@ -156,10 +163,21 @@ class OptimizerHooks:
         else:
             self._accept_writes()
 
+    def _run_last(self, optimizer: Optimizer) -> None:
+        """Moves the pre-hook behind any that the script has registered since."""
+        handle = self._pre_hooks[optimizer]
+        hooks: Any = handle.hooks_dict_ref()
+        if handle.id in hooks:
+            hooks.move_to_end(handle.id)
+
     def _begin_step(self) -> None:
         if not self._in_step:
             self._in_step = True
             self._before()
+
+
+def _is_ours(hook: Callable[..., Any]) -> bool:
+    return getattr(hook, "__module__", "").startswith("lasgd.")
 
 
 def wrap_closure(args: Any, kwargs: Any, wrapper: Callable[[Callable[[], Any]], Any]) -> tuple[Any, Any]:

@@ -43,9 +43,10 @@ class WriteMonitor:
     def before_step(self, have_rounds_begun: bool) -> None:
         """Checks for writes at the start of a local step. Before the first one, it synchronizes with the device."""
         if not self._has_stepped:
+            self.undo_initial_writes()
             self._handle_initial_writes(have_rounds_begun)
             self._replica.renew_copies()  # the script may have loaded weights since the start
-            self._has_stepped, self._run_weights = True, None
+            self._has_stepped = True
         self.check()
 
     def step_done(self) -> None:
@@ -65,33 +66,40 @@ class WriteMonitor:
         changed = writes.wait_changed() if writes is not None and self._checks_steps else []
         return [slot.name for slot in _parameters(changed) if slot.name not in ignored]
 
+    def undo_initial_writes(self) -> None:
+        """Restores the run's model, which already contains what the script does to its weights before training.
+
+        It has an effect only once after `continue_run`.
+        """
+        writes, run_weights, self._run_weights = self._replica.writes, self._run_weights, None
+        if writes is None or run_weights is None:
+            return
+        changed = writes.wait_changed()
+        if not (parameters := _parameters(changed)):
+            return
+        problem = f"the script has overwritten {parameters[0].name!r} after this rank had joined or resumed the run"
+        message = f"{self._context.lifecycle.where}: {problem}"
+        if not self._checks_steps:  # the replica holds only a copy of the model
+            raise ConfigurationError(f"{message}, which would roll the run back. Load weights before lasgd.attach")
+        (layout, weights), names = run_weights, {slot.name for slot in changed}
+        self._replica.restore([slot for slot in layout.slots if slot.name in names], weights)
+        writes.accept()
+        logging.getLogger("lasgd").warning(
+            f"{message}. The run's weights have been restored. Load initial weights before lasgd.attach"
+        )
+
     def _handle_initial_writes(self, have_rounds_begun: bool) -> None:
-        replica, writes = self._replica, self._replica.writes
-        changed = [] if writes is None else writes.wait_changed()
-        if writes is None or not changed:
+        writes = self._replica.writes
+        if writes is None:
             return
+        changed = writes.wait_changed()
         parameters = _parameters(changed)
-        if self._run_weights is not None and parameters:
-            self._undo_writes(parameters[0].name, {slot.name for slot in changed}, *self._run_weights)
-            writes.accept()
-            return
         if parameters and not have_rounds_begun:
-            replica.take_as_mean(parameters)
+            self._replica.take_as_mean(parameters)
             writes.accept()
             writes.mark([slot.name for slot in changed if slot.section is TensorCategory.BUFFER])
         if len(parameters) < len(changed):
             writes.hold_until_calibrated()
-
-    def _undo_writes(self, example: str, names: Collection[str], layout: FlatLayout, weights: Tensor) -> None:
-        """Restores the run's model, which already contains what the script does to its weights before training."""
-        problem = f"the script has overwritten {example!r} after this rank had joined or resumed the run"
-        message = f"{self._context.lifecycle.where}: {problem}"
-        if not self._checks_steps:  # the replica holds only a copy of the model
-            raise ConfigurationError(f"{message}, which would roll the run back. Load weights before lasgd.attach")
-        self._replica.restore([slot for slot in layout.slots if slot.name in names], weights)
-        logging.getLogger("lasgd").warning(
-            f"{message}. The run's weights have been restored. Load initial weights before lasgd.attach"
-        )
 
 
 def _parameters(slots: list[FlatTensorEntry]) -> list[FlatTensorEntry]:

@@ -13,20 +13,25 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from typing import Annotated
 
 import numpy as np
 import torch
+from msgspec import Meta
 from torch import Tensor
 
 from lasgd.errors import format_ranks
 from lasgd.processes.transfer_progress import TransferProgress
-from lasgd.protocol import Label, require
+from lasgd.protocol import Count, Label, require
 from lasgd.rendezvous.group import RankGroup
 
 PIECE_BYTES = 2**18
 MIN_CHUNKS, MAX_CHUNK_BYTES = 32, 2**22
 """A transfer has about this many chunks, to show its progress, or more if it is large."""
 DIGEST_BYTES = 20
+MAX_RESIZED_ELEMENTS = 2**20
+
+_Shapes = list[Annotated[list[Count], Meta(max_length=64)]]
 
 
 def digest(data: bytes | memoryview) -> bytes:
@@ -80,6 +85,26 @@ def wait_broadcast(
     pieces = Pieces(tensors)
     if group.world_size > 1 and len(set(group.wait_gather("digest", pieces.summary, timeout_s, schema=Label))) > 1:
         wait_copied(group, pieces, group.members[0] if source is None else source, what, timeout_s)
+
+
+def wait_resized(group: RankGroup, tensors: Sequence[Tensor], may_be_source: bool, timeout_s: float) -> int | None:
+    """Gives `tensors` the shapes that they have on the lowest rank that `may_be_source`, and returns that rank.
+
+    Collective. Shapes differ if a forward pass resizes buffers, and some rank has not run one.
+    """
+    own = [list(tensor.shape) for tensor in tensors] if may_be_source else None
+    rows = group.wait_gather("shapes", own, timeout_s, schema=_Shapes | None)
+    source, shapes = next(((rank, row) for rank, row in zip(group.members, rows, strict=True) if row), (None, []))
+    if source is None:
+        return None
+    require(len(shapes) == len(tensors), f"rank {source}", "shapes", f"there are {len(shapes)}, not {len(tensors)}")
+    for tensor, shape in zip(tensors, shapes, strict=True):
+        if shape != list(tensor.shape):
+            is_small = math.prod(max(1, size) for size in shape) <= MAX_RESIZED_ELEMENTS
+            is_valid = is_small and not isinstance(tensor, torch.nn.Parameter)
+            require(is_valid, f"rank {source}", "shapes", f"a tensor of the shape {list(tensor.shape)} has {shape}")
+            tensor.resize_(shape)
+    return source
 
 
 def wait_copied(

@@ -6,20 +6,13 @@ quantization observers, and masks that change every few steps.
 
 from __future__ import annotations
 
-import math
-from typing import Annotated
-
 import torch
-from msgspec import Meta
-from torch import Tensor, nn
+from torch import nn
 
 from lasgd.core.flat_layout import FlatLayout
-from lasgd.protocol import Count, require
 from lasgd.rendezvous.group import RankGroup
-from lasgd.runtime.membership.broadcast import wait_broadcast
+from lasgd.runtime.membership.broadcast import wait_broadcast, wait_resized
 from lasgd.runtime.membership.initial_sync import unique_state
-
-Shapes = list[Annotated[list[Count], Meta(max_length=64)]]
 
 
 @torch.no_grad()
@@ -36,23 +29,8 @@ def wait_equal_buffers(
         return
 
     def synchronize() -> None:
-        shapes = [list(buffer.shape) for buffer in buffers] if has_trained else None
-        rows = group.wait_gather("buffer shapes", shapes, timeout_s, schema=Shapes | None)
-        index = next((index for index, row in enumerate(rows) if row is not None), None)
-        if index is None:
-            return
-        _resize(buffers, rows[index], group.members[index], layout.size)
-        wait_broadcast(group, buffers, timeout_s, group.members[index], what="the final buffers")
+        source = wait_resized(group, buffers, has_trained, timeout_s)
+        if source is not None:
+            wait_broadcast(group, buffers, timeout_s, source, what="the final buffers")
 
     group.wait_retrying(synchronize, timeout_s)
-
-
-def _resize(buffers: list[Tensor], shapes: list[list[int]], source: int, max_growth: int) -> None:
-    """Gives the `buffers` the `shapes` that rank `source` has sent. They differ if this rank has not trained."""
-    sender, what = f"rank {source}", "buffer shapes"
-    require(len(shapes) == len(buffers), sender, what, f"it has {len(shapes)} buffers instead of {len(buffers)}")
-    for buffer, shape in zip(buffers, shapes, strict=True):
-        if shape != list(buffer.shape):
-            elements = math.prod(max(1, size) for size in shape)
-            require(elements <= buffer.numel() + max_growth, sender, what, f"the shape {shape} is too large")
-            buffer.resize_(shape)

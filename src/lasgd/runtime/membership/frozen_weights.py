@@ -27,7 +27,7 @@ from lasgd.rendezvous.eviction_timeout import MAX_EVICTION_S
 from lasgd.rendezvous.group import RankGroup
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.lifecycle.component import BackgroundComponent
-from lasgd.runtime.membership.broadcast import wait_broadcast
+from lasgd.runtime.membership.broadcast import wait_broadcast, wait_resized
 from lasgd.transport.base import TransportOptions
 from lasgd.transport.zmq_transport import ZmqTransport
 
@@ -66,6 +66,7 @@ def wait_frozen_weights(group: RankGroup, tensors: Sequence[Tensor], timeout_s: 
     messenger.send(contacts[member].name, CHANNEL, "", encode(request))
     pair = _connect(messenger, 1, request)
     try:
+        wait_resized(pair, tensors, False, timeout_s / 2)
         wait_broadcast(pair, tensors, timeout_s / 2, what="frozen weights")  # leaves time for another member
     finally:
         group.progress_s = max(group.progress_s, pair.progress_s)
@@ -115,7 +116,9 @@ class FrozenWeightServer(BackgroundComponent):
         round_s = float(self._context.peer_stats.latest[:, RankStatusField.ROUND_S].min())
         messenger.limit_queueing(name, max(MIN_QUEUEING_S, round_s / 4))  # a round passes the queue twice
         with contextlib.suppress(PeerError):  # the joining rank reports it, or tries another member
-            wait_broadcast(pair, self._tensors, self._context.config.start_timeout_s, what="frozen weights")
+            timeout_s = self._context.config.start_timeout_s
+            wait_resized(pair, self._tensors, True, timeout_s)
+            wait_broadcast(pair, self._tensors, timeout_s, what="frozen weights")
         messenger.limit_queueing(name, math.inf)
         pair.leave()
 

@@ -16,7 +16,14 @@ from typing import Annotated, Any
 from msgspec import Meta
 from torch import Tensor, nn
 
-from lasgd.core.flat_layout import FlatLayout, check_not_expanded, describe_tensor, local_tensor, memory_key
+from lasgd.core.flat_layout import (
+    FlatLayout,
+    TensorCategory,
+    check_not_expanded,
+    describe_tensor,
+    local_tensor,
+    memory_key,
+)
 from lasgd.errors import ConfigurationError
 from lasgd.protocol import Count, Label, PositiveCount, decode, decompress
 from lasgd.rendezvous.group import RankGroup
@@ -55,7 +62,7 @@ def wait_initial_sync(
         nonlocal target
         if group.is_joining:
             batch_sizes = wait_compared()
-            wait_frozen_weights(group, list(others.values()), timeout_s)
+            wait_frozen_weights(group, sent_to_joining_ranks(model, layout), timeout_s)
             return batch_sizes, False
         group.rendezvous.share_startup_value("settings", details)
         summary = None if has_checkpoint else pieces.summary if group.world_size > 1 else ""
@@ -91,9 +98,10 @@ def compare_details(group: RankGroup, payloads: Sequence[bytes]) -> dict[int, in
     return dict(zip(group.members, batch_sizes, strict=True))
 
 
-def not_averaged(model: nn.Module, layout: FlatLayout) -> list[Tensor]:
-    """Returns the model tensors that are not averaged: frozen parameters, and integer or infinite buffers."""
-    return list(_named_not_averaged(model, layout).values())
+def sent_to_joining_ranks(model: nn.Module, layout: FlatLayout) -> list[Tensor]:
+    """Returns the frozen parameters and all buffers, because the mean lacks even averaged ones that were resized."""
+    parameters = {memory_key(slot.tensor()) for slot in layout.slots if slot.section is not TensorCategory.BUFFER}
+    return [tensor for tensor in unique_state(model, layout.local).values() if memory_key(tensor) not in parameters]
 
 
 def _named_not_averaged(model: nn.Module, layout: FlatLayout) -> dict[str, Tensor]:
