@@ -20,13 +20,14 @@ from decoders.target import EndOfInput, Target, assert_printable, messages_of, s
 from lasgd.checkpoint import selection, transfer
 from lasgd.checkpoint.storage import ShardFile
 from lasgd.core.rank_counters import RankCounters
+from lasgd.core.tensor_survey import UNIFORM, SurveyResult, TensorReport, TreatmentState
 from lasgd.errors import ConfigurationError
-from lasgd.protocol import encode
+from lasgd.protocol import decode, encode
 from lasgd.recipe import dataset_consistency
 from lasgd.recording.rank_reports import RankReport, rank_record
 from lasgd.rendezvous.group import RankGroup
 from lasgd.run_folder import timeline
-from lasgd.runtime.membership.broadcast import Pieces, digest, wait_broadcast
+from lasgd.runtime.membership.broadcast import MAX_RESIZED_ELEMENTS, Pieces, digest, wait_broadcast, wait_resized
 from lasgd.runtime.membership.initial_sync import compare_details
 from lasgd.runtime.monitoring.scalar_reducer import ScalarReducer
 from lasgd.runtime.state_dict import wait_loaded_states
@@ -89,6 +90,44 @@ def weights() -> Process:
 def weights_seeds() -> list[bytes]:
     listing = b"".join(Pieces([torch.ones(3), torch.zeros(2)]).digests)
     return [sequence(1, "other", listing, b"\0"), sequence(0, "other", b"", b"\x80")]
+
+
+@contextlib.contextmanager
+def buffer_shapes() -> Process:
+    """The input has the shapes of the other rank's frozen parameter and buffer."""
+
+    def process(data: bytes) -> None:
+        frozen, buffer = torch.nn.Parameter(torch.zeros(2)), torch.zeros(1)
+        wait_resized(group_of(data), [frozen, buffer], may_be_source=False, timeout_s=0.0)
+        assert frozen.shape == (2,) and buffer.numel() <= MAX_RESIZED_ELEMENTS
+
+    yield process
+
+
+def buffer_shape_seeds() -> list[bytes]:
+    return [sequence([[2], [3, 4]]), sequence([[2], [1]])]
+
+
+SURVEYED = ("weight", "bias")
+
+
+@contextlib.contextmanager
+def surveys() -> Process:
+    """The input has the bytes of a survey's mean, which a peer can set to any floats."""
+    size = TensorReport().encode(SURVEYED, torch.float32).nbytes
+
+    def process(data: bytes) -> None:
+        mean = torch.frombuffer(bytearray(data[:size].ljust(size, b"\0")), dtype=torch.float32)
+        result = SurveyResult.decode(mean, SURVEYED, UNIFORM)
+        decode(encode(result.treatment.state_dict()), "rank 1", "the treatment", schema=TreatmentState)
+        assert set(result.written) <= set(SURVEYED)
+
+    yield process
+
+
+def survey_seeds() -> list[bytes]:
+    report = TensorReport(["weight"], ["weight"], ["bias"], digest=5, exponents={"bias": 9.5})
+    return [report.encode(SURVEYED, torch.float32).numpy().tobytes()]
 
 
 @contextlib.contextmanager
@@ -227,6 +266,8 @@ def rank_report_seeds() -> list[bytes]:
 TARGETS = [
     Target("settings", settings, settings_seeds),
     Target("weights", weights, weights_seeds),
+    Target("buffer_shapes", buffer_shapes, buffer_shape_seeds),
+    Target("surveys", surveys, survey_seeds),
     Target("checkpoint_files", checkpoint_files, checkpoint_file_seeds),
     Target("checkpoint_selection", checkpoint_selection, checkpoint_selection_seeds),
     Target("gathered_values", gathered_values, gathered_value_seeds),
