@@ -46,6 +46,7 @@ def test_every_algorithm_is_in_one_of_the_groups():
 # Learning
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", AGREEING)
 @pytest.mark.parametrize("is_slow", [False, True], ids=["fast", "slow"])
 def test_every_algorithm_ends_at_the_optimum_of_the_mean_with_equal_replicas(name, is_slow):
@@ -57,6 +58,7 @@ def test_every_algorithm_ends_at_the_optimum_of_the_mean_with_equal_replicas(nam
     torch.testing.assert_close(ended.x(0), OPTIMUM, rtol=0, atol=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", AGREEING)
 @pytest.mark.parametrize(("round_s", "steps_per_round"), [(0.1, 1), (0.2, 0.4), (3.3, 1)])
 def test_buffers_follow_training_however_closely_the_means_follow_each_other(
@@ -148,6 +150,7 @@ def test_time_decides_when_synchronous_algorithms_learn_and_not_what(name):
 # Health
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(set(AGREEING) - {"sync_sgd"}))
 def test_nan_on_one_rank_is_healed_by_the_others(name):
     steps = 120

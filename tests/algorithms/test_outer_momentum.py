@@ -71,6 +71,7 @@ def test_a_gradient_moves_the_mean_ten_times_as_far_in_the_end(round_s):
     assert float(late[-1] - late[0]) / 400 == pytest.approx(10 * 1e-9 * 1e6, rel=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["fp32", "int8"])
 @pytest.mark.parametrize("round_s", [slow(0.1), 3.7])
 def test_it_ends_at_the_optimum_with_equal_replicas(wire, round_s):

@@ -17,6 +17,8 @@ from lasgd.lab.compare.plan import ComparisonEntry, PlannedRun
 from lasgd.recipe.settings import TrainSettings
 from lasgd.run_folder.records import read_json
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def here(monkeypatch, tmp_path):
@@ -215,7 +217,6 @@ def test_a_report_is_made_again_from_the_folder(started):
     assert Path("there/report.html").read_text() == before
 
 
-@pytest.mark.slow
 def test_several_folders_become_one_report_elsewhere(started, capsys):
     main(["compare", *OPTIONS])
     main(["compare", *OPTIONS[:-1], "other"])

@@ -52,6 +52,7 @@ def test_ranks_that_have_left_or_joined_do_not_distort_the_factors():
     assert count(weighting, {0: 1, 5: 1}, range(202, 204)) == pytest.approx([1, 1], rel=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("wire", "outer_momentum"), [("fp32", 0.0), ("int8", 0.5)])
 @pytest.mark.parametrize(("is_active", "optimum"), [(True, 3.0), (False, 0.0)])
 def test_simulated_ranks_reach_the_optimum_of_equally_weighted_shards(wire, outer_momentum, is_active, optimum):

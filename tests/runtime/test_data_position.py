@@ -151,6 +151,7 @@ def train_alone(loader, steps=None, state=None, samples=2 * N, batch_size=8):
     return seen, torch.load(io.BytesIO(buffer.getvalue()), weights_only=True)
 
 
+@pytest.mark.slow
 @FORKS
 @pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
 @pytest.mark.parametrize("steps", [slow(13), slow(50), 63])

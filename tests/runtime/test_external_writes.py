@@ -139,6 +139,7 @@ def test_weights_that_are_loaded_after_attach_are_where_training_starts(wire):
     assert not warnings
 
 
+@pytest.mark.slow
 def test_equal_weights_that_are_loaded_before_the_first_step_are_not_sent():
     def bytes_sent(value: Callable[[Rank], float]) -> int:
         averagings = []
@@ -172,6 +173,7 @@ def test_a_rollback_that_ranks_make_at_different_moments_counts_once(wire, step_
     assert not warnings
 
 
+@pytest.mark.slow
 def test_a_scaling_of_the_weights_counts_once():
     model, _ = train(epoch_done=lambda rank: rank.model.weight.mul_(100.0))
     assert 100 < model.weight.mean() < 100 * (1 + TRAINED / 2) + TRAINED
@@ -187,11 +189,13 @@ def test_a_write_that_keeps_the_norm_is_not_amplified():
     assert -1 - TRAINED / 2 < model.weight[3].mean() < -1 + TRAINED / 2
 
 
+@pytest.mark.slow
 def test_the_boost_does_not_amplify_a_write():
     model, _ = train(epoch_done=lambda rank: rank.model.weight.fill_(-100.0), wire="fp32", step_s=(0.4,) * 5, steps=40)
     assert_trained_from(model.weight, -100.0, bound=4 * TRAINED)  # the boost adds three times the update
 
 
+@pytest.mark.slow
 def test_a_write_on_one_rank_gives_the_mean_and_a_warning_that_names_the_tensor():
     def write(rank: Rank) -> None:
         if rank.machine.index == 0 and rank.step == 10:
@@ -223,6 +227,7 @@ def test_ranks_that_keep_writing_different_values_end_with_their_mean(wire):
     assert model.weight.mean() == pytest.approx(5.0, abs=0.5) and (model.weight - 5).abs().max() <= 5
 
 
+@pytest.mark.slow
 def test_a_rollback_of_weights_that_are_clamped_in_every_step_counts_once():
     def clamp(rank: Rank) -> None:
         rank.model.weight[0].clamp_(max=1.0)
@@ -235,6 +240,7 @@ def test_a_rollback_of_weights_that_are_clamped_in_every_step_counts_once():
     assert_trained_from(model.weight, -100.0, bound=1.0)
 
 
+@pytest.mark.slow
 def test_a_write_just_before_the_end_survives_a_link_that_is_too_slow_for_an_exact_final_average():
     def create_model() -> Model:
         model = Model()
@@ -306,6 +312,7 @@ def test_buffers_that_the_first_forward_pass_resizes_end_as_those_of_one_rank():
     assert model.mask.shape == (50,) and 0 < model.mask[0] < 1000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("style", ["closure", "two optimizers"])
 def test_writes_within_a_local_step_are_not_amplified(style):
     def script(machine: Machine) -> torch.Tensor:
@@ -330,6 +337,7 @@ def test_writes_within_a_local_step_are_not_amplified(style):
     assert run_script(script).values[0].mean() == pytest.approx(0.195, abs=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["pre", "post"])
 def test_writes_in_the_scripts_own_optimizer_hooks_are_not_amplified(kind):
     def script(machine: Machine) -> torch.Tensor:
@@ -369,6 +377,7 @@ def test_a_rollback_right_after_a_step_that_gave_nan_on_all_ranks_continues_the_
     assert_trained_from(model.weight, -100.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault",
     [Fault("crash", (0, 1), 15.0, 1.0), Fault("join", (2,), 13.0)],

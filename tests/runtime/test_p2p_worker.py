@@ -22,6 +22,8 @@ from lasgd.runtime.engine.p2p_worker import P2PWorker
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.transport.scripted import ScriptedNetwork
 
+pytestmark = pytest.mark.slow
+
 WRITING = [name for name in registry.names() if registry.find(name).uses_p2p]
 NEVER_WAITING = ["ad_psgd", "osgp"]
 

@@ -36,6 +36,8 @@ from lasgd.lab.compare.throughput_estimator import CachedStepTimes, ThroughputEs
 from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster, simulate
 from lasgd.lab.simulator.size_only_replica import ModelSize
 
+pytestmark = pytest.mark.slow
+
 MODEL = ModelSize(11_250_000)  # 45 MB
 STEP = ConstantStepTime(0.2)
 FAST_LAN = 1.25e10  # 100 Gbit/s
@@ -128,7 +130,6 @@ def test_a_straggler_holds_up_only_blocking_algorithms_and_is_named():
     assert "up to 2.4 s for rank 3" in select(estimates, "local_sgd", "steps-per-round=4").reason
 
 
-@pytest.mark.slow
 def test_stalls_hold_up_blocking_algorithms_the_less_the_more_steps_are_in_a_round():
     estimates = run_advisor(
         StepTimesWithStalls(ConstantStepTime(0.055), 1.0, 0.01, seed=0),
@@ -184,7 +185,6 @@ def test_one_rank_never_waits():
     assert estimates[0].algorithm == "sync_sgd"
 
 
-@pytest.mark.slow
 def test_a_thousand_ranks_are_simulated_in_seconds():
     estimates = run_advisor(
         StepTimesWithStragglers(STEP, {999: 4.0}), ranks=1000, network=NetworkModel(1000, SLOW_LINK, latency_s=1e-4)
@@ -250,7 +250,6 @@ def test_what_is_not_tried_takes_the_time_of_what_is(name, other):
     assert runs[0].samples_per_s == pytest.approx(runs[1].samples_per_s)
 
 
-@pytest.mark.slow
 def test_where_too_many_ranks_would_exchange_messages_those_algorithms_are_left_out_and_named():
     estimates = run_advisor(ranks=MAX_P2P_RANKS + 1, bytes_per_s=math.inf, algorithms=None)
     names = {a.algorithm for a in estimates}

@@ -24,6 +24,8 @@ from lasgd.lab.report.document import ReportTable
 from lasgd.lab.report.timeline_chart import COLUMNS, build_rows, column_coverage, plot_timeline
 from lasgd.lab.report.writer import build_comparison_report, write_report
 
+pytestmark = pytest.mark.slow
+
 
 def folder(out: Path, comparison: ComparisonPlan, **of_label: Mapping[str, Any]) -> Path:
     """A comparison in which every run is there, each as its entry says."""
@@ -333,7 +335,6 @@ def test_nothing_but_failures_still_makes_a_report(tmp_path):
     assert page.count("broke") >= 4
 
 
-@pytest.mark.slow
 def test_the_same_folder_gives_the_same_bytes(tmp_path):
     out = folder(tmp_path, plan("a,b"), all=FULL)
     first = [path.read_bytes() for path in write_report([out], tmp_path / "x")]

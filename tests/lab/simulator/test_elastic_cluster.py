@@ -23,6 +23,8 @@ from lasgd.lab.simulator.simulation import SimulationConfig, simulate
 from lasgd.lab.simulator.size_only_replica import ModelSize
 from scripted_driver import Point
 
+pytestmark = pytest.mark.slow
+
 
 class Pull:
     """Plain descent on 0.5 |x - target|^2, without an optimizer's overhead. The `Work` of a virtual rank."""
@@ -229,7 +231,6 @@ def test_all_faults_at_once_leave_equal_replicas():
     assert len(run.cluster.present) == 5
 
 
-@pytest.mark.slow
 def test_a_thousand_faults_lose_no_sample_and_leave_equal_replicas():
     kinds = ("kill", "hang", "cut", "join", "nan")
     faults = draw_fault_plan(1, 10, 1000, 3600.0, kinds=kinds, duration_s=(0.5, 8.0), settle_s=4.0)

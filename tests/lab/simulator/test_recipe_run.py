@@ -27,6 +27,8 @@ from lasgd.recipe.settings import SimulationSettings
 from lasgd.recipe.setup import make_model, make_optimizer
 from lasgd.run_folder.records import read_metrics, read_run
 
+pytestmark = pytest.mark.slow
+
 SMALL = {"model": "wide_model:Net", "batch_size": 8, "workers": 0, "ranks": 3, "samples": 8 * 3 * 10, "evaluations": 2}
 
 CONVOLUTIONS = {"model": "cnn4"}
@@ -75,7 +77,6 @@ def test_one_rank_is_torch_sgd_on_its_own_batches_bit_for_bit(tmp_path):
     assert all(torch.equal(found[name], tensor) for name, tensor in model.state_dict().items())
 
 
-@pytest.mark.slow
 def test_the_same_settings_give_the_same_bits_and_the_same_trace_with_any_number_of_threads(tmp_path):
     threads = torch.get_num_threads()
     condition = "link=20mbit+straggler=last:4x+step=20ms"
@@ -306,7 +307,6 @@ def test_a_trace_with_gaps_negative_or_other_than_numbers_is_refused_with_its_lo
     assert "steps.csv" in output and message in output
 
 
-@pytest.mark.slow
 def test_the_command_simulates_thousands_of_ranks_without_gradients(tmp_path, capsys):
     out = tmp_path / "run"
     options = ["--ranks", "2000", "--no-gradients", "--model-bytes", "100MB", "--network", "10gbit,latency=50us"]
@@ -316,7 +316,6 @@ def test_the_command_simulates_thousands_of_ranks_without_gradients(tmp_path, ca
     assert "and 1,988 more ranks, in run.json" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_advice_names_what_to_try_first(tmp_path, capsys):
     options = ["--ranks", "4", "--model-bytes", "45MB", "--network", "100mbit", "--compute", "200ms"]
     assert main(["simulate", "--advise", *options]) == 0
@@ -345,7 +344,6 @@ def test_ranks_can_join_where_links_are_unequal_or_share_a_backbone(network):
 # Several cores
 
 
-@pytest.mark.slow
 def test_gradients_computed_ahead_on_several_threads_are_the_same_bit_for_bit(tmp_path, monkeypatch):
     for cores in (1, 3):
         monkeypatch.setattr(recipe_run, "usable_cores", lambda cores=cores: cores)
@@ -367,7 +365,6 @@ def test_only_what_does_not_depend_on_when_is_computed_ahead():
     assert not recipe_run.may_compute_ahead(WithDropout(), data)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", registry.names())
 def test_every_algorithm_leaves_a_folder_that_says_how_far_apart_the_replicas_were(tmp_path, algorithm):
     changes = {"condition": "link=50mbit+step=100ms", "evaluations": 4, "samples": 360, "lr": 0.01}

@@ -15,6 +15,8 @@ from lasgd.core.replica_distance import consensus_distance, mean_replica
 from lasgd.recipe.eval_snapshots import EvalSnapshot, EvalSnapshotStore
 from quadratics import Run
 
+pytestmark = pytest.mark.slow
+
 TARGETS = [[-2.0, 1.0], [0.5, 3.0], [4.5, -1.0], [1.0, 1.0]]
 WAIT_FOR_ALL = ["local_sgd", "sync_sgd", "post_local_sgd", "diloco"]
 WRITING = [name for name in registry.names() if registry.find(name).uses_p2p]
@@ -70,7 +72,6 @@ def test_where_averages_travel_meanwhile_the_average_is_kept(name):
         assert (mean.vector - xs.mean(0)).abs().max() < 0.1 * 7
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", registry.names())
 def test_keeping_means_changes_nothing_that_happens(name):
     options = {"step_s": [1.0, 1.3, 0.8, 3.0], "round_s": 0.4}
