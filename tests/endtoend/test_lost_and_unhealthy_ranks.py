@@ -181,7 +181,7 @@ def uneven(num_classes):
 class Unhealthy(Net):
     """Gets NaN weights on the ranks in UNHEALTHY at the 20th batch, and at every later one if PERMANENT is set.
 
-    With FACTOR given they are multiplied by it instead, once, when the usual drift of four fragments is known.
+    With FACTOR given, one gradient is that multiple of the weights instead, once the usual drift is known.
     """
 
     def __init__(self, num_classes):
@@ -197,8 +197,11 @@ class Unhealthy(Net):
         corrupts = is_time and (not self.was_corrupted or "PERMANENT" in os.environ)
         if self.training and corrupts and os.environ["RANK"] in os.environ["UNHEALTHY"]:
             self.was_corrupted = True
-            with torch.no_grad():
-                self[1].weight.mul_(float(os.environ.get("FACTOR", "nan")))
+            weight = self[1].weight
+            if "FACTOR" in os.environ:  # scaling the weights themselves would be an external write
+                weight.grad = weight.detach() * float(os.environ["FACTOR"])
+            else:
+                weight.data.fill_(float("nan"))
         return super().forward(images)
 '''
 

@@ -88,13 +88,13 @@ def train(
                 f"{format_count(settings.world_size, 'rank')}{nodes}, condition {settings.condition}; "
                 f"results go to {out}"
             )
+        stack.enter_context(fail_safe_output())
         if data_description:
             print_line(data_description)
         if extends and environment.get("LOCAL_RANK", "0") == "0":  # every host may have a folder of its own
             assert stored is not None and resume is not None
             _prepare_extension(stored, settings, resume, out)
         stack.enter_context(report_unexpected_errors(out))
-        stack.enter_context(fail_safe_output())
         if rank is None:
             from lasgd.recipe.launcher.launch import launch
 
