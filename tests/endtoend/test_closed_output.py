@@ -17,17 +17,19 @@ TRAIN = ("-m", "lasgd", "train", "--ranks", "2", *WIDE, "--samples", "600")
 QUICK = ("--evaluations", "1", "--checkpoints", "0", "--workers", "0", "--out", "run")
 
 
-def test_a_pipe_that_ends_does_not_end_the_run(tmp_path):
+@pytest.mark.parametrize("last_line", ["training wide_model:Net", "augmentation:"])
+def test_a_pipe_that_ends_does_not_end_the_run(tmp_path, last_line):
     """Neither one of both streams, as in `2>&1 | head -1`."""
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     with running(Python(*TRAIN, *QUICK, cwd=tmp_path, environment=os.environ, out=pipe)) as training:
         with open(pipe) as output:
-            assert output.readline().startswith("training wide_model:Net")
+            assert any(line.startswith(last_line) for line in output)
         assert training.wait(90) == 0
     record = read_run(tmp_path / "run")
     assert record.status == "finished"
-    assert [note for note in record.notes if "Broken pipe" in note]
+    if last_line == "augmentation:":  # the launcher's last line, so it is a rank that finds the pipe closed
+        assert [note for note in record.notes if "Broken pipe" in note]
 
 
 WITHOUT_STREAMS = """
