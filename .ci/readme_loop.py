@@ -28,6 +28,7 @@ def main() -> None:
     data = torch.utils.data.TensorDataset(x, x.sum(1, keepdim=True))
     model = torch.nn.Linear(4, 1)
     names = {
+        "torch": torch,
         "lasgd": lasgd,
         "model": model,
         "optimizer": torch.optim.SGD(model.parameters(), lr=0.01),
