@@ -101,12 +101,15 @@ def main() -> int:
     parser.add_argument("--inputs", type=int, default=INPUTS, help="inputs per decoder")
     arguments = parser.parse_args()
     inputs, path = QUICK_INPUTS if arguments.quick else arguments.inputs, result_path("fuzz", arguments)
-    figures = json.loads(path.read_text())["figures"] if path and path.exists() else {}
     settings = {"inputs": inputs, "timeout_s": TIMEOUT_S, "max_growth_bytes": MAX_GROWTH_BYTES}
     card = run_card(settings, [arguments.seed])
+    figures: dict[str, Any] = {}
     for name in arguments.decoders:
-        figures[name] = fuzz(TARGETS[name], inputs, arguments.seed) | {"commit": card["commit"]}
-        print(f"{name}: {figures[name]}", flush=True)
+        outcome = fuzz(TARGETS[name], inputs, arguments.seed) | {"commit": card["commit"]}
+        print(f"{name}: {outcome}", flush=True)
+        if path is not None and path.exists():  # another part of the measurement may be running at the same time
+            figures = json.loads(path.read_text())["figures"]
+        figures[name] = outcome
         if path is not None:  # so that an interrupted measurement keeps what it has
             Report("fuzz", card, figures, bars(figures, arguments.quick)).store(path)
     report = Report("fuzz", card, figures)
