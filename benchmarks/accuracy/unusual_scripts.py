@@ -189,6 +189,36 @@ class RareRowsWithAdam(RareRows):
         return torch.optim.Adam(self.model.parameters(), lr=0.03)
 
 
+class Words(Task):
+    """A network on the mean embedding of eight words, whose frequencies follow Zipf's law."""
+
+    ROWS = 2000
+
+    def create_data(self) -> tuple[Tensor, Tensor]:
+        frequencies = 1 / torch.arange(10.0, self.ROWS + 10)
+        count = SAMPLES * 4 // 3
+        words = torch.multinomial(frequencies, 8 * count, replacement=True).view(count, 8)
+        meanings = torch.randn(self.ROWS, 2)[words].sum(1) / 8**0.5
+        return words, meanings.tanh()
+
+    def create_model(self) -> nn.Module:
+        table = nn.EmbeddingBag.from_pretrained(0.1 * torch.randn(self.ROWS, 8), freeze=False)
+        return nn.Sequential(table, nn.Linear(8, 32), nn.ReLU(), nn.Linear(32, 2))
+
+    def create_optimizer(self) -> torch.optim.Optimizer:
+        return torch.optim.AdamW(self.model.parameters(), lr=0.003)
+
+
+class WordsWithAdagrad(Words):
+    def create_optimizer(self) -> torch.optim.Optimizer:
+        return torch.optim.Adagrad(self.model.parameters(), lr=0.03)
+
+
+class WordsWithRMSprop(Words):
+    def create_optimizer(self) -> torch.optim.Optimizer:
+        return torch.optim.RMSprop(self.model.parameters(), lr=0.002)
+
+
 TASKS = {
     "plain": Task,
     "late_load": LateLoad,
@@ -200,6 +230,9 @@ TASKS = {
     "small_constant": SmallConstant,
     "rare_rows": RareRows,
     "rare_rows_adam": RareRowsWithAdam,
+    "words": Words,
+    "words_adagrad": WordsWithAdagrad,
+    "words_rmsprop": WordsWithRMSprop,
 }
 
 

@@ -215,6 +215,28 @@ def test_masked_weights_end_as_zeros_and_the_others_learn_at_full_speed(wire):
 
 
 @pytest.mark.parametrize("wire", WIRES)
+def test_masks_and_clamps_hold_in_the_final_model_although_one_loop_has_ended_early(wire):
+    mask = torch.arange(32) % 4 == 0
+
+    def script(machine: Machine) -> Model:
+        model, generator = Model(), torch.Generator().manual_seed(machine.index)
+        optimizer = torch.optim.Adam(model.parameters(), lr=0.05)
+        with lasgd.attach(model, optimizer, samples=STEPS, batch_size=1, config=lasgd.AveragingConfig(wire=wire)):
+            for _ in range((25, STEPS - 25)[machine.index]):
+                machine.compute()
+                for parameter in model.parameters():
+                    parameter.grad = torch.randn(parameter.shape, generator=generator) - 1
+                optimizer.step()
+                model.weight.data.mul_(mask)
+                model.other.data.clamp_(max=1.25)
+        return model
+
+    model = run_script(script).values[0]
+    assert not model.weight[:, ~mask].any() and model.weight[:, mask].mean() > 1.5
+    assert model.other.max() == 1.25
+
+
+@pytest.mark.parametrize("wire", WIRES)
 def test_weight_decay_that_the_script_applies_itself_is_not_amplified(wire):
     """Steps add 0.01 and the decay removes a twentieth, so the weights settle at 0.19."""
     model, _ = train(stepped=lambda rank: rank.model.weight.mul_(0.95), wire=wire, steps=150)

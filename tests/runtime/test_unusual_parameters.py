@@ -18,13 +18,14 @@ def train(
     create: Callable[[], tuple[nn.Module, torch.optim.Optimizer]],
     loss_of: Callable[[nn.Module, torch.Generator], torch.Tensor],
     wire: str = "sparse",
+    steps: int = STEPS,
 ) -> tuple[nn.Module, nn.Module]:
     """Returns the final model of two ranks, and their mean at the last step."""
 
     def script(machine: Machine) -> tuple[nn.Module, nn.Module]:
         (model, optimizer), generator = create(), torch.Generator().manual_seed(machine.index)
         config = lasgd.AveragingConfig(wire=wire)
-        with lasgd.attach(model, optimizer, samples=2 * STEPS, batch_size=1, config=config) as averaging:
+        with lasgd.attach(model, optimizer, samples=2 * steps, batch_size=1, config=config) as averaging:
             while not averaging.finished:
                 loss_of(model, generator).backward()
                 machine.compute()
@@ -75,8 +76,21 @@ def test_rows_that_few_batches_touch_move_as_far_with_adagrad_as_under_ddp():
         optimizer.step()
         optimizer.zero_grad()
     model, _ = train(create, loss_of)
-    # Without the adapted learning rate, they would move only 0.65 times as far.
     assert model.weight.mean().item() == pytest.approx(reference.weight.mean().item(), rel=0.1)
+
+
+@pytest.mark.parametrize("kind", [torch.optim.Adagrad, torch.optim.RMSprop, torch.optim.AdamW, torch.optim.SparseAdam])
+def test_a_large_table_of_which_a_batch_touches_few_rows_gets_a_higher_learning_rate(kind):
+    def distance(rows: int) -> float:
+        def create() -> tuple[nn.Module, torch.optim.Optimizer]:
+            is_sparse = kind in (torch.optim.Adagrad, torch.optim.SparseAdam)
+            model = nn.Embedding.from_pretrained(torch.zeros(rows, 1), freeze=False, sparse=is_sparse)
+            return model, kind(model.parameters(), lr=0.01)
+
+        model, _ = train(create, lambda model, _: -model(torch.arange(8)).sum(), wire="fp32", steps=20)
+        return model.weight[0].item()
+
+    assert distance(rows=256) / distance(rows=8) == pytest.approx(2**0.25, rel=0.05)
 
 
 def test_a_complex_parameter_learns_exactly_like_its_real_and_imaginary_parts():

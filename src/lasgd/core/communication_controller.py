@@ -38,6 +38,8 @@ FRAGMENT_LIMIT = 2**12
 """The largest fragment count that a user may choose."""
 SPARSE_FRAGMENTS = 4
 """The fragment count of sparse rounds. Fewer need larger buffers, and spend more bits on each index."""
+MAX_UNDIVIDED_ELEMENTS = 2**22
+"""Up to this size, buffers cost little, so sparse rounds send a model whole if the link has room for that."""
 
 QUANTIZE_STEPS = 5.0
 """The time to average the model in fp32 from which int8 is used. Below it, lower staleness has no measurable benefit
@@ -269,14 +271,23 @@ class CommunicationController:
 
     def _choose_sparsity(self, min_steps: float, load: float) -> None:
         times = self.times
-        self.fragments = SPARSE_FRAGMENTS if self._tunes_fragments else self.fragments
         payload_steps = max(MIN_PAYLOAD_STEPS * min_steps, PAYLOAD_FACTOR * min(times.latency, times.latency**0.5))
         target = min(payload_steps / max(times.transfer, 1e-9), MAX_LOAD_GROWTH * load)
+        if self._tunes_fragments:
+            self.fragments = self._sparse_fragments(target)
         if not MIN_RELATIVE_LOAD <= self._load(self.index_bits) / target <= MAX_RELATIVE_LOAD:
             self.index_bits = self._nearest_bits(target)
         if times.rounds >= MIN_TRIAL_INTERVAL and load == self._load(self.index_bits):
             self.index_bits += -1 if self.index_bits > MIN_INDEX_BITS else 2  # to measure the latency again
         self.is_probing &= times.rounds < MIN_ROUNDS or bool(self.burst_bytes)
+
+    def _sparse_fragments(self, target: float) -> int:
+        """Returns 1 if even the densest sparse format would otherwise stay far below the `target` load."""
+        if self._min_fragments > 1 or self._elements > MAX_UNDIVIDED_ELEMENTS or self.is_probing:
+            return SPARSE_FRAGMENTS
+        whole_load = self.size_ratio(find_codec("sparse"))
+        hysteresis = MIN_RELATIVE_LOAD if self.fragments == 1 else 1.0
+        return 1 if target >= hysteresis * whole_load else SPARSE_FRAGMENTS
 
     def _load(self, index_bits: int) -> float:
         return self.size_ratio(find_codec("sparse", index_bits)) / self.fragments

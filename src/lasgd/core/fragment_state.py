@@ -14,8 +14,8 @@ memory is free and holds that copy, so the copy costs no memory. The next correc
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import Enum
 
 import torch
@@ -23,6 +23,7 @@ from torch import Tensor
 
 from lasgd.core.flat_layout import ModelFragment
 from lasgd.core.fragment_views import FragmentViews, add_to_buffers
+from lasgd.core.write_constraint import WriteConstraint
 from lasgd.errors import InternalError
 
 
@@ -70,6 +71,8 @@ class FragmentState:
     """True while the rank is recovering and has not yet received the other ranks' mean of this fragment."""
     lacks_mean: bool = False
     """True from an extension of the layout to the next mean, while ranks have no common reference for quantization."""
+    constraints: list[tuple[WriteConstraint, Tensor]] = field(default_factory=list)
+    """After `absorb_model`, the constraints that corrections must keep, each with its view of the residual."""
 
     @property
     def is_pending(self) -> bool:
@@ -113,22 +116,29 @@ class FragmentState:
         self._add_residual()
         self.sent_step = step
 
-    def absorb_model(self, keeps_zeros: Callable[[str], bool]) -> None:
+    def absorb_model(self, constrained: Container[str]) -> None:
         """Stores z in the residual, so that x is no longer needed. The send buffer may be in use and is left alone.
 
-        In the tensors whose names `keeps_zeros` selects, elements that are zero in x stay zero.
+        The parameters that are named in `constrained` keep their zeros and their bounds from now on.
         """
         if self.state is WeightMergeMode.REPLACEMENT:
             return
         for group in self.views.groups:
             for index, (rows, residual) in enumerate(zip(group.rows, group.residual, strict=True)):
                 values = rows.live().to(residual, copy=True)
+                if rows.slot.name in constrained and not group.floors:
+                    self.constraints.append((WriteConstraint(rows.slot.values(), values), residual))
                 if self.state is not WeightMergeMode.EMPTY and not group.floors:
-                    values.add_(residual * (values != 0) if keeps_zeros(rows.slot.name) else residual)
+                    values.add_(residual)
                 elif self.state is WeightMergeMode.CORRECTION:
                     add_to_buffers([values], [residual], [group.floors[index].to(residual)])
                 residual.copy_(values)
+        self._apply_constraints()
         self.move("replace")
+
+    def _apply_constraints(self) -> None:
+        for constraint, residual in self.constraints:
+            constraint.apply(residual)
 
     @torch.no_grad()
     def apply(self, skips: Callable[[Tensor], bool] | None = None) -> None:
@@ -173,6 +183,7 @@ class FragmentState:
             torch.sub(mean[:end], sent, out=residual)
         elif self.state is WeightMergeMode.REPLACEMENT:
             residual.sub_(sent.sub_(mean[:end]))  # in this order, a rank that is alone gets no rounding error
+            self._apply_constraints()
         else:
             residual.add_(mean[:end]).sub_(sent)
         if has_buffers and views.buffer_groups:
@@ -181,6 +192,7 @@ class FragmentState:
 
     def replace(self, mean: Tensor) -> None:
         """Stores `mean` in the residual (the pending update), to overwrite the model's values when applied."""
+        self.constraints.clear()  # which were those of the values that it replaces
         self.views.residual.copy_(mean)
         self.move("replace")
 

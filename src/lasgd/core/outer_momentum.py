@@ -10,7 +10,9 @@ get the same overall effect, each local optimizer steps with these values:
     Adam, Muon, variants beta1          at most 0.5
                          lr             lr n^(3/8) (1 - beta)
                          weight decay   weight decay / n^(3/8), if it is decoupled from the gradient
+    RMSprop              lr             lr n^(3/8)
     Adagrad              lr             lr n^(1/2)
+    embedding tables     lr             n^(1/4) times the above, unless the optimizer is SGD
 
 SGD: momentum m amplifies a gradient by 1 / (1 - m). Local and outer momentum together amplify it as much as the user's
 momentum alone. If a schedule lowers the user's momentum below beta, the local optimizers get no momentum and a lower
@@ -28,8 +30,11 @@ SDEs and Scaling Rules for Adaptive Gradient Algorithms" (2022), arXiv 2205.1028
 steps too, but keeps its momentum, because orthogonalizing a noisier gradient loses most of the signal. A parameter that
 gets a gradient in only some steps needs a still higher learning rate (`sparse_lr_scale`).
 
-Adagrad divides by the root of the sum of all squared gradients. For an embedding row that few batches touch, a rank's
-sum has 1 / n of the terms, and its step counts 1 / n in the mean, so the square-root rule is exact.
+Adagrad divides by the root of the sum of all squared gradients. A rank's sum has 1 / n of the terms, and its step counts
+1 / n in the mean, so the square-root rule holds once a sum has many terms.
+
+An embedding row that few batches touch is different. Its gradient is normalized mostly by itself, so it takes a full
+step under DDP and needs the factor n here. A table has both frequent and rare rows, and gets a factor in between.
 
 Each parameter group has its own beta. Local steps must not be shorter than the user's if the parameters have 16 bits,
 because more of them would round to nothing. Such a group's beta is at most 1 - n^(-3/8), or 0 with SGD.
@@ -50,6 +55,9 @@ MAX_OUTER_MOMENTUM_WITH_ADAM = 0.65
 
 ADAM_LR_EXPONENT = 3 / 8
 """With n ranks, the learning rate of Adam-like optimizers is multiplied by n to this power."""
+
+RARE_ROWS_LR_EXPONENT = 1 / 4
+"""The learning rate of a table whose rows few batches touch is additionally multiplied by n to this power."""
 
 MIN_FRAGMENTS = 4
 """The minimum fragment count with outer momentum. With fewer, a cycle takes one to three local steps, momentum is
@@ -136,6 +144,28 @@ def is_normalized(group: Hyperparameters) -> bool:
     return "betas" in group or ("momentum" in group and ("ns_steps" in group or bool(group.get("use_muon"))))
 
 
+def is_adaptive(group: Hyperparameters) -> bool:
+    """Returns whether a group's optimizer divides the gradient by its past magnitudes."""
+    return is_normalized(group) or _is_adagrad(group) or _is_rmsprop(group)
+
+
+def _is_adagrad(group: Hyperparameters) -> bool:
+    return "initial_accumulator_value" in group
+
+
+def _is_rmsprop(group: Hyperparameters) -> bool:
+    return "alpha" in group and "centered" in group
+
+
+def rare_row_hyperparameters(local: Hyperparameters, ranks: int) -> dict[str, Any]:
+    """Returns the `local` values of an adaptive optimizer for a table of which each batch touches few rows."""
+    scale = ranks**RARE_ROWS_LR_EXPONENT
+    values = {**local, "lr": local["lr"] * scale}
+    if "weight_decay" in local:  # only decoupled weight decay is overridden
+        values["weight_decay"] = local["weight_decay"] / scale
+    return values
+
+
 def sparse_lr_scale(probability: float, ranks: int) -> float:
     """Returns the additional learning rate factor for a parameter that a rank's batch uses with this `probability`.
 
@@ -190,8 +220,10 @@ def local_hyperparameters(
         if is_decoupled and "weight_decay" in group:
             overrides["weight_decay"] = group["weight_decay"] / lr_scale
         return overrides
-    if "initial_accumulator_value" in group:  # Adagrad
+    if _is_adagrad(group):
         return {"lr": group["lr"] * ranks**0.5}
+    if _is_rmsprop(group):
+        return {"lr": group["lr"] * ranks**ADAM_LR_EXPONENT}
     if outer_momentum and (momentum := _sgd_momentum(group)):
         if boost_strength(boost, ranks, outer_momentum):
             return {

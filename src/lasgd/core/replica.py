@@ -659,7 +659,7 @@ class Replica:
                 return
             self.fences.before_saving()
             for entry in self._states:
-                entry.absorb_model(keeps_zeros=repeated.__contains__)  # so that masked weights are exactly zero
+                entry.absorb_model(constrained=repeated)
             if self.writes is not None:
                 self.writes.publish()
             self.fences.after_merge()

@@ -16,9 +16,11 @@ from lasgd.core.outer_momentum import (
     BoostStrength,
     Hyperparameters,
     boost_strength,
+    is_adaptive,
     is_normalized,
     local_hyperparameters,
     max_outer_momentum,
+    rare_row_hyperparameters,
     sparse_hyperparameters,
     sparse_lr_scale,
 )
@@ -31,6 +33,9 @@ MAX_BYPASSED_STEPS = 50
 
 RECENT_GRADIENTS = 7
 """How often a parameter gets a gradient is estimated from this many intervals between its gradients."""
+
+MIN_TABLE_ROWS, MAX_TOUCHED_SHARE = 256, 0.25
+"""A matrix is a table with rare rows if it has this many rows, and its first gradient touches at most this share."""
 
 TEMPORARY = "lasgd_temporary"
 """The key that marks a parameter group which exists only during a step."""
@@ -65,6 +70,8 @@ class HyperparameterOverride(RuntimeComponent):
         self._lr_scales: dict[int, float | None] = dict.fromkeys(map(id, local))  # None: not overridden
         self._intervals: dict[int, deque[int]] = {}  # steps between gradients; the last one is still growing
         self._unamplified: set[int] = set()
+        self._tables: set[int] = set()  # the parameters with rare rows
+        self._has_stepped: set[Optimizer] = set()
         self._handles = []
         for optimizer in optimizers:
             for index in range(len(optimizer.param_groups)):
@@ -151,7 +158,8 @@ class HyperparameterOverride(RuntimeComponent):
         originals = self._originals[optimizer] = []
         for index, group in enumerate(tuple(optimizer.param_groups)):
             overrides = self._weighted_values(optimizer, group, self._group_momentum(optimizer, index))
-            if (self._lr_scales or self._unamplified) and overrides and is_from_torch(optimizer):
+            has_exceptions = bool(self._lr_scales or self._unamplified or self._tables)
+            if has_exceptions and overrides and is_from_torch(optimizer):
                 overrides["params"] = self._split_group(optimizer, group, overrides)
             originals.append({name: group[name] for name in overrides})
             group.update(overrides)
@@ -164,13 +172,16 @@ class HyperparameterOverride(RuntimeComponent):
 
     def _split_group(self, optimizer: Optimizer, group: dict[str, Any], overrides: Hyperparameters) -> list[Tensor]:
         """Adds temporary groups for the parameters that need other values than `overrides`, and returns the rest."""
-        by_kind: dict[tuple[float | None, bool], list[Tensor]] = {}
+        by_kind: dict[tuple[float | None, bool, bool], list[Tensor]] = {}
         for parameter in group["params"]:
-            kind = self._lr_scales.get(id(parameter), 1.0), id(parameter) in self._unamplified
+            key = id(parameter)
+            kind = self._lr_scales.get(key, 1.0), key in self._unamplified, key in self._tables
             by_kind.setdefault(kind, []).append(parameter)
-        ordinary = by_kind.pop((1.0, False), [])
-        for (scale, is_unamplified), parameters in by_kind.items():
+        ordinary = by_kind.pop((1.0, False, False), [])
+        for (scale, is_unamplified, is_table), parameters in by_kind.items():
             values = self._weighted_values(optimizer, group, 0.0) if is_unamplified else overrides
+            if is_table:
+                values = rare_row_hyperparameters(values, self._ranks)
             if scale is None:
                 values = {}
             elif scale != 1.0:
@@ -182,6 +193,10 @@ class HyperparameterOverride(RuntimeComponent):
         self._restore(optimizer)
         if not is_from_torch(optimizer):
             return
+        if optimizer not in self._has_stepped:
+            self._has_stepped.add(optimizer)
+            for group in filter(is_adaptive, optimizer.param_groups):
+                self._tables.update(id(each) for each in group["params"] if _has_rare_rows(each.grad))
         for group in filter(is_normalized, optimizer.param_groups):
             for parameter in group["params"]:
                 if parameter.grad is None and parameter.requires_grad:
@@ -214,6 +229,17 @@ class HyperparameterOverride(RuntimeComponent):
 def is_from_torch(optimizer: Optimizer) -> bool:
     """Returns whether an optimizer's class is one of `torch.optim`, and not a subclass."""
     return type(optimizer).__module__.startswith("torch.optim")
+
+
+def _has_rare_rows(gradient: Tensor | None) -> bool:
+    """Returns whether a gradient is that of a large table, and is zero in most of its rows. Synchronizes."""
+    if type(gradient) is not Tensor or gradient.dim() != 2 or len(gradient) < MIN_TABLE_ROWS:
+        return False
+    if gradient.is_sparse:
+        touched = gradient.coalesce().indices()[0].unique().numel()
+    else:
+        touched = int(gradient.any(dim=1).sum())
+    return 0 < touched <= MAX_TOUCHED_SHARE * len(gradient)
 
 
 def _format(value: Any) -> str:
