@@ -3,10 +3,10 @@
 Two fresh processes average over Gloo. They only run the optimizer, on constant gradients that differ between the ranks.
 This produces real corrections without activations, which would obscure the measurement. F is the number of fragments.
 
-    extra memory     resident set with averaging minus without        <= (1 + 2/F) parameter bytes + 16 MB
-                     with outer momentum, which stores the mean       <= (2 + 2/F) parameter bytes + 16 MB
+    extra memory     resident set with averaging minus without        <= (2 + 2/F) parameter bytes + 16 MB
+                     with F = 1, which needs a separate copy          <= 5 parameter bytes + 16 MB
                      with int8                                        <= 3 parameter bytes + 16 MB
-    step boundaries  time in lasgd's optimizer hooks per cycle        <= 2 plain copies of the parameters
+    step boundaries  time in lasgd's optimizer hooks per step         <= 2 + 2/F plain copies of the parameters
     allocation       tensors allocated per round after the first cycle, and growth of the resident set
 
     python benchmarks/overhead/memory.py            about 10 minutes
@@ -23,7 +23,7 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -46,7 +46,8 @@ from shared.resnet50 import parameter_bytes, seeded_resnet50
 MB = 1_000_000
 RANKS = 2
 ALLOWANCE_BYTES = 16 * MB
-MAX_BOUNDARY_COPIES = 2.0
+FINGERPRINT_COPIES = 2.0
+"""The allowed time for detecting external writes, which reads the model twice in each step, in plain copies."""
 MAX_QUANTIZED_COPIES = 3.0
 """The allowed extra memory with a quantized wire format, which needs additional buffers, in parameter copies."""
 SMALL_BYTES = 1024
@@ -88,38 +89,40 @@ class Cell:
         """The allowed extra memory in copies of the parameters, excluding the fixed allowance of 16 MB."""
         if self.is_quantized:
             return MAX_QUANTIZED_COPIES
-        return (2 if self.outer_momentum else 1) + 2 / self.fragments
+        return (3 if self.fragments == 1 else 2) + 2 / self.fragments
 
 
-class StepHookTimer:
-    """Times an optimizer's step hooks by registering its own hooks before and after them."""
+class StepTimer:
+    """Times everything in `optimizer.step()` except the update of the parameters, which leaves the hooks."""
 
-    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
-        """Create it before the hooks to be timed are registered, and call `register_end_hooks` afterwards."""
+    def __init__(self, optimizer: torch.optim.SGD) -> None:
         self._optimizer = optimizer
-        self._begin_s = 0.0
-        self._elapsed_s = 0.0
-        optimizer.register_step_pre_hook(self._begin)
-        optimizer.register_step_post_hook(self._begin)
+        self._begin_s = self._elapsed_s = 0.0
         self.dispatch_mode: TorchDispatchMode | None = None
-        """A dispatch mode that is active while the timed hooks run."""
+        """A dispatch mode that is active while the hooks run."""
+        # Hooks of our own could not enclose those of lasgd, which stay closest to the step.
+        module = sys.modules[torch.optim.SGD.__module__]
+        self._update, module.sgd = module.sgd, self._untimed_update
 
-    def register_end_hooks(self) -> None:
-        """Registers the optimizer hooks that stop the timer."""
-        self._optimizer.register_step_pre_hook(self._end)
-        self._optimizer.register_step_post_hook(self._end)
+    def step(self) -> float:
+        """Steps the optimizer, and returns the seconds that its hooks have taken."""
+        self._elapsed_s = 0.0
+        self._begin()
+        self._optimizer.step()
+        self._end()
+        return self._elapsed_s
 
-    def take_s(self) -> float:
-        """Returns the time spent in the timed hooks since the previous call."""
-        elapsed_s, self._elapsed_s = self._elapsed_s, 0.0
-        return elapsed_s
+    def _untimed_update(self, *arguments: Any, **options: Any) -> None:
+        self._end()
+        self._update(*arguments, **options)
+        self._begin()
 
-    def _begin(self, *_: Any) -> None:
+    def _begin(self) -> None:
         if self.dispatch_mode is not None:
             self.dispatch_mode.__enter__()
         self._begin_s = time.perf_counter()
 
-    def _end(self, *_: Any) -> None:
+    def _end(self) -> None:
         self._elapsed_s += time.perf_counter() - self._begin_s
         if self.dispatch_mode is not None:
             self.dispatch_mode.__exit__(None, None, None)
@@ -207,9 +210,9 @@ def rank_main(rank: int, cell: Cell, rounds: int, cycles: int, seed: int, folder
         parameter.grad = torch.randn(parameter.shape, generator=generator)
     copies = [torch.empty_like(parameter) for parameter in parameters]
     plain_copy_s(copies, parameters)
-    clock = StepHookTimer(optimizer)
+    clock = StepTimer(optimizer)
     for _ in range(10):
-        optimizer.step()
+        clock.step()
     baseline_tensors, baseline = tensor_bytes(), resident_bytes()
     if cell.boost:  # the boost replaces the optimizer's momentum, so a real run never allocates that buffer
         optimizer.param_groups[0]["momentum"] = 0.0
@@ -229,12 +232,11 @@ def rank_main(rank: int, cell: Cell, rounds: int, cycles: int, seed: int, folder
             algorithm_settings={"outer_momentum": cell.outer_momentum, "boost": cell.boost},
         ),
     )
-    clock.register_end_hooks()
     on_round = RoundAllocationCounter()
     averaging.on_record(on_round)
     with averaging:
         if rank == 0:
-            figures = measure(averaging, optimizer.step, clock, on_round, copies, parameters, rounds, cycles, baseline)
+            figures = measure(averaging, clock, on_round, copies, parameters, rounds, cycles, baseline)
             extra_tensors = figures.pop("tensor_bytes") - baseline_tensors
             figures |= {"parameter_bytes": parameter_bytes(model), "extra_tensor_bytes": extra_tensors}
             figures |= {"parameter_tensors": len(parameters), "threads": torch.get_num_threads()}
@@ -246,8 +248,7 @@ def rank_main(rank: int, cell: Cell, rounds: int, cycles: int, seed: int, folder
 
 def measure(
     averaging: Averaging,
-    step: Callable[[], object],
-    clock: StepHookTimer,
+    clock: StepTimer,
     on_round: RoundAllocationCounter,
     copies: list[Tensor],
     parameters: Sequence[Tensor],
@@ -258,19 +259,18 @@ def measure(
     """Steps the optimizer on rank 0 and returns the memory, timing and allocation measurements."""
     fragments = len(averaging.replica.fragments)
     for _ in range(3):
-        next(cycle_times_s(averaging, step, clock))
+        time_cycle_s(averaging, clock)
     steady_state_tensors, steady_state = tensor_bytes(), resident_bytes()
     begin_round, boundary_s, copy_s = averaging.run_state.round, [], []
-    cycle_times = cycle_times_s(averaging, step, clock)
     while averaging.run_state.round < begin_round + rounds or len(boundary_s) < cycles:
-        boundary_s.append(next(cycle_times))
+        boundary_s.append(statistics.mean(time_cycle_s(averaging, clock)))
         copy_s.append(plain_copy_s(copies, parameters))
     later = resident_bytes()
 
     # Counting slows every operation down, so it comes last.
     on_round.is_enabled, clock.dispatch_mode = True, AllocationCounter()
     while on_round.rounds < 2 * fragments + 1:
-        step()
+        clock.step()
     on_round.is_enabled = False
     boundary_counter, clock.dispatch_mode = clock.dispatch_mode, None
     return {
@@ -279,7 +279,7 @@ def measure(
         "tensor_bytes": steady_state_tensors,
         "rounds": averaging.run_state.round - begin_round,
         "growth_bytes": {key: later[key] - steady_state[key] for key in later},
-        "boundary_s_per_cycle": quantiles(boundary_s),
+        "boundary_s_per_step": quantiles(boundary_s),
         "plain_copy_s": quantiles(copy_s),
         "boundary_in_copies": statistics.median(boundary_s) / statistics.median(copy_s),
         "deferred_merges": averaging.replica.deferred_merges,
@@ -293,18 +293,13 @@ def measure(
     }
 
 
-def cycle_times_s(averaging: Averaging, step: Callable[[], object], clock: StepHookTimer) -> Iterator[float]:
-    """Steps the optimizer and yields the time spent at step boundaries per cycle (one correction per fragment).
-
-    Step boundaries without a pending correction are included.
-    """
-    staleness, fragments = averaging.counters.staleness, len(averaging.replica.fragments)
-    while True:
-        before = staleness.merges
-        clock.take_s()
-        while staleness.merges < before + fragments:
-            step()
-        yield clock.take_s() * fragments / (staleness.merges - before)
+def time_cycle_s(averaging: Averaging, clock: StepTimer) -> list[float]:
+    """Steps until every fragment has been corrected once, and returns the time in the hooks of each step."""
+    staleness, times_s = averaging.counters.staleness, []
+    end = staleness.merges + len(averaging.replica.fragments)
+    while staleness.merges < end:
+        times_s.append(clock.step())
+    return times_s
 
 
 @torch.no_grad()
@@ -335,9 +330,9 @@ def make_bars(cell: Cell, figures: dict[str, Any]) -> list[Bar]:
     return [
         Bar(f"{name}: extra memory", round(extra / MB, 1), at_most=round(allowed / MB, 1), unit=" MB"),
         Bar(
-            f"{name}: step boundaries per cycle",
+            f"{name}: time in the hooks per step",
             figures["boundary_in_copies"],
-            at_most=MAX_BOUNDARY_COPIES,
+            at_most=FINGERPRINT_COPIES + 2 / cell.fragments,  # one fragment is corrected, and one is copied
             unit=" copies",
         ),
         *(() if cell.is_quantized else (without_allocation,)),

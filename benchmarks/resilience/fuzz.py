@@ -11,6 +11,7 @@ Decoders run one after the other. Their results are added to the stored ones, so
 
 from __future__ import annotations
 
+import gc
 import json
 import multiprocessing
 import os
@@ -35,6 +36,8 @@ from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 INPUTS, QUICK_INPUTS = 1_000_000, 500
 MAX_INPUT_BYTES, MAX_GROWTH_BYTES = 4096, 2**29
+INPUTS_PER_PROCESS = 100_000
+"""atheris 3.0 never frees the result of a comparison, which may be a tensor. So new processes continue the corpus."""
 TIMEOUT_S = 30
 """The limit for one input, which normally takes under a millisecond. It allows for a very busy machine."""
 
@@ -48,14 +51,15 @@ def mutate_input(data: bytes, max_size: int, seed: int) -> bytes:
 
 def run_libfuzzer(target: Target, inputs: int, seed: int, scratch: Path) -> None:
     """Fuzzes `target`, writes libFuzzer's output to `scratch`/log, and ends the process."""
-    log = os.open(scratch / "log", os.O_WRONLY | os.O_CREAT)
+    log = os.open(scratch / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     for stream in (sys.stdout, sys.stderr):
         os.dup2(log, stream.fileno())
     tempfile.tempdir = str(scratch)  # libFuzzer exits without any cleanup
-    corpus = tempfile.mkdtemp()
+    corpus = scratch / "corpus"
+    corpus.mkdir(exist_ok=True)
     FOUND.mkdir(exist_ok=True)
     for index, data in enumerate([*target.seeds(), *target.found()]):
-        Path(corpus, f"seed-{index}").write_bytes(data)
+        (corpus / f"seed-{index}").write_bytes(data)
     options = {"runs": inputs, "seed": seed + 1, "max_len": MAX_INPUT_BYTES, "timeout": TIMEOUT_S}
     options |= {"artifact_prefix": FOUND / f"{target.name}-", "print_final_stats": 1, "report_slow_units": TIMEOUT_S}
     flags = [f"-{option}={value}" for option, value in options.items()]
@@ -63,25 +67,30 @@ def run_libfuzzer(target: Target, inputs: int, seed: int, scratch: Path) -> None
         # A limit of the address space also catches allocations that are never written to.
         limit_bytes = psutil.Process().memory_info().vms + MAX_GROWTH_BYTES
         resource.setrlimit(resource.RLIMIT_AS, (limit_bytes, limit_bytes))
-        atheris.Setup([sys.argv[0], *flags, corpus], run, custom_mutator=mutate_input)
+        atheris.Setup([sys.argv[0], *flags, str(corpus)], run, custom_mutator=mutate_input)
+        gc.freeze()  # or every full collection would traverse all of PyTorch
         atheris.Fuzz()
 
 
 def fuzz(target: Target, inputs: int, seed: int) -> dict[str, Any]:
-    """Fuzzes one target in a forked process, and returns its figures. Prints the end of the log after a failure."""
+    """Fuzzes one target in forked processes, and returns its figures. Prints the end of the log after a failure."""
     with tempfile.TemporaryDirectory() as scratch:
-        arguments, before = (target, inputs, seed, Path(scratch)), os.times()
-        process = multiprocessing.get_context("fork").Process(target=run_libfuzzer, args=arguments)
-        process.start()
-        process.join()
+        before, has_failed = os.times(), False
+        for done in range(0, inputs, INPUTS_PER_PROCESS):
+            arguments = (target, min(INPUTS_PER_PROCESS, inputs - done), seed + done, Path(scratch))
+            process = multiprocessing.get_context("fork").Process(target=run_libfuzzer, args=arguments)
+            process.start()
+            process.join()
+            if has_failed := process.exitcode != 0:
+                break
         after, log = os.times(), Path(scratch, "log").read_text(errors="replace")
-    if process.exitcode:
+    if has_failed:
         print(log[-3000:])
     executed, edges = re.findall(r"number_of_executed_units: (\d+)", log), re.findall(r"cov: (\d+)", log)
     cpu_s = after.children_user + after.children_system - before.children_user - before.children_system
     return {
-        "inputs": int(executed[-1]) if executed else 0,
-        "failed": process.exitcode != 0,
+        "inputs": sum(map(int, executed)),
+        "failed": has_failed,
         "covered edges": int(edges[-1]) if edges else 0,
         "CPU seconds": round(cpu_s, 1),
     }

@@ -70,13 +70,13 @@ def node_accuracy(results: Mapping[str, Result]) -> str:
 def rank_overhead(results: Mapping[str, Result]) -> str:
     """Tabulates the extra memory and the time spent at step boundaries."""
     figures = results["memory"]["figures"]
-    columns = ("settings", "extra memory", "time at the step boundaries", "a plain copy of the parameters")
+    columns = ("settings", "extra memory", "time in the hooks per step", "a plain copy of the parameters")
     return table(columns, ([description, *_cost(figures[name])] for name, description in COSTS.items()))
 
 
 def _cost(figures: Mapping[str, Any]) -> list[str]:
     extra = max(figures["extra_bytes"]["rss"], figures["extra_tensor_bytes"])
-    seconds = figures["boundary_s_per_cycle"]["median"], figures["plain_copy_s"]["median"]
+    seconds = figures["boundary_s_per_step"]["median"], figures["plain_copy_s"]["median"]
     return [f"{extra / 1e6:.0f} MB", *(f"{1e3 * value:.0f} ms" for value in seconds)]
 
 

@@ -19,6 +19,7 @@ from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
 from lasgd.checkpoint.checkpointer import AutomaticCheckpoints, Checkpointer
 from lasgd.config import AveragingConfig, check_budget
+from lasgd.core.communication_controller import fewest_fragments
 from lasgd.core.flat_layout import FlatLayout
 from lasgd.core.outer_momentum import MIN_FRAGMENTS, check_momentum, default_outer_settings
 from lasgd.core.rank_counters import RankCounters
@@ -170,10 +171,11 @@ def attach(
             spec = registry.find(spec.name, {**agreed, **(config.algorithm_settings or {})})
         if node is not None and adapts:
             spec = registry.find(spec.name, node.wait_gathered("momentum", asdict(spec.settings))[0])
+        fragments = spec.fragments(config.fragments)
         replica = (GradientSyncedReplica if config.ddp else Replica)(
             layout,
             RankCounters(batch_size, group.rank),
-            spec.initial_fragments(config.fragments),
+            fewest_fragments(spec.min_fragments, layout.size) if fragments == "auto" else fragments,
             keeps_mean=spec.supports_fragments or group.policy.survives_lost_rank,
             averages_on_host=config.averages_on == "host",
         )
@@ -197,7 +199,6 @@ def attach(
             node.wait_members(group)  # a lost rank may have changed the members
         if samples is not None and not is_follower:
             check_budget(f"samples: {samples:,}", samples, group.world_size, min(batch_sizes.values()))
-        fragments = spec.fragments(config.fragments)
         schedule |= {"min_fragments": spec.min_fragments, "model_size": (layout.size, layout.dtype.itemsize)}
         run_state = SharedRunState(group.world_size, fragments=fragments, is_local=group.is_local, **schedule)
         run_state.members = group.members

@@ -14,8 +14,10 @@ from lasgd.core.communication_controller import CommunicationController
 class Link:
     """Runs rounds as ranks do: a duration is reported a round late, and a fragment count applies after a cycle."""
 
-    def __init__(self, elements: int = 10**7, noise: float = 0.1, seed: int = 0, wire: str = "auto"):
-        self.controller = CommunicationController(wire, "auto", 4, elements, 4)
+    def __init__(
+        self, elements: int = 10**7, noise: float = 0.1, seed: int = 0, wire: str = "auto", min_fragments: int = 4
+    ):
+        self.controller = CommunicationController(wire, "auto", min_fragments, elements, 4)
         self.controller.probe()
         self._noise, self._random, self._index, self._previous = noise, random.Random(seed), 0, None
         self.wires: list[str] = []
@@ -58,6 +60,25 @@ def test_on_a_slow_link_no_round_is_long_and_the_link_stays_busy(transfer):
     durations = Link().run(0.2, transfer, 300)
     assert max(durations) < 6
     assert 0.75 < statistics.median(durations) < 2.2
+
+
+@pytest.mark.parametrize(
+    ("elements", "min_fragments", "transfer", "fragments"),
+    [
+        (10**6, 1, 45, 1),
+        (10**6, 4, 45, 4),
+        (10**8, 1, 45, 4),
+        (10**6, 1, 2000, 4),
+        (10**6, 1, 0.1, 1),
+        (10**8, 1, 0.1, 2),
+    ],
+)
+def test_only_a_small_model_without_outer_momentum_is_sent_whole_and_only_if_the_link_has_room(
+    elements, min_fragments, transfer, fragments
+):
+    link = Link(elements, min_fragments=min_fragments, noise=0.0)
+    link.run(0.5, transfer, 50)
+    assert link.controller.fragments == fragments
 
 
 def test_at_high_latency_the_payload_takes_about_as_long_as_the_latency():

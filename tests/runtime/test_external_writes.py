@@ -322,6 +322,25 @@ def test_counters_and_running_statistics_follow_the_steps_of_the_average_rank(wi
     assert model.running.mean() == pytest.approx(1.0, abs=0.25)
 
 
+def test_a_joining_rank_receives_a_boolean_mask_that_the_script_has_reassigned():
+    def create_model() -> Model:
+        model = Model()
+        model.register_buffer("is_kept", torch.ones(4, dtype=torch.bool))
+        return model
+
+    def prune(rank: Rank) -> None:
+        if rank.step == 3 and not rank.averaging.has_joined:
+            rank.model.is_kept = torch.tensor([True, False, True, False])
+
+    def record(rank: Rank) -> None:
+        if rank.averaging.has_joined:
+            received.append(rank.model.is_kept.tolist())
+
+    received = []
+    train(create_model=create_model, started=record, stepped=prune, faults=[Fault("join", (2,), 8.0)])
+    assert received == [[True, False, True, False]]
+
+
 def test_buffers_that_the_first_forward_pass_resizes_end_as_those_of_one_rank():
     def observe(rank: Rank) -> None:
         rank.model.mask.resize_(50).fill_(rank.step + 1000 * rank.averaging.rank)

@@ -39,7 +39,7 @@ FRAGMENT_LIMIT = 2**12
 SPARSE_FRAGMENTS = 4
 """The fragment count of sparse rounds. Fewer need larger buffers, and spend more bits on each index."""
 MAX_UNDIVIDED_ELEMENTS = 2**22
-"""Up to this size, buffers cost little, so sparse rounds send a model whole if the link has room for that."""
+"""Only a model of up to this size is sent in a single fragment by choice, because that needs the most memory."""
 
 QUANTIZE_STEPS = 5.0
 """The time to average the model in fp32 from which int8 is used. Below it, lower staleness has no measurable benefit
@@ -123,6 +123,11 @@ def find_controller_defect(state: ControllerState) -> str | None:
     return "a round has no duration or no load" if min(divisors, default=1.0) < 1e-20 else None
 
 
+def fewest_fragments(min_fragments: int, elements: int) -> int:
+    """Returns the count with which `fragments="auto"` begins, for an algorithm that needs `min_fragments`."""
+    return min_fragments if elements <= MAX_UNDIVIDED_ELEMENTS else max(2, min_fragments)
+
+
 class RoundTimeModel:
     """Estimates the latency a and the transfer time b from the durations of rounds. It uses medians of recent ones."""
 
@@ -182,9 +187,10 @@ class CommunicationController:
     def __init__(self, wire: str, fragments: int | Literal["auto"], min_fragments: int, elements: int, itemsize: int):
         """Tunes whichever of `wire` and `fragments` is "auto", for a model with `elements` of `itemsize` bytes each."""
         self._requested_wire, self._tunes_fragments = wire, fragments == "auto"
-        self._min_fragments, self._elements, self._itemsize = min_fragments, elements, itemsize
+        self._min_fragments = fewest_fragments(min_fragments, elements)
+        self._elements, self._itemsize = elements, itemsize
         self.wire, self.index_bits = "fp32" if wire == "auto" else wire, MIN_INDEX_BITS
-        self.fragments = min_fragments if fragments == "auto" else fragments
+        self.fragments = self._min_fragments if fragments == "auto" else fragments
         self.needs_codec = False
         """If True, "auto" uses int8 in place of fp32, because only compressed rounds have unequal shares."""
         self.is_probing = False
@@ -283,7 +289,7 @@ class CommunicationController:
 
     def _sparse_fragments(self, target: float) -> int:
         """Returns 1 if even the densest sparse format would otherwise stay far below the `target` load."""
-        if self._min_fragments > 1 or self._elements > MAX_UNDIVIDED_ELEMENTS or self.is_probing:
+        if self._min_fragments > 1 or self.is_probing:
             return SPARSE_FRAGMENTS
         whole_load = self.size_ratio(find_codec("sparse"))
         hysteresis = MIN_RELATIVE_LOAD if self.fragments == 1 else 1.0

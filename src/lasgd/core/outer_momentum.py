@@ -30,8 +30,8 @@ SDEs and Scaling Rules for Adaptive Gradient Algorithms" (2022), arXiv 2205.1028
 steps too, but keeps its momentum, because orthogonalizing a noisier gradient loses most of the signal. A parameter that
 gets a gradient in only some steps needs a still higher learning rate (`sparse_lr_scale`).
 
-Adagrad divides by the root of the sum of all squared gradients. A rank's sum has 1 / n of the terms, and its step counts
-1 / n in the mean, so the square-root rule holds once a sum has many terms.
+Adagrad divides by the root of the sum of all squared gradients. A rank's sum has 1 / n of the terms, and its step
+counts 1 / n in the mean, so the square-root rule holds once a sum has many terms.
 
 An embedding row that few batches touch is different. Its gradient is normalized mostly by itself, so it takes a full
 step under DDP and needs the factor n here. A table has both frequent and rare rows, and gets a factor in between.

@@ -18,8 +18,8 @@ from lasgd.core.fragment_views import FragmentViews
 from lasgd.core.tensor_survey import MIN_EXPONENT
 
 MAX_CYCLES_BETWEEN_MEASUREMENTS = 64
-CHUNK_SIZE = 1 << 20
-"""Only this many elements of each tensor are measured, which limits the temporary memory."""
+MAX_SAMPLE_SIZE = 1 << 14
+"""At most this many evenly spaced elements of each tensor are measured, which limits the temporary memory."""
 
 
 class UpdateScales:
@@ -38,11 +38,11 @@ class UpdateScales:
         ranges = [rows for group in views.parameter_groups for rows in group.rows]
         if not ranges:
             return False
-        parts = [slice(rows.begin - begin, min(rows.end, rows.begin + CHUNK_SIZE) - begin) for rows in ranges]
+        parts = [_sample(rows.begin - begin, rows.end - begin) for rows in ranges]
         distances = torch.stack([torch.dist(views.sent[part], mean[part]) for part in parts]).tolist()
         for rows, part, distance in zip(ranges, parts, distances, strict=True):
             if 0 < distance < math.inf:
-                rms = distance / math.sqrt(part.stop - part.start)
+                rms = distance / math.sqrt(len(range(part.start, part.stop, part.step)))
                 self._sizes[rows.slot.name] = rms, rows.slot.end - rows.slot.begin
         return True
 
@@ -58,3 +58,8 @@ class UpdateScales:
     def differs_from(self, agreed: Mapping[str, int]) -> bool:
         """Returns whether the measured exponent of some parameter is far from the `agreed` one."""
         return any(abs(own - agreed.get(name, 0)) > MIN_EXPONENT for name, own in self.exponents().items())
+
+
+def _sample(begin: int, end: int) -> slice:
+    """Returns an evenly spaced sample of a range. Its stride is odd, so that it covers all columns of most matrices."""
+    return slice(begin, end, math.ceil((end - begin) / MAX_SAMPLE_SIZE) | 1)

@@ -58,12 +58,20 @@ class WriteDetector:
         self._is_running = torch.zeros_like(self._is_buffer)  # the buffers that keep changing
         self._accepted = zeros.new_empty(2, len(self.slots))  # the sums and the sampled elements
         self._current = torch.empty_like(self._accepted)
+        self._norms = zeros.clone()
+        # Intermediate results, which a step boundary must not allocate.
+        self._differences, self._change, self._threshold = (
+            torch.empty_like(self._accepted),
+            zeros.clone(),
+            zeros.clone(),
+        )
+        self._has_changed, self._is_large = torch.empty_like(self._is_buffer), torch.empty_like(self._is_buffer)
         self._addresses: list[int] = []
         self._measured: list[Tensor] = []
         self._sampled: list[Tensor] = []
         self._steps, self._has_checked, self._has_changed_buffers = 0, False, False
         self.accept()
-        self._norms = self._measure_norms()
+        self._measure_norms()
 
     @property
     def holds_copies(self) -> bool:
@@ -83,14 +91,17 @@ class WriteDetector:
         if self._steps < CALIBRATION_STEPS and self._has_checked:
             self._is_running |= has_changed & self._is_buffer
         self._has_checked = True
-        self._unreported.add_(has_changed & (change > self._factors * self._recent))
-        torch.where(has_changed, torch.maximum(change, RECENT_DECAY * self._recent), self._recent, out=self._recent)
+        threshold = torch.mul(self._factors, self._recent, out=self._threshold)
+        is_large = torch.gt(change, threshold, out=self._is_large)
+        self._unreported.add_(is_large.logical_and_(has_changed))
+        decayed = torch.mul(self._recent, RECENT_DECAY, out=self._threshold)
+        torch.where(has_changed, change.clamp_(min=decayed), self._recent, out=self._recent)
 
     def count_step(self) -> None:
         """Counts a completed step boundary."""
         self._steps += 1
         if self._steps.bit_count() == 1 or self._steps % MAX_STEPS_BETWEEN_NORMS == 0:
-            self._norms = self._measure_norms()
+            self._measure_norms()
         if self._steps == CALIBRATION_STEPS:
             self._exclude_masks()
 
@@ -126,10 +137,14 @@ class WriteDetector:
     def _compare(self) -> tuple[Tensor, Tensor]:
         """Returns by how much each fingerprint has changed, and whether that is more than a rounding error, (T,)."""
         self._fingerprint(self._current)
-        accepted = self._accepted.nan_to_num(0.0, 0.0, 0.0)  # so that a rollback from NaN or Inf is a change
+        # NaN and Inf count as zero, so that a rollback from them is a change.
+        accepted = torch.nan_to_num(self._accepted, 0.0, 0.0, 0.0, out=self._differences)
+        threshold = torch.abs(accepted[0], out=self._threshold)
+        threshold.clamp_(min=self._norms).mul_(RELATIVE_TOLERANCE)
+        differences = accepted.sub_(self._current).abs_()
         # A rank whose weights have become NaN or Inf recovers from the mean of the others instead.
-        change = (self._current - accepted).abs_().amax(0).nan_to_num_(0.0, 0.0)
-        return change, change > RELATIVE_TOLERANCE * torch.maximum(self._norms, accepted[0].abs())
+        change = torch.amax(differences, 0, out=self._change).nan_to_num_(0.0, 0.0)
+        return change, torch.gt(change, threshold, out=self._has_changed)
 
     @torch.no_grad()
     def _fingerprint(self, out: Tensor) -> None:
@@ -145,8 +160,8 @@ class WriteDetector:
             sums = torch._foreach_norm(self._measured, 1, self._dtype)
         torch.stack([*sums, *self._sampled], out=out.view(-1))
 
-    def _measure_norms(self) -> Tensor:
-        return torch.stack(torch._foreach_norm(self._measured, 2, self._dtype)).nan_to_num_(0.0, 0.0)
+    def _measure_norms(self) -> None:
+        torch.stack(torch._foreach_norm(self._measured, 2, self._dtype), out=self._norms).nan_to_num_(0.0, 0.0)
 
     def _apply_repeated(self) -> None:
         repeated = self.repeated

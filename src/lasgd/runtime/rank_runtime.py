@@ -104,7 +104,7 @@ class RankRuntime:
             self.communicator,
             ParentWatchdog(replica.counters, group.rank, self.leave if group.policy.survives_lost_rank else None),
             self._trained,
-            FrozenWeightServer(context, frozen) if group.rendezvous.messenger else None,
+            FrozenWeightServer(context, self._averaged_model, frozen) if group.rendezvous.messenger else None,
             node_sync,
             P2PWorker(context, self.p2p) if self.p2p else None,
         ]

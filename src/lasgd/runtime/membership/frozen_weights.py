@@ -16,7 +16,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from lasgd.core.status_header import RankStatusField
 from lasgd.errors import MalformedMessageError, PeerError
@@ -88,9 +88,21 @@ def _wait_responsive(messenger: Messenger, contacts: Mapping[int, Contact]) -> i
 class FrozenWeightServer(BackgroundComponent):
     """Answers `wait_frozen_weights` from this rank's first step on, with one thread per joining rank."""
 
-    def __init__(self, context: RankContext, tensors: Sequence[Tensor]):
+    def __init__(self, context: RankContext, model: nn.Module, tensors: Sequence[Tensor]):
         super().__init__("weight-server", None, context.lifecycle)
         self._context, self._tensors = context, tensors
+        self._buffer_owners = {
+            id(buffer): (module, name)
+            for module in model.modules()
+            for name, buffer in module.named_buffers(recurse=False)
+        }
+
+    def _current(self, tensor: Tensor) -> Tensor:
+        """Returns the buffer that a module has assigned in place of `tensor`, or else `tensor` itself."""
+        if id(tensor) not in self._buffer_owners:
+            return tensor
+        current = getattr(*self._buffer_owners[id(tensor)], None)
+        return current if isinstance(current, Tensor) and current.dtype == tensor.dtype else tensor
 
     def _run(self) -> None:
         group, messenger, transfers = self._context.group, self._context.group.rendezvous.messenger, {}
@@ -117,8 +129,9 @@ class FrozenWeightServer(BackgroundComponent):
         messenger.limit_queueing(name, max(MIN_QUEUEING_S, round_s / 4))  # a round passes the queue twice
         with contextlib.suppress(PeerError):  # the joining rank reports it, or tries another member
             timeout_s = self._context.config.start_timeout_s
-            wait_resized(pair, self._tensors, True, timeout_s)
-            wait_broadcast(pair, self._tensors, timeout_s, what="frozen weights")
+            tensors = [self._current(tensor) for tensor in self._tensors]
+            wait_resized(pair, tensors, True, timeout_s)
+            wait_broadcast(pair, tensors, timeout_s, what="frozen weights")
         messenger.limit_queueing(name, math.inf)
         pair.leave()
 
