@@ -226,8 +226,8 @@ def attach(
         if saves and recorder is not None:
             _wait_resumed(runtime, averaging, recorder, model, must_resume)
         if group.policy.survives_lost_rank and (state_file := os.environ.get(STATE_FILE)):
-            runtime.components.append(LauncherLink(averaging, runtime.min_ranks, Path(state_file)))
-            runtime.components.append(FallbackSaver(context, averaging.leadership, whole_model, averaging.close))
+            saver = FallbackSaver(context, averaging.leadership, whole_model, averaging.close)
+            runtime.components += [LauncherLink(averaging, runtime.min_ranks, saver, Path(state_file)), saver]
         return averaging
 
 

@@ -36,6 +36,17 @@ def test_a_write_is_attributed_to_its_tensor(write, dtype):
     assert detected(write, dtype) == ["weight"]
 
 
+@pytest.mark.parametrize("size", [3, 12, 127, 128, 192, 1000])
+@pytest.mark.parametrize("is_transposed", [False, True])
+def test_writes_that_keep_the_sum_and_the_diagonal_are_detected(size, is_transposed):
+    values = torch.randn(size, size)
+    model = nn.ParameterDict({"weight": values.T if is_transposed else values})
+    detector = WriteDetector(FlatLayout(model))
+    values.copy_((values + values.T) / 2)
+    detector.check()
+    assert detector.wait_pending() == ["weight"]
+
+
 def test_a_perturbation_that_is_undone_up_to_rounding_is_no_write():
     noise = 0.05 * torch.randn(200, 300)
     assert detected(lambda weight: weight.add_(noise).sub_(noise)) == []

@@ -22,6 +22,8 @@ def reach(point):
         signal.raise_signal(signal.SIGKILL)
     if f"{os.environ['LASGD_RANK']} {point}" in os.environ["HANGS"]:
         time.sleep(600)
+    if f"{os.environ['LASGD_RANK']} {point}" in os.environ["IS_PREEMPTED"] and os.environ.pop("ONCE", ""):
+        os.kill(os.getppid(), signal.SIGTERM)
 
 reach("import")
 model = torch.nn.Linear(1, 1)
@@ -49,6 +51,7 @@ def run(tmp_path):
     """Returns a function that runs rank 0 and rank 1 on a machine each, and returns both commands."""
     (tmp_path / "train.py").write_text(SCRIPT)
     defaults = {"FAILS": "", "IS_KILLED": "", "HANGS": "", "STOPS_IF": "True", "SAVES_IF": "averaging.is_leader"}
+    defaults |= {"IS_PREEMPTED": "", "ONCE": "yes"}
     defaults |= {"XDG_CACHE_HOME": str(tmp_path / "cache"), "TMPDIR": str(tmp_path)}
     with ExitStack() as stack:
 
@@ -70,7 +73,7 @@ def models(tmp_path) -> list[str]:
 
 
 def assert_has_fallback_model(command: Command) -> None:
-    [path] = re.findall(r"The final model is in (\S+)", command.err)
+    [path] = re.findall(r"The model is in (\S+)", command.err)
     assert f"weight {torch.load(path)['weight'].item()}" in command.out
 
 
@@ -102,6 +105,16 @@ def test_a_leader_that_is_killed_after_training_fails_both_commands_but_costs_no
     assert (first.wait(), second.wait()) == (1, 1), first.err + second.err
     assert "the leader, rank 0, did not reach the end of its script" in second.err
     assert_has_fallback_model(second)
+
+
+@pytest.mark.slow
+def test_the_last_machine_to_be_preempted_saves_the_model_of_a_run_without_checkpoints(run, tmp_path):
+    stops_if = f"{IS_RANK_0_LOST} and reach('alone')"
+    first, second = run(IS_PREEMPTED="0 training, 1 alone", STOPS_IF=stops_if)
+    assert (first.wait(), second.wait()) == (0, 0), first.err + second.err
+    assert "all ranks have left" in second.err and "all ranks have left" not in first.err
+    [name] = models(tmp_path)
+    assert name in second.err and torch.load(tmp_path / name)["weight"].isfinite()
 
 
 @pytest.mark.slow

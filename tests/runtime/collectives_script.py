@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import time
@@ -108,3 +109,15 @@ for scenario, options in SCENARIOS:
         os.rename(message.split(" and in ")[-1].split(" on rank")[0], f"{scenario.__name__}.pt")
     dist.barrier()
 dist.destroy_process_group()
+
+
+# A sweep catches the error of a run that has diverged, and leaves that run open.
+model = torch.nn.Linear(8, 8)
+optimizer = torch.optim.SGD(model.parameters(), lr=float("inf"))
+averaging = lasgd.attach(model, optimizer, samples=10**9, batch_size=1)
+with contextlib.suppress(lasgd.DivergenceError):
+    for _ in averaging.batches([0]):
+        model(torch.ones(8)).sum().backward()
+        optimizer.step()
+time.sleep(0.2 * rank)
+dist.barrier()

@@ -62,6 +62,32 @@ class ShufflesInPlace:
             yield from pack(bucket)
 
 
+class ReusesItsList(TokenBatches):
+    def __iter__(self):
+        batch = []
+        for indices in pack(self.sampler):
+            batch[:] = indices
+            yield batch
+
+
+class Tuples(TokenBatches):
+    def __iter__(self):
+        return map(tuple, pack(self.sampler))
+
+
+class ListIndexed:
+    def __len__(self):
+        return N
+
+    def __getitem__(self, indices):
+        return DATA[list(indices)]
+
+
+class ReversedElasticSampler(lasgd.ElasticSampler):
+    def __iter__(self):
+        return reversed(list(super().__iter__()))
+
+
 class Reversing:
     def __init__(self, sampler):
         self.base = sampler
@@ -183,6 +209,9 @@ LOADERS = {
     "batches from the sampler": lambda r: DataLoader(DATA, None, sampler=TokenBatches(DistributedSampler(DATA, 3, r))),
     "BatchSampler": lambda r: DataLoader(DATA, batch_sampler=BatchSampler(DistributedSampler(DATA, 3, r), 7, False)),
     "wrapped sampler": lambda r: DataLoader(DATA, 7, sampler=Reversing(DistributedSampler(DATA, 3, r))),
+    "reused list": lambda r: DataLoader(DATA, batch_sampler=ReusesItsList(lasgd.ElasticSampler(DATA))),
+    "tuples": lambda r: DataLoader(ListIndexed(), None, sampler=Tuples(lasgd.ElasticSampler(DATA))),
+    "subclass of ElasticSampler": lambda r: DataLoader(DATA, 7, sampler=ReversedElasticSampler(DATA)),
     "device mover": lambda r: Mover(sharded(r)),
     "lookahead": lambda r: Lookahead(sharded(r)),
     "nested wrappers": lambda r: Lookahead(Mover(tqdm(sharded(r), file=io.StringIO()))),
@@ -254,6 +283,36 @@ def test_the_order_of_a_pass_does_not_depend_on_the_passes_before_it(make_rng):
     veteran, joining = (SharedLoader(DataLoader(DATA, batch_sampler=ShufflesInPlace(make_rng(0)))) for _ in range(2))
     passes = [fixed_shard(veteran, number) for number in range(4)]
     assert fixed_shard(joining, 3) == passes[3] != passes[2]
+
+
+@pytest.mark.parametrize("first", [0, 4])
+def test_a_sampler_that_advances_by_itself_yields_the_passes_of_a_plain_data_loader(first):
+    class NextThird:
+        offset = 0
+
+        def __iter__(self):
+            indices, self.offset = range(self.offset, self.offset + 80), (self.offset + 80) % N
+            return iter(indices)
+
+    plain = DataLoader(DATA, batch_sampler=TokenBatches(NextThird()))
+    expected = [[batch.tolist() for batch in plain] for _ in range(7)]
+    shared = SharedLoader(DataLoader(DATA, batch_sampler=TokenBatches(NextThird())))
+    for number in [*range(first, 7), 1]:
+        assert fixed_shard(shared, number) == expected[number]
+
+
+def test_a_script_can_change_the_batch_size_between_epochs():
+    model, sizes = small_model(), []
+    loader = DataLoader(DATA, batch_sampler=BatchSampler(lasgd.ElasticSampler(DATA), 4, drop_last=False))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    with alone(model, optimizer, samples=EPOCHS * N, batch_size=4) as averaging:
+        for epoch in averaging.epochs(EPOCHS):
+            loader.batch_sampler.batch_size = 10 * 2**epoch
+            sizes.append([])
+            for batch in averaging.batches(loader):
+                sizes[-1].append(len(batch))
+                train_step(model, optimizer, seed=0)
+    assert [(max(each), sum(each)) for each in sizes] == [(10, N), (20, N), (40, N)]
 
 
 def test_fixed_shards_of_varying_batches_have_equal_lengths_and_cover_the_pass():

@@ -319,11 +319,19 @@ def local_names(model: nn.Module, broadcast_buffers: bool = True) -> set[str]:
     return names
 
 
+def check_not_lazy(model: nn.Module) -> None:
+    """Raises ConfigurationError if a lazy module has not created its tensors yet."""
+    for name, tensor in itertools.chain(model.named_parameters(), model.named_buffers()):
+        if is_lazy(tensor):
+            raise ConfigurationError(f"{name!r} is lazy; run one forward pass before attach")
+
+
 def _model_tensors(model: nn.Module, local: Container[str]):
     """Returns the parameters and the persistent floating-point buffers to average, without the `local` ones.
 
     Both are lists of (name, owner, key, tensor), in which tied tensors come once.
     """
+    check_not_lazy(model)
     parameters, buffers, seen = [], [], set()
     for prefix, owner in model.named_modules():
         persistent = {key: b for key, b in owner._buffers.items() if key not in owner._non_persistent_buffers_set}
@@ -331,8 +339,6 @@ def _model_tensors(model: nn.Module, local: Container[str]):
             name = f"{prefix}.{key}" if prefix else key
             if tensor is None:
                 continue
-            if is_lazy(tensor):
-                raise ConfigurationError(f"{name!r} is lazy; run one forward pass before attach")
             if memory_key(tensor) in seen or name in local or not tensor.numel():
                 continue
             seen.add(memory_key(tensor))

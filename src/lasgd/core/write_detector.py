@@ -1,9 +1,10 @@
 """Detects external writes: changes of the model's tensors that no optimizer step has made.
 
 Loading weights, masking, clamping and rolling back are such writes. The detector takes a fingerprint of every tensor,
-its sum and one element, at the end of each optimizer step, and compares it at the start of the next. Weights that
-were swapped out and restored in between do not count. All of this stays on the model's device, so the training thread
-does not synchronize with it. The communicator reads the result.
+at the end of each optimizer step, and compares it at the start of the next. It consists of the tensor's sum, which
+reveals a write to a few elements, and of evenly spaced elements, which reveal one that keeps the sum, such as a
+permutation. Weights that were swapped out and restored in between do not count. All of this stays on the model's
+device, so the training thread does not synchronize with it. The communicator reads the result.
 """
 
 from __future__ import annotations
@@ -22,6 +23,9 @@ RELATIVE_TOLERANCE = 1e-6
 
 MAX_MEASURED_ELEMENTS = 2**24
 """Of a larger tensor, only evenly spaced rows are measured. A step may touch very little of a large embedding table."""
+
+MAX_SAMPLED_ELEMENTS = 128
+"""A fingerprint has up to this many elements of its tensor."""
 
 LARGE_WRITE_FACTOR, RECENT_DECAY = 10.0, 0.9
 """If a parameter is written repeatedly, only a write this many times as large as the recent ones is reported."""
@@ -56,15 +60,12 @@ class WriteDetector:
         self._applied_repeated = self.repeated
         self._is_buffer = self._mask([slot.name for slot in self.slots if slot.section is TensorCategory.BUFFER])
         self._is_running = torch.zeros_like(self._is_buffer)  # the buffers that keep changing
-        self._accepted = zeros.new_empty(2, len(self.slots))  # the sums and the sampled elements
-        self._current = torch.empty_like(self._accepted)
-        self._norms = zeros.clone()
+        self._owners, self._weights = self._describe_fingerprints()
+        self._accepted, self._current = torch.empty_like(self._weights), torch.empty_like(self._weights)
+        self._tolerances = torch.empty_like(self._weights)
         # Intermediate results, which a step boundary must not allocate.
-        self._differences, self._change, self._threshold = (
-            torch.empty_like(self._accepted),
-            zeros.clone(),
-            zeros.clone(),
-        )
+        self._differences, self._limits = torch.empty_like(self._weights), torch.empty_like(self._weights)
+        self._change, self._threshold = zeros.clone(), zeros.clone()
         self._has_changed, self._is_large = torch.empty_like(self._is_buffer), torch.empty_like(self._is_buffer)
         self._addresses: list[int] = []
         self._measured: list[Tensor] = []
@@ -135,16 +136,28 @@ class WriteDetector:
         return [slot.name for slot, count in zip(self.slots, counts, strict=True) if count > 0]
 
     def _compare(self) -> tuple[Tensor, Tensor]:
-        """Returns by how much each fingerprint has changed, and whether that is more than a rounding error, (T,)."""
+        """Returns by how much more than a rounding error each fingerprint has changed, and whether it has, (T,)."""
         self._fingerprint(self._current)
         # NaN and Inf count as zero, so that a rollback from them is a change.
         accepted = torch.nan_to_num(self._accepted, 0.0, 0.0, 0.0, out=self._differences)
-        threshold = torch.abs(accepted[0], out=self._threshold)
-        threshold.clamp_(min=self._norms).mul_(RELATIVE_TOLERANCE)
-        differences = accepted.sub_(self._current).abs_()
+        limits = torch.abs(accepted, out=self._limits).mul_(RELATIVE_TOLERANCE).clamp_(min=self._tolerances)
         # A rank whose weights have become NaN or Inf recovers from the mean of the others instead.
-        change = torch.amax(differences, 0, out=self._change).nan_to_num_(0.0, 0.0)
-        return change, torch.gt(change, threshold, out=self._has_changed)
+        excess = accepted.sub_(self._current).abs_().nan_to_num_(0.0, 0.0).sub_(limits)
+        change = self._change.zero_().scatter_reduce_(0, self._owners, excess, "amax")
+        return change, torch.gt(change, 0.0, out=self._has_changed)
+
+    def _describe_fingerprints(self) -> tuple[Tensor, Tensor]:
+        """Returns the tensor and the factor of each number in the fingerprints: all sums, then all sampled elements.
+
+        A sampled element stands for several, and its factor makes its change comparable to that of the sum.
+        """
+        owners, weights = list(range(len(self.slots))), [1.0] * len(self.slots)
+        for index, slot in enumerate(self.slots):
+            positions = _sampled_positions(slot.shape.numel())
+            owners += [index] * len(positions)
+            weights += [math.sqrt(positions.step)] * len(positions)
+        device = self.layout.device
+        return torch.tensor(owners, device=device), torch.tensor(weights, dtype=self._dtype, device=device)
 
     @torch.no_grad()
     def _fingerprint(self, out: Tensor) -> None:
@@ -152,16 +165,20 @@ class WriteDetector:
         if addresses != self._addresses:  # the script has assigned other tensors, or this is the first call
             values = [slot.values().detach() for slot in self.slots]
             self._measured = [_measured_rows(each) for each in values]
-            self._sampled = [each[tuple(size // 2 for size in each.shape)] for each in values]
+            self._sampled = [_sampled_elements(each) for each in values]
             self._addresses = addresses
         if self.layout.device.type == "cpu":
             sums = [each.sum(dtype=self._dtype) for each in self._measured]
         else:  # sums of magnitudes, which miss a change of sign but need few kernels
             sums = torch._foreach_norm(self._measured, 1, self._dtype)
-        torch.stack([*sums, *self._sampled], out=out.view(-1))
+        torch.stack(sums, out=out[: len(sums)])
+        torch.cat(self._sampled, out=out[len(sums) :])
+        out.mul_(self._weights)
 
     def _measure_norms(self) -> None:
-        torch.stack(torch._foreach_norm(self._measured, 2, self._dtype), out=self._norms).nan_to_num_(0.0, 0.0)
+        norms = torch.stack(torch._foreach_norm(self._measured, 2, self._dtype), out=self._threshold)
+        torch.index_select(norms.nan_to_num_(0.0, 0.0), 0, self._owners, out=self._tolerances)
+        self._tolerances.mul_(RELATIVE_TOLERANCE)
 
     def _apply_repeated(self) -> None:
         repeated = self.repeated
@@ -193,3 +210,20 @@ def _is_mask(tensor: Tensor) -> Tensor:
 def _measured_rows(tensor: Tensor) -> Tensor:
     stride = math.ceil(tensor.numel() / MAX_MEASURED_ELEMENTS)
     return tensor[::stride] if stride > 1 else tensor
+
+
+def _sampled_positions(size: int) -> range:
+    """Returns positions in a flat tensor. Their distance has no divisor in common with the length of its rows."""
+    step = math.ceil(size / MAX_SAMPLED_ELEMENTS)
+    while math.gcd(step, size) > 1:
+        step += 1
+    return range(step // 2, size, step)  # from 0 on, they could all lie on the diagonal of a square matrix
+
+
+def _sampled_elements(tensor: Tensor) -> Tensor:
+    """Returns a one-dimensional view of the elements at the `_sampled_positions`, in the order of their memory."""
+    positions = _sampled_positions(tensor.numel())
+    ordered = tensor.permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True))
+    if ordered.is_contiguous():
+        return ordered.view(-1)[positions.start :: positions.step]
+    return tensor[tuple(size // 2 for size in tensor.shape)].expand(len(positions))  # no flat view exists

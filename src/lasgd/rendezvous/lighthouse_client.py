@@ -49,7 +49,7 @@ RETAINED_GENERATIONS = 4
 """The number of generations whose keys stay in the store, because a stalled member may still read them."""
 STARTUP_TOPICS = ("data", "settings", "ranks", "plan", "outer")
 """The exchanges whose values a joining rank compares with those of the initial members."""
-MODEL_LOST_MESSAGE = "all ranks that had the run's model are lost. Resume from the newest checkpoint, with --resume"
+MODEL_LOST_MESSAGE = "all ranks that had the run's model are lost. Resume from the newest checkpoint, if there is one"
 
 logger = logging.getLogger("lasgd")
 

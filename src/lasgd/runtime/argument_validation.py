@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 
 from lasgd.algorithms.registry import Algorithm
 from lasgd.config import MAX_TIMEOUT_S, AveragingConfig, check_integers, check_range
+from lasgd.core.flat_layout import check_not_lazy
 from lasgd.errors import ConfigurationError, unknown_name_error
 from lasgd.rendezvous.group import RankGroup
 from lasgd.rendezvous.membership_policy import MembershipPolicy
@@ -89,13 +90,14 @@ def _unwrap(optimizer: Any) -> Any:
 
 
 def check_model(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
-    """Raises ConfigurationError if the model is wrapped, or if an optimizer has parameters from outside the model."""
+    """Raises ConfigurationError if the model is wrapped or lazy, or if an optimizer has parameters outside of it."""
     if not isinstance(model, nn.Module):
         raise ConfigurationError(
             f"model should be a torch.nn.Module or a list or dict of them, got {type(model).__name__}"
         )
     for name, module in model.named_modules():
         _check_not_wrapped(name, module)
+    check_not_lazy(model)
     model_ids = {id(p) for p in model.parameters()}
     for index, optimizer in enumerate(optimizers):
         foreign = [p for g in optimizer.param_groups for p in g["params"] if id(p) not in model_ids]

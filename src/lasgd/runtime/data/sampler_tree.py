@@ -38,8 +38,18 @@ def count_shards(sampler: Any) -> int:
     return max((count for count in counts if isinstance(count, int)), default=1)
 
 
+def is_replaceable(sampler: Any) -> bool:
+    """Returns whether `copy_for_pass` makes the sampler yield the samples of all ranks instead of a shard."""
+    return is_plain_distributed(sampler) or isinstance(sampler, ElasticSampler)
+
+
 def sharding_samplers(sampler: Any) -> list[Any]:
     """Returns those of `sampler` and the samplers inside it that are made to give each rank a shard."""
+    return [each for each in nested_samplers(sampler) if is_replaceable(each) or count_shards(each) > 1]
+
+
+def nested_samplers(sampler: Any) -> list[Any]:
+    """Returns `sampler` and all samplers inside it."""
     samplers = [sampler]
     for outer in samplers:  # the list grows
         for name, value in _attributes(outer).items():
@@ -48,7 +58,7 @@ def sharding_samplers(sampler: Any) -> list[Any]:
                 samplers.append(value)
             elif _is_sampler_list(value):
                 samplers += [each for each in value if each not in samplers]
-    return [each for each in samplers if is_plain_distributed(each) or count_shards(each) > 1]
+    return samplers
 
 
 def copy_for_pass(sampler: Any, dataset: Any, number: int, seed: int) -> Any:
@@ -89,7 +99,7 @@ def copy_for_pass(sampler: Any, dataset: Any, number: int, seed: int) -> Any:
         result = copies[id(original)] = copy.copy(original)
         attributes = _attributes(result)
         attributes.update({name: copy_value(name, value) for name, value in attributes.items()})
-        if is_plain_distributed(result):
+        if is_replaceable(result):
             result.num_replicas, result.rank = 1, 0
             result.num_samples = result.total_size = len(result.dataset)
         if callable(set_epoch := getattr(result, "set_epoch", None)):

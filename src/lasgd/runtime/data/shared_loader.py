@@ -6,9 +6,10 @@ import functools
 import json
 import zlib
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Sized
 from itertools import count as count_from
 from itertools import islice
+from numbers import Integral
 from typing import Any, NamedTuple
 
 import torch
@@ -22,7 +23,8 @@ from lasgd.runtime.data.fingerprint import summarize
 from lasgd.runtime.data.local_loader import empty_loader_error, replace_in_loader
 from lasgd.runtime.data.random_state import seeded_random_state, use_random_state
 from lasgd.runtime.data.sampler import ElasticSampler
-from lasgd.runtime.data.sampler_tree import copy_for_pass, index_sampler, is_plain_distributed, sharding_samplers
+from lasgd.runtime.data.sampler_passes import SamplerPasses
+from lasgd.runtime.data.sampler_tree import index_sampler, is_plain_distributed, sharding_samplers
 from lasgd.runtime.data.stream_reader import StreamReader
 
 Draw = Callable[[int], Ranges]
@@ -60,8 +62,8 @@ class SharedLoader:
         batch_sampler: Any = loader.batch_sampler
         self.has_own_batches = batch_sampler is not None and self._sampler is batch_sampler
         """Whether the sampler yields whole batches instead of single indices."""
-        self.batch_size: int = getattr(batch_sampler, "batch_size", None) or 1
-        """The samples per batch. With a custom batch sampler, it is their rounded mean in the first pass."""
+        self._passes = SamplerPasses(self._sampler, self.dataset, seed)
+        self._mean_batch_size = 0  # of a custom batch sampler
         self.drop_last = not self.has_own_batches and getattr(batch_sampler, "drop_last", False)
         self.size = 0
         """The samples of the first pass, or 0 for a stream."""
@@ -71,7 +73,7 @@ class SharedLoader:
                 raise DataError(str(empty_loader_error(loader)))
             self.size = self._first_size = order.positions if self.has_own_batches else len(order)
             if self.has_own_batches:
-                self.batch_size = round(self.size / len(order))
+                self._mean_batch_size = round(self.size / len(order))
             self._indices = _IndexQueue()
             name = "sampler" if batch_sampler is None else "batch_sampler"
             self._copy = replace_in_loader(loader, in_order=True, **{name: self._indices})
@@ -94,6 +96,11 @@ class SharedLoader:
 
         samplers = sharding_samplers(index_sampler(loader))
         return cls(loader, samplers[0].seed) if samplers and all(map(can_replace, samplers)) else None
+
+    @property
+    def batch_size(self) -> int:
+        """The current samples per batch. With a custom batch sampler, it is their rounded mean in the first pass."""
+        return self._mean_batch_size or getattr(self.loader.batch_sampler, "batch_size", None) or 1
 
     @property
     def is_shuffled(self) -> bool:
@@ -275,9 +282,8 @@ class SharedLoader:
             if not self.is_shuffled:
                 return range(len(source))
             return torch.randperm(len(source), generator=torch.Generator().manual_seed(seed)).numpy()
-        with use_random_state(seeded_random_state(seed)):
-            items = list(copy_for_pass(sampler, self.dataset, number, seed))
-        if self.loader.batch_sampler is None and items and _is_index_list(items[0]):
+        items = self._passes.items(number)
+        if self.loader.batch_sampler is None and _are_batches(items, self.dataset):
             self.has_own_batches = True  # DataLoader(dataset, batch_size=None, sampler=BatchSampler(...))
         if self.has_own_batches:
             return BatchOrder(items, self._first_size)
@@ -298,8 +304,13 @@ class _IndexQueue:
         yield from self.items
 
 
-def _is_index_list(item: Any) -> bool:
-    return isinstance(item, list) or getattr(item, "ndim", 0) == 1
+def _are_batches(items: list[Any], dataset: Any) -> bool:
+    """Returns whether the items of a sampler are batches of indices rather than single indices."""
+    first = items[0] if items else None
+    if isinstance(first, tuple):  # which may also be the key of one sample
+        are_indices = all(isinstance(each, Integral) for each in first)
+        return are_indices and isinstance(dataset, Sized) and len(items) < len(dataset)
+    return isinstance(first, list | range) or getattr(first, "ndim", 0) == 1
 
 
 def _to_index(item: Any) -> Any:

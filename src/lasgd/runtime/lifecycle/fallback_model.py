@@ -57,6 +57,12 @@ class FallbackSaver(RuntimeComponent):
         elif self._rank == members[-1] != members[0]:
             atexit.register(self._save_if_leader_fails, members[0])
 
+    def save_if_last_to_leave(self) -> None:
+        """Saves the model of a rank that has been preempted, if no other rank is left to continue the run."""
+        if self._leadership.is_leader() and not self._leadership.has_other_saver:
+            progress = self._context.run_state.progress
+            self._save(f"all ranks have left at {progress:.0%} of the budget, and the run has no checkpoints")
+
     def _save_if_leader_is_unused(self) -> None:
         if os.getpid() != self._pid or self._leadership.was_asked_at_end:  # a forked worker inherits the handler
             return
@@ -89,7 +95,7 @@ class FallbackSaver(RuntimeComponent):
 
     def _save(self, reason: str) -> None:
         path = save_fallback_model(self._model, self._rank)
-        result = f"The final model is in {path}" if path else f"The final model cannot be saved in {os.getcwd()}"
+        result = f"The model is in {path}" if path else f"The model cannot be saved in {os.getcwd()}"
         logging.getLogger("lasgd").warning(f"rank {self._rank}: {reason}. {result}")
         if path is None:
             os._exit(1)  # an exit handler has no other way to change the exit code

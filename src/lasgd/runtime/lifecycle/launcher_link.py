@@ -12,6 +12,7 @@ from lasgd.processes.rank_process import INTERRUPTED
 from lasgd.processes.signals import signal_handler
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.lifecycle.component import RuntimeComponent
+from lasgd.runtime.lifecycle.fallback_model import FallbackSaver
 from lasgd.runtime.membership.min_ranks import MinRanksGuard
 
 STARTUP_STEPS = 3
@@ -21,7 +22,8 @@ STARTUP_STEPS = 3
 class LauncherLink(RuntimeComponent):
     """Writes the rank's state to `state_file`, and handles the stop signals for which the script has no handler."""
 
-    def __init__(self, averaging: Averaging, min_ranks: MinRanksGuard, state_file: Path):
+    def __init__(self, averaging: Averaging, min_ranks: MinRanksGuard, saver: FallbackSaver, state_file: Path):
+        self._saver = saver
         self._averaging, self._state_file, self._state, self._signal = averaging, state_file, "", 0
         self._min_ranks, self._handlers, self._pid = min_ranks, contextlib.ExitStack(), os.getpid()
         self._handlers.enter_context(signal_handler(self._request, [signal.SIGTERM, signal.SIGINT], signal.SIG_DFL))
@@ -63,7 +65,10 @@ class LauncherLink(RuntimeComponent):
             self._averaging.wait_end()
             if self._state != "finished":  # the rest of the script would take this replica for the trained model
                 self._averaging.close()
-                raise SystemExit(INTERRUPTED if self._signal == signal.SIGINT else 0)
+                if self._signal == signal.SIGINT:
+                    raise SystemExit(INTERRUPTED)
+                self._saver.save_if_last_to_leave()
+                raise SystemExit(0)
 
     def _report(self, state: str, leader: int | None = None) -> None:
         self._state = state

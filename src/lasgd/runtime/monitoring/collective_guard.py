@@ -78,6 +78,8 @@ class CollectiveGuard:
 
     def wait_matched(self, group: dist.ProcessGroup, operation: str) -> None:
         """Returns when the collective may start. Otherwise ends the run and raises ConfigurationError."""
+        if self._context.lifecycle.raised_failure is not None:  # the script has caught it, and goes on without the run
+            return self.close()
         node, world = self._runtime.node_sync, dist.distributed_c10d._world
         if threading.get_ident() != self._thread or group not in world.pg_map or group.size() == 1:
             return
