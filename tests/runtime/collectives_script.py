@@ -108,8 +108,6 @@ for scenario, options in SCENARIOS:
     if rank == 0 and message and "run" not in options:  # two runs may end within the second that names the file
         os.rename(message.split(" and in ")[-1].split(" on rank")[0], f"{scenario.__name__}.pt")
     dist.barrier()
-dist.destroy_process_group()
-
 
 # A sweep catches the error of a run that has diverged, and leaves that run open.
 model = torch.nn.Linear(8, 8)
@@ -121,3 +119,4 @@ with contextlib.suppress(lasgd.DivergenceError):
         optimizer.step()
 time.sleep(0.2 * rank)
 dist.barrier()
+dist.destroy_process_group()
