@@ -105,9 +105,9 @@ def round_s(network: NetworkModel, num_fragments: int = 1) -> float:
     return network.all_reduce_s(n_bytes, range(network.world_size), best_method(network, n_bytes))
 
 
-def settled_fragments(delay_steps: Callable[[int], float]) -> int:
+def settled_fragments(delay_steps: Callable[[int], float], elements: int = VECTOR.elements) -> int:
     """Returns the count to which `--fragments auto` converges if a round takes `delay_steps(count)` steps."""
-    controller = CommunicationController("fp32", "auto", 1, VECTOR.elements, VECTOR.element_bytes)
+    controller = CommunicationController("fp32", "auto", 1, elements, VECTOR.element_bytes)
     for _ in range(100):  # converges after one or two changes
         controller.record(1.0, controller.fragments, delay_steps(controller.fragments))
     return controller.fragments

@@ -113,7 +113,7 @@ def test_fragments_settle_where_auto_does_in_a_run():
             samples=2 * 2_000,
             batch_size=1,
         )
-        assert simulate(simulation).fragments == settled_fragments(delay), (latency_s, bytes_per_s)
+        assert simulate(simulation).fragments == settled_fragments(delay, 10_000), (latency_s, bytes_per_s)
 
 
 def test_the_method_is_the_one_that_suits_the_message():
