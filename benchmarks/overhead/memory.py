@@ -3,10 +3,10 @@
 Two fresh processes average over Gloo. They only run the optimizer, on constant gradients that differ between the ranks.
 This produces real corrections without activations, which would obscure the measurement. F is the number of fragments.
 
-    extra memory     resident set with averaging minus without        <= (2 + 2/F) parameter bytes + 16 MB
-                     with F = 1, which needs a separate copy          <= 5 parameter bytes + 16 MB
+    extra memory     resident set with averaging minus without        <= (1 + 2/F) parameter bytes + 16 MB
+                     with outer momentum, which stores the mean       <= (2 + 2/F) parameter bytes + 16 MB
                      with int8                                        <= 3 parameter bytes + 16 MB
-    step boundaries  time in lasgd's optimizer hooks per step         <= 2 + 2/F plain copies of the parameters
+    step boundaries  time in lasgd's optimizer hooks per step         <= 2 plain copies of the parameters
     allocation       tensors allocated per round after the first cycle, and growth of the resident set
 
     python benchmarks/overhead/memory.py            about 10 minutes
@@ -46,8 +46,7 @@ from shared.resnet50 import parameter_bytes, seeded_resnet50
 MB = 1_000_000
 RANKS = 2
 ALLOWANCE_BYTES = 16 * MB
-FINGERPRINT_COPIES = 2.0
-"""The allowed time for detecting external writes, which reads the model twice in each step, in plain copies."""
+MAX_BOUNDARY_COPIES = 2.0
 MAX_QUANTIZED_COPIES = 3.0
 """The allowed extra memory with a quantized wire format, which needs additional buffers, in parameter copies."""
 SMALL_BYTES = 1024
@@ -89,7 +88,7 @@ class Cell:
         """The allowed extra memory in copies of the parameters, excluding the fixed allowance of 16 MB."""
         if self.is_quantized:
             return MAX_QUANTIZED_COPIES
-        return (3 if self.fragments == 1 else 2) + 2 / self.fragments
+        return (2 if self.outer_momentum else 1) + 2 / self.fragments
 
 
 class StepTimer:
@@ -332,7 +331,7 @@ def make_bars(cell: Cell, figures: dict[str, Any]) -> list[Bar]:
         Bar(
             f"{name}: time in the hooks per step",
             figures["boundary_in_copies"],
-            at_most=FINGERPRINT_COPIES + 2 / cell.fragments,  # one fragment is corrected, and one is copied
+            at_most=MAX_BOUNDARY_COPIES,
             unit=" copies",
         ),
         *(() if cell.is_quantized else (without_allocation,)),

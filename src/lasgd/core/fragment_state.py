@@ -169,7 +169,7 @@ class FragmentState:
         elif self.state is not WeightMergeMode.EMPTY:
             views.sent_parameters.add_(views.residual_parameters)
         if self.state is WeightMergeMode.CORRECTION and views.buffer_groups:
-            floors = views.floors.to(views.sent, copy=True)
+            floors = views.scratch_floors.copy_(views.floors)
             add_to_buffers([views.sent_buffers], [views.residual_buffers], [floors])
 
     def add_correction(self, mean: Tensor, has_buffers: bool = True) -> None:

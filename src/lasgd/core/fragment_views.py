@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from itertools import compress
 from typing import NamedTuple
 
@@ -81,6 +82,11 @@ class FragmentViews:
         if section is TensorCategory.BUFFER:
             floors = views(self.floors, self.fragment.begin + self.parameter_end)
         return ForeachGroup(section, ranges, views(self.sent), residual, on_device, floors)
+
+    @cached_property
+    def scratch_floors(self) -> Tensor:
+        """Memory for a copy of the floors beside the send buffer, which only the communicator may use."""
+        return torch.empty_like(self.sent_buffers)
 
     def read_model(self, groups: Sequence[ForeachGroup]) -> None:
         """Copies the model's tensors in `groups` into the send buffer. Training thread only."""
