@@ -24,8 +24,8 @@ RELATIVE_TOLERANCE = 1e-6
 MAX_MEASURED_ELEMENTS = 2**24
 """Of a larger tensor, only evenly spaced rows are measured. A step may touch very little of a large embedding table."""
 
-MAX_SAMPLED_ELEMENTS = 128
-"""A fingerprint has up to this many elements of its tensor."""
+MAX_COPIED_ELEMENTS, MAX_SAMPLED_ELEMENTS = 512, 128
+"""A tensor of up to the first size is its own fingerprint. Of a larger one, up to the second number is sampled."""
 
 LARGE_WRITE_FACTOR, RECENT_DECAY = 10.0, 0.9
 """If a parameter is written repeatedly, only a write this many times as large as the recent ones is reported."""
@@ -60,6 +60,10 @@ class WriteDetector:
         self._applied_repeated = self.repeated
         self._is_buffer = self._mask([slot.name for slot in self.slots if slot.section is TensorCategory.BUFFER])
         self._is_running = torch.zeros_like(self._is_buffer)  # the buffers that keep changing
+        are_small = [slot.is_contiguous and slot.shape.numel() <= MAX_COPIED_ELEMENTS for slot in self.slots]
+        self._small = [index for index, is_small in enumerate(are_small) if is_small]
+        self._large = [index for index, is_small in enumerate(are_small) if not is_small]
+        self._sums_begin = sum(self.slots[index].shape.numel() for index in self._small)
         self._owners, self._weights = self._describe_fingerprints()
         self._accepted, self._current = torch.empty_like(self._weights), torch.empty_like(self._weights)
         self._tolerances = torch.empty_like(self._weights)
@@ -69,6 +73,7 @@ class WriteDetector:
         self._has_changed, self._is_large = torch.empty_like(self._is_buffer), torch.empty_like(self._is_buffer)
         self._addresses: list[int] = []
         self._measured: list[Tensor] = []
+        self._copied: list[Tensor] = []
         self._sampled: list[Tensor] = []
         self._steps, self._has_checked, self._has_changed_buffers = 0, False, False
         self.accept()
@@ -147,13 +152,15 @@ class WriteDetector:
         return change, torch.gt(change, 0.0, out=self._has_changed)
 
     def _describe_fingerprints(self) -> tuple[Tensor, Tensor]:
-        """Returns the tensor and the factor of each number in the fingerprints: all sums, then all sampled elements.
+        """Returns the tensor and the factor of each number: the small tensors, then the sums, then the samples.
 
         A sampled element stands for several, and its factor makes its change comparable to that of the sum.
         """
-        owners, weights = list(range(len(self.slots))), [1.0] * len(self.slots)
-        for index, slot in enumerate(self.slots):
-            positions = _sampled_positions(slot.shape.numel())
+        owners = [index for index in self._small for _ in range(self.slots[index].shape.numel())]
+        owners += self._large
+        weights = [1.0] * len(owners)
+        for index in self._large:
+            positions = _sampled_positions(self.slots[index].shape.numel())
             owners += [index] * len(positions)
             weights += [math.sqrt(positions.step)] * len(positions)
         device = self.layout.device
@@ -163,17 +170,31 @@ class WriteDetector:
     def _fingerprint(self, out: Tensor) -> None:
         addresses = [slot.tensor().data_ptr() for slot in self.slots]
         if addresses != self._addresses:  # the script has assigned other tensors, or this is the first call
-            values = [slot.values().detach() for slot in self.slots]
-            self._measured = [_measured_rows(each) for each in values]
-            self._sampled = [_sampled_elements(each) for each in values]
+            self._create_views()
             self._addresses = addresses
+        # Small tensors are by far the most numerous, and one call copies all of them quickly if they are contiguous.
+        if self._small:
+            torch.cat(self._copied, out=out[: self._sums_begin])
+        if not self._large:
+            return
+        measured = [self._measured[index] for index in self._large]
         if self.layout.device.type == "cpu":
-            sums = [each.sum(dtype=self._dtype) for each in self._measured]
+            sums = [each.sum(dtype=self._dtype) for each in measured]
         else:  # sums of magnitudes, which miss a change of sign but need few kernels
-            sums = torch._foreach_norm(self._measured, 1, self._dtype)
-        torch.stack(sums, out=out[: len(sums)])
-        torch.cat(self._sampled, out=out[len(sums) :])
+            sums = torch._foreach_norm(measured, 1, self._dtype)
+        samples_begin = self._sums_begin + len(sums)
+        torch.stack(sums, out=out[self._sums_begin : samples_begin])
+        torch.cat(self._sampled, out=out[samples_begin:])
         out.mul_(self._weights)
+
+    def _create_views(self) -> None:
+        values = [slot.values().detach() for slot in self.slots]
+        self._measured = [_measured_rows(each) for each in values]
+        self._copied = [_flat_view(values[index]) for index in self._small]
+        self._sampled = []
+        for index in self._large:
+            positions = _sampled_positions(values[index].numel())
+            self._sampled.append(_flat_view(values[index])[positions.start :: positions.step])
 
     def _measure_norms(self) -> None:
         norms = torch.stack(torch._foreach_norm(self._measured, 2, self._dtype), out=self._threshold)
@@ -220,10 +241,9 @@ def _sampled_positions(size: int) -> range:
     return range(step // 2, size, step)  # from 0 on, they could all lie on the diagonal of a square matrix
 
 
-def _sampled_elements(tensor: Tensor) -> Tensor:
-    """Returns a one-dimensional view of the elements at the `_sampled_positions`, in the order of their memory."""
-    positions = _sampled_positions(tensor.numel())
+def _flat_view(tensor: Tensor) -> Tensor:
+    """Returns a one-dimensional view in the order of memory. If the tensor has gaps, it repeats a single element."""
     ordered = tensor.permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True))
     if ordered.is_contiguous():
-        return ordered.view(-1)[positions.start :: positions.step]
-    return tensor[tuple(size // 2 for size in tensor.shape)].expand(len(positions))  # no flat view exists
+        return ordered.view(-1)
+    return tensor[tuple(size // 2 for size in tensor.shape)].expand(tensor.numel())
