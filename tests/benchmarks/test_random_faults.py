@@ -25,6 +25,12 @@ def test_no_invariant_is_violated(seed):
     assert outcome.violation is None, outcome.trace()
 
 
+def test_only_one_rank_leads_if_ranks_that_were_frozen_confirm_the_final_average_in_different_generations():
+    outcome = random_faults.run_virtual(346)
+    assert outcome.violation is None, outcome.trace()
+    assert sorted(event.details["is_leader"] for event in outcome.events if event.kind == "finished") == [False, True]
+
+
 def test_the_seeds_include_every_fault_a_restart_of_the_first_machine_and_a_loss_of_all():
     schedules = [draw_virtual_schedule(seed) for seed in range(200)]
     assert {fault.kind for each in schedules for fault in each.faults} == set(KINDS)

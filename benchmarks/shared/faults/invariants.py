@@ -125,6 +125,7 @@ class History:
         self._generations: set[str] = set()
         self._max_world_size = 1
         self._checkpoints: dict[int, int] = {}  # the samples of the newest one on each machine
+        self._has_ended = self._has_lost_rank_at_end = False
         self._disruptions = 0  # faults in progress that can separate ranks
 
     def add(self, event: Event) -> None:
@@ -152,6 +153,7 @@ class History:
         self._disruptions -= disrupts
 
     def _on_killed(self, rank: _Rank) -> None:
+        self._has_lost_rank_at_end |= self._has_ended and rank.is_alive
         rank.is_alive = False
         for other in self._living():
             other.is_cut_off |= other.rank is None  # `attach` may fail, and the launcher then repeats it
@@ -211,6 +213,7 @@ class History:
             rank.allowance = None
 
     def _on_round(self, rank: _Rank, generation: str, members: list[int], wire: str, has_ended: bool) -> None:
+        self._has_ended |= has_ended
         if generation not in self._generations:
             self._generations.add(generation)
             self._max_world_size = max(self._max_world_size, len(members))
@@ -263,7 +266,8 @@ class History:
             details = f"the processes {self.finished[0].process} and {rank.process} have different weights"
             raise Violation("finished ranks are identical", details)
         leaders = [event.process for event in self.finished if event.details["is_leader"]]
-        have_all_finished = len(self.finished) == len(rank.members)
+        have_all_finished = len(self.finished) >= len(rank.members) and not any(self._living())
+        have_all_finished &= not self._has_lost_rank_at_end
         if len(leaders) > 1 or (have_all_finished and not leaders):
             raise Violation("one leader saves the model", f"is_leader is true on the processes {leaders}")
         if self._workload.shares_data and (skipped := set(range(self._workload.samples)) - self._trained_samples):

@@ -41,7 +41,9 @@ class Lock:
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         if blocking:
             self._scheduler.maybe_preempt()
-        if not (self._is_reentrant and self._owner is self._scheduler.current):
+        task = self._scheduler.current
+        is_unwinding = task is not None and not task.process.is_alive  # the owner has been killed too
+        if not (is_unwinding or (self._is_reentrant and self._owner is task)):
             timeout_s = None if timeout < 0 else timeout
             if not self._waiting.wait_for(lambda: not self._depth, timeout_s if blocking else 0):
                 return False

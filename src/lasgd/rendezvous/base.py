@@ -25,6 +25,8 @@ class Rendezvous(ABC):
         """Whether this rank's model is synchronized with the run. The runtime sets it."""
         self.is_complete = False
         """Whether all members are known to have the final average."""
+        self.has_other_leader = False
+        """Whether `claim_leadership` has found that a rank of another generation was first."""
         self.was_last_to_leave = False
         """Whether this rank has left an unfinished run after all other ranks that had the model."""
         self.messenger: Messenger | None = None
@@ -62,6 +64,10 @@ class Rendezvous(ABC):
 
     def announce_end(self) -> None:
         """Stops admitting ranks, because training has finished."""
+        return None
+
+    def claim_leadership(self) -> None:
+        """Asks to be the final leader, once the run `is_complete`. If nobody answers, the claim stands."""
         return None
 
     def close(self) -> None:

@@ -185,6 +185,10 @@ class LighthouseRendezvous(Rendezvous):
             self._is_ending = True
             self._notify("end")
 
+    def claim_leadership(self) -> None:
+        """Asks to be the final leader, once the run `is_complete`. If the lighthouse is down, the claim stands."""
+        self.has_other_leader = self._notify("end").is_excluded
+
     def close(self) -> None:
         """Stops the heartbeats and deregisters this rank."""
         self._closed.set()

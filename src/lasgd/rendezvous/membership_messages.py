@@ -69,7 +69,7 @@ class MembershipReply:
     is_unknown: bool = False
     is_change_requested: bool = False
     has_failed: bool = False
-    is_excluded: bool = False  # the current generation was formed without the rank
+    is_excluded: bool = False  # the current generation was formed without the rank; to `end`: another rank leads
 
     # To `leave`:
     was_last: bool = False  # the run is unfinished, and no other rank has the model

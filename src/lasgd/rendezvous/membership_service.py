@@ -11,7 +11,8 @@ the next generation, and the server sends them the same member list. The command
     alive             reports, from the relay, that traffic has arrived from a process
     disconnected      reports, from the relay, that all connections of a process are closed
     contacts          lists the registered ranks and their messengers, and changes nothing
-    end               reports that training has finished, so that no more ranks are admitted
+    end               reports that training has finished, so that no more ranks are admitted; the first rank that
+                      sends it with the complete final average is the leader
 
 In a network partition the largest connected set continues, and the other ranks are retried with exponential backoff.
 If all ranks that have the model are lost, ranks with a checkpoint restart the run. The server has no persistent state:
@@ -124,6 +125,7 @@ class MembershipService:
         self._contacts: list[Sequence[str]] = []  # of those members
         self._has_failed = False  # the current generation has lost a member
         self._is_complete = False  # all members have the final average
+        self._leader = ""  # the name of the process that has claimed the leadership first after that
         self._is_resumed = False  # ranks with checkpoints are about to restart the run
         self._model_seen_s: float | None = None  # the latest request from a rank with the model
         self._lost: set[str] = set()  # initial members that were lost before training began
@@ -174,7 +176,9 @@ class MembershipService:
             self.has_ended = True
             if name in self._processes:
                 self._processes[name].is_ending = True
-            answer([b"{}"])
+            if status.is_complete and not self._leader:
+                self._leader = name
+            answer([json.dumps({"is_excluded": self._leader not in ("", name)}).encode()])
             self._decide()
         elif operation == "unreachable":
             for other in status.ranks:

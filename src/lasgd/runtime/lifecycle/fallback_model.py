@@ -48,11 +48,13 @@ class FallbackSaver(RuntimeComponent):
         self._rank, self._pid = context.group.rank, os.getpid()
 
     def wait_finalized(self) -> None:
-        """Registers the exit handler on the two ranks that may need it."""
+        """Registers the exit handler on the two ranks that may need it, or saves the model at once."""
         if self._context.is_follower or self._leadership.has_other_saver:
             return
         members = self._context.run_state.members
-        if self._rank == members[0] != 0:
+        if self._context.group.rendezvous.has_other_leader:  # whose script this rank cannot wait for
+            self._save("this rank was cut off at the end of the run, and another one has become the leader")
+        elif self._rank == members[0] != 0:
             atexit.register(self._save_if_leader_is_unused)
         elif self._rank == members[-1] != members[0]:
             atexit.register(self._save_if_leader_fails, members[0])

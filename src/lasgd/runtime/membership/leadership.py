@@ -34,7 +34,7 @@ class Leadership:
         is_lowest = not self.lower_ranks()
         are_members_final = rendezvous.is_complete or not group.policy.survives_lost_rank
         if are_members_final or len(self._run_state.members) == 1:
-            return is_lowest
+            return is_lowest and not rendezvous.has_other_leader
         if not group.is_open:
             return rendezvous.was_last_to_leave
         return is_lowest and rendezvous.is_member(group.is_connected)

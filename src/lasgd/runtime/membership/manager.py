@@ -178,6 +178,9 @@ class MembershipManager:
                 self._rendezvous.is_complete = True
             except PeerError:
                 self.wait_reconfigured(size)
+        # A rank that has missed this confirmation may repeat it without the others, and be the lowest member too.
+        if self._group.rank == self._run_state.members[0]:
+            self._rendezvous.claim_leadership()
 
     def _resend_final_fragments(self, end: int, run_round: RoundFunction) -> bool:
         """Resends the final average below offset `end` to ranks that missed it. Returns whether any rank had.
