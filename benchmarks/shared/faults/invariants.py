@@ -5,7 +5,8 @@
     no step without the model     A joining rank has the run's model when `attach` returns. Any other has a checkpoint
                                   that is at least as new as the one on its disk, and a disk never loses its checkpoint.
     leaving loses nothing         The ranks that stay end with all steps of one that has left, at their full weight.
-    finished ranks are identical  and together they have trained on every sample.
+    finished ranks are identical  and together they have trained on every sample. If they finish while the lighthouse is
+                                  out of reach, a command that is repeated afterwards starts another run.
     one leader saves the model    At the end, `is_leader` is true on at most one rank, and on one if none is lost.
     every end is truthful         A rank finishes only at the end of the budget, leaves only if asked, and fails only
                                   with a PeerError after a fault has cut it off.
@@ -118,6 +119,7 @@ class History:
     def __init__(self, schedule: Schedule):
         self.events: list[Event] = []
         self.finished: list[Event] = []
+        self._finished_in_run: list[Event] = []
         self.ranks: dict[int, _Rank] = {}
         self._schedule, self._workload = schedule, schedule.workload
         self._taken = 0
@@ -186,6 +188,9 @@ class History:
         certain: int,
         possible: int,
     ) -> None:
+        is_unreported = all(self.ranks[event.process].is_cut_off for event in self._finished_in_run)
+        if self._finished_in_run and is_unreported and not has_joined:
+            self._finished_in_run = []
         rank.rank, rank.held = number, certain
         if (has_joined or resumed_samples) and origin == rank.process:
             raise Violation("no step without the model", f"process {rank.process} still has its initial weights")
@@ -254,6 +259,8 @@ class History:
     ) -> None:
         rank.is_alive = False
         self.finished.append(self.events[-1])
+        self._finished_in_run.append(self.events[-1])
+        finished = self._finished_in_run
         if progress < 1:
             raise Violation("every end is truthful", f"process {rank.process} has finished at {progress:.0%}")
         if is_exact:  # a link that is too slow for the final average leaves the unsent rest behind
@@ -262,11 +269,11 @@ class History:
             if weights.get(step, 0.0) <= minimum:
                 details = f"{self._name(step)} has the weight {weights.get(step, 0.0):.3f} in the final model"
                 raise Violation("leaving loses nothing", f"{details}, and should have more than {minimum:.3f}")
-        if digest != self.finished[0].details["digest"]:
-            details = f"the processes {self.finished[0].process} and {rank.process} have different weights"
+        if digest != finished[0].details["digest"]:
+            details = f"the processes {finished[0].process} and {rank.process} have different weights"
             raise Violation("finished ranks are identical", details)
-        leaders = [event.process for event in self.finished if event.details["is_leader"]]
-        have_all_finished = len(self.finished) >= len(rank.members) and not any(self._living())
+        leaders = [event.process for event in finished if event.details["is_leader"]]
+        have_all_finished = len(finished) >= len(rank.members) and not any(self._living())
         have_all_finished &= not self._has_lost_rank_at_end
         if len(leaders) > 1 or (have_all_finished and not leaders):
             raise Violation("one leader saves the model", f"is_leader is true on the processes {leaders}")
