@@ -17,9 +17,11 @@ from shared.faults.simulation import simulate
 from shared.faults.workload import Workload
 
 SLOW_SEEDS = [pytest.param(seed, marks=pytest.mark.slow) for seed in range(6, 40)]
+FORMER_FAILURES = [1857, 2403]
+"""Seeds that have once violated an invariant."""
 
 
-@pytest.mark.parametrize("seed", [*range(6), *SLOW_SEEDS])
+@pytest.mark.parametrize("seed", [*range(6), *SLOW_SEEDS, *FORMER_FAILURES])
 def test_no_invariant_is_violated(seed):
     outcome = random_faults.run_virtual(seed)
     assert outcome.violation is None, outcome.trace()

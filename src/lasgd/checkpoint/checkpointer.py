@@ -185,7 +185,7 @@ class Checkpointer:
             storage = ShardStorage(self._folder, self._group.members.index(self._group.rank), self._group.world_size)
         elif self._is_leader() and averaging.run_state.samples >= self._samples_on_disk:
             storage = ShardStorage(self._folder, index=0, num_shards=1)
-            overrides |= {"rank": 0, "world_size": 1, "samples": averaging.run_state.samples}
+            overrides |= {"rank": 0, "world_size": 1}
         else:
             self._last_saved = number
             return
@@ -213,6 +213,8 @@ class Checkpointer:
         shard = plain_state(states, copies) | {"attempt": self._attempt, "writer": averaging.rank}
         shard["initial_lrs"], shard["run_budget"] = self._initial_lrs, self._budget
         shard["averaging"] = averaging.state_dict(buffers=copies and not is_final) | overrides
+        if not self._group.policy.shards_checkpoints:  # the only shard counts for all ranks, as of the same round
+            shard["averaging"]["samples"] = shard["averaging"]["agreed_samples"]
         if is_final:  # the model is the newest mean, and its distance from an older one would count as an update
             shard["averaging"].pop("latest_mean", None)
         complete, healthy = None, True
