@@ -17,7 +17,7 @@ from shared.faults.simulation import simulate
 from shared.faults.workload import Workload
 
 SLOW_SEEDS = [pytest.param(seed, marks=pytest.mark.slow) for seed in range(6, 40)]
-FORMER_FAILURES = [1857, 2403]
+FORMER_FAILURES = [1857, 2403, 2873]
 """Seeds that have once violated an invariant."""
 
 
@@ -89,7 +89,7 @@ def model(steps: int) -> dict:
 
 
 def finished(digest: str = "a", progress: float = 1.0, is_leader: bool = False) -> dict:
-    return {"progress": progress, "digest": digest, "is_leader": is_leader, "weights": {}, "is_exact": True} | model(1)
+    return {"progress": progress, "digest": digest, "is_leader": is_leader, "weights": {}} | model(1)
 
 
 @pytest.mark.parametrize(

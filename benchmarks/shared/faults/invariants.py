@@ -33,7 +33,8 @@ STEPS_SINCE_COMPARISON = 2
 """A rank may take this many steps between reporting its training to a new generation and the end of the first round."""
 MAX_CANCELLED = 2
 """In sparse rounds, the compression error that a rank holds can cancel one of its elements for a while. So this many
-steps may be missing from its model during training. They must be in the final model all the same."""
+steps may be missing from its model during training. They must be in the final model all the same, unless the rank that
+held the rest of them was killed."""
 
 
 class Event(NamedTuple):
@@ -99,6 +100,7 @@ class _Rank:
     is_cut_off: bool = False  # a fault has separated it from the lighthouse or from other ranks
     is_asked_to_leave: bool = False
     has_warned_of_loss: bool = False
+    has_exact_end: bool = True  # a link that is too slow for the final average leaves the unsent rest behind
 
     held: int = 0  # every step that its model has had and must keep
     own: int = 0  # the steps that it has taken
@@ -127,7 +129,7 @@ class History:
         self._generations: set[str] = set()
         self._max_world_size = 1
         self._checkpoints: dict[int, int] = {}  # the samples of the newest one on each machine
-        self._has_ended = self._has_lost_rank_at_end = False
+        self._has_ended = self._has_lost_rank = self._has_lost_rank_at_end = False
         self._disruptions = 0  # faults in progress that can separate ranks
 
     def add(self, event: Event) -> None:
@@ -155,6 +157,7 @@ class History:
         self._disruptions -= disrupts
 
     def _on_killed(self, rank: _Rank) -> None:
+        self._has_lost_rank |= rank.is_alive
         self._has_lost_rank_at_end |= self._has_ended and rank.is_alive
         rank.is_alive = False
         for other in self._living():
@@ -208,8 +211,7 @@ class History:
             rank.allowance += 1
 
     def _on_stepped(self, rank: _Rank, step: int | None, is_late: bool, is_healthy: bool, **model: Any) -> None:
-        missing = rank.held & ~model["possible"]
-        if self._workload.wire != "sparse" or missing.bit_count() > MAX_CANCELLED or rank.allowance is not None:
+        if not self._may_be_cancelled(rank.held & ~model["possible"]) or rank.allowance is not None:
             self._check_kept(rank, model["possible"])
         if not is_late:
             rank.held |= model["certain"]
@@ -254,16 +256,18 @@ class History:
         if not (is_too_late or is_orphaned or (error == "PeerError" and rank.is_cut_off)):
             raise Violation("every end is truthful", f"process {rank.process} has failed with {error}: {message}")
 
-    def _on_finished(
-        self, rank: _Rank, progress: float, digest: str, weights: dict[int, float], is_exact: bool, **model: Any
-    ) -> None:
+    def _on_flushing(self, rank: _Rank) -> None:
+        rank.has_exact_end = False
+
+    def _on_finished(self, rank: _Rank, progress: float, digest: str, weights: dict[int, float], **model: Any) -> None:
         rank.is_alive = False
         self.finished.append(self.events[-1])
         self._finished_in_run.append(self.events[-1])
         finished = self._finished_in_run
         if progress < 1:
             raise Violation("every end is truthful", f"process {rank.process} has finished at {progress:.0%}")
-        if is_exact:  # a link that is too slow for the final average leaves the unsent rest behind
+        is_cancelled = self._has_lost_rank and self._may_be_cancelled(rank.held & ~model["possible"])
+        if rank.has_exact_end and not is_cancelled:
             self._check_kept(rank, model["possible"])
         for step, minimum in rank.inherited.items():
             if weights.get(step, 0.0) <= minimum:
@@ -294,6 +298,9 @@ class History:
                     rank.inherited = {}
                     if has_ended and has_continued:  # the run has finished without this rank, as if it were lost
                         rank.allowance = rank.held.bit_count()
+
+    def _may_be_cancelled(self, missing: int) -> bool:
+        return self._workload.wire == "sparse" and missing.bit_count() <= MAX_CANCELLED
 
     def _check_kept(self, rank: _Rank, possible: int) -> None:
         if not (lost := rank.held & ~possible):

@@ -136,7 +136,6 @@ def train(
         is_leader=averaging.is_leader,
         digest=model.digest(),
         weights=model.weights_by_step(),
-        is_exact=not averaging.run_state.flush_cycles,
         **model.describe(),
     )
 
@@ -147,6 +146,8 @@ def _observe(averaging: lasgd.Averaging, model: StepSetModel, record: Record) ->
             generation, members = averaging.group.rendezvous.generation, list(averaging.group.members)
             wire, has_ended = averaging.run_state.wire, averaging.run_state.has_final_average
             record("round", generation=generation, members=members, wire=wire, has_ended=has_ended)
+            if averaging.run_state.flush_cycles:
+                record("flushing")
 
     record(
         "attached",
