@@ -7,7 +7,8 @@
     leaving loses nothing         The ranks that stay end with all steps of one that has left, at their full weight.
     finished ranks are identical  and together they have trained on every sample. If they finish while the lighthouse is
                                   out of reach, a command that is repeated afterwards starts another run.
-    one leader saves the model    At the end, `is_leader` is true on at most one rank, and on one if none is lost.
+    one leader saves the model    At the end, `is_leader` is true on at most one rank, and on one if none is lost. A
+                                  rank that is cut off from the lighthouse may lead too, if it warns of that.
     every end is truthful         A rank finishes only at the end of the budget, leaves only if asked, and fails only
                                   with a PeerError after a fault has cut it off.
 
@@ -100,6 +101,7 @@ class _Rank:
     is_cut_off: bool = False  # a fault has separated it from the lighthouse or from other ranks
     is_asked_to_leave: bool = False
     has_warned_of_loss: bool = False
+    is_unconfirmed_leader: bool = False
     has_exact_end: bool = True  # a link that is too slow for the final average leaves the unsent rest behind
 
     held: int = 0  # every step that its model has had and must keep
@@ -168,6 +170,7 @@ class History:
 
     def _on_warning(self, rank: _Rank, message: str) -> None:
         rank.has_warned_of_loss |= "leaves without having sent" in message
+        rank.is_unconfirmed_leader |= rank.is_cut_off and "is the leader without the confirmation" in message
 
     def _on_crashed(self, rank: _Rank, thread: str, error: str) -> None:
         raise Violation("every end is truthful", f"the thread {thread} has died of {error}")
@@ -279,7 +282,8 @@ class History:
         leaders = [event.process for event in finished if event.details["is_leader"]]
         have_all_finished = len(finished) >= len(rank.members) and not any(self._living())
         have_all_finished &= not self._has_lost_rank_at_end
-        if len(leaders) > 1 or (have_all_finished and not leaders):
+        confirmed = [process for process in leaders if not self.ranks[process].is_unconfirmed_leader]
+        if len(confirmed) > 1 or (have_all_finished and not leaders):
             raise Violation("one leader saves the model", f"is_leader is true on the processes {leaders}")
         if self._workload.shares_data and (skipped := set(range(self._workload.samples)) - self._trained_samples):
             raise Violation("finished ranks are identical", f"no rank has trained on the samples {sorted(skipped)}")

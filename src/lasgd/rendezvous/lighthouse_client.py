@@ -187,7 +187,13 @@ class LighthouseRendezvous(Rendezvous):
 
     def claim_leadership(self) -> None:
         """Asks to be the final leader, once the run `is_complete`. If the lighthouse is down, the claim stands."""
-        self.has_other_leader = self._notify("end").is_excluded
+        try:
+            self.has_other_leader = self._request(self._client, "end").is_excluded
+        except (TimeoutError, PeerError):  # two copies of the model are better than none
+            logger.warning(
+                f"rank {self.rank} is the leader without the confirmation of the lighthouse at {self.address}, which "
+                "does not answer. If the network is partitioned, a rank on the other side may save the model too"
+            )
 
     def close(self) -> None:
         """Stops the heartbeats and deregisters this rank."""
