@@ -17,7 +17,7 @@ from shared.faults.simulation import simulate
 from shared.faults.workload import Workload
 
 SLOW_SEEDS = [pytest.param(seed, marks=pytest.mark.slow) for seed in range(6, 40)]
-FORMER_FAILURES = [1857, 2403, 2873, 4720]
+FORMER_FAILURES = [1857, 2403, 2873, 4720, 8351]
 """Seeds that have once violated an invariant."""
 
 

@@ -18,6 +18,7 @@ Sets of steps are integers with one bit per step (workload.py).
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -111,7 +112,7 @@ class _Rank:
     steps_alone: int = 0
     generation: str = ""
     members: tuple[int, ...] = ()  # of its latest round
-    rounds_in_generation: int = 0
+    rounds: Counter[str] = field(default_factory=Counter)  # the completed ones, by generation
     allowance: int | None = None
     """If there is another model that it may have to adopt, how many more steps it may give up for that."""
     inherited: dict[int, float] = field(default_factory=dict)  # the minimum weight of each step of a rank that has left
@@ -219,7 +220,7 @@ class History:
         if not is_late:
             rank.held |= model["certain"]
             rank.own |= _bit(step) & model["certain"]
-        if is_healthy and rank.rounds_in_generation > 2 * self._workload.fragments:
+        if is_healthy and rank.rounds[rank.generation] > 2 * self._workload.fragments:
             rank.allowance = None
 
     def _on_round(self, rank: _Rank, generation: str, members: list[int], wire: str, has_ended: bool) -> None:
@@ -229,10 +230,10 @@ class History:
             self._max_world_size = max(self._max_world_size, len(members))
             self._find_other_models([each for each in self._living() if each.rank in members], has_ended)
         if generation != rank.generation:
-            rank.own_in_generation, rank.rounds_in_generation = 0, 0
+            rank.own_in_generation = 0
         rank.generation, rank.members, rank.steps_alone = generation, tuple(members), 0
         rank.own_since_round = 0
-        rank.rounds_in_generation += 1
+        rank.rounds[generation] += 1
 
     def _on_left(self, rank: _Rank) -> None:
         rank.is_alive = False
@@ -295,7 +296,10 @@ class History:
         for rank in members:
             for other in members:
                 has_continued = other.members and rank.rank not in other.members
-                if has_continued or other.steps_alone > self._schedule.max_steps_alone:
+                # It has completed a round that this rank has missed before continuing without it.
+                was_ahead = 0 < rank.rounds[other.generation] < other.rounds[other.generation]
+                has_diverged = was_ahead and rank.generation != other.generation
+                if has_continued or has_diverged or other.steps_alone > self._schedule.max_steps_alone:
                     # The other model cannot have more new steps than all ranks together have taken.
                     rank.allowance = (self._taken & ~rank.held).bit_count() + STEPS_SINCE_COMPARISON
                     rank.own &= rank.own_since_round  # earlier steps may be in a mean that is given up
