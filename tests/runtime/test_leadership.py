@@ -21,7 +21,7 @@ from lasgd.transport.scripted import ScriptedNetwork
 
 def is_leader(rank: int, members: tuple[int, ...], node: Any = None, is_joining: bool = False, **state: bool) -> bool:
     """Returns the answer of a connected rank of an elastic run, whose rendezvous differs from the usual by `state`."""
-    state = {"is_complete": False, "has_model": True, "has_lease": True} | state
+    state = {"is_complete": False, "has_model": True, "has_lease": True, "has_other_leader": False} | state
     rendezvous = SimpleNamespace(is_member=lambda _: state["has_lease"], **state)
     group: Any = SimpleNamespace(rank=rank, is_open=True, is_connected=True, is_joining=is_joining)
     group.rendezvous, group.policy = rendezvous, lasgd.MembershipPolicy.CONTINUE
@@ -34,6 +34,7 @@ def test_a_rank_that_may_have_been_evicted_does_not_lead_unless_it_was_alone_or_
     assert not is_leader(0, (0, 1), has_lease=False)
     assert is_leader(0, (0,), has_lease=False)
     assert is_leader(0, (0, 1), has_lease=False, is_complete=True)
+    assert not is_leader(0, (0, 1), is_complete=True, has_other_leader=True)
 
 
 def test_a_joining_rank_leads_once_it_is_admitted_even_if_the_run_ends_before_its_first_step():

@@ -86,6 +86,9 @@ class FakeGroup:
     def links(self) -> dict:
         return {}
 
+    def claim_leadership(self) -> None:
+        pass
+
     def announce_end(self) -> None: ...
 
 
