@@ -318,7 +318,8 @@ class RealCluster:
                 return f"machine {command.machine} exits with 0, but no rank has finished"
             # The first machine also reports the failure of a run that it has left, and any that of a lost leader.
             has_leader = any(event.details["is_leader"] for event in history.finished)
-            has_succeeded = has_leader and finished.issuperset(ranks)
+            # SIGTERM after the end of training kills a script before its own end, which is a failure.
+            has_succeeded = has_leader and finished.issuperset(ranks) and not command.was_terminated
             has_left = command.machine != 0 and left.issuperset(ranks)
             if code != 0 and ranks and (has_succeeded or has_left):
                 return f"all ranks of machine {command.machine} have finished or left, but it exits with {code}"

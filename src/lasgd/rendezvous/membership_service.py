@@ -251,6 +251,7 @@ class MembershipService:
         if (
             self._generation
             and process.generation == self._generation
+            and process.rank in self._members  # a restarted server has adopted the generation, but lacks its members
             and status.assigned not in (None, self._generation)
             and not self._has_failed
         ):
