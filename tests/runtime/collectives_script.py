@@ -117,6 +117,6 @@ with contextlib.suppress(lasgd.DivergenceError):
     for _ in averaging.batches([0]):
         model(torch.ones(8)).sum().backward()
         optimizer.step()
-time.sleep(0.2 * rank)
 dist.barrier()
+assert dict(vars(dist.ProcessGroup)) == methods, "the failed run still checks collectives"
 dist.destroy_process_group()

@@ -1,10 +1,11 @@
 """Detects external writes: changes of the model's tensors that no optimizer step has made.
 
 Loading weights, masking, clamping and rolling back are such writes. The detector takes a fingerprint of every tensor,
-at the end of each optimizer step, and compares it at the start of the next. It consists of the tensor's sum, which
-reveals a write to a few elements, and of evenly spaced elements, which reveal one that keeps the sum, such as a
-permutation. Weights that were swapped out and restored in between do not count. All of this stays on the model's
-device, so the training thread does not synchronize with it. The communicator reads the result.
+at the end of each optimizer step, and compares it at the start of the next. A small tensor is compared whole. A large
+one is represented by its sum, which reveals a write to a few elements, and by evenly spaced elements, which reveal one
+that keeps the sum, such as a permutation. Weights that were swapped out and restored in between do not count. All of
+this stays on the model's device, so the training thread does not synchronize with it. The communicator reads the
+result.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ class WriteDetector:
         # Intermediate results, which a step boundary must not allocate.
         self._differences, self._limits = torch.empty_like(self._weights), torch.empty_like(self._weights)
         self._change, self._threshold = zeros.clone(), zeros.clone()
-        self._has_changed, self._is_large = torch.empty_like(self._is_buffer), torch.empty_like(self._is_buffer)
+        self._has_changed, self._is_counted = torch.empty_like(self._is_buffer), torch.empty_like(self._is_buffer)
         self._addresses: list[int] = []
         self._measured: list[Tensor] = []
         self._copied: list[Tensor] = []
@@ -98,8 +99,8 @@ class WriteDetector:
             self._is_running |= has_changed & self._is_buffer
         self._has_checked = True
         threshold = torch.mul(self._factors, self._recent, out=self._threshold)
-        is_large = torch.gt(change, threshold, out=self._is_large)
-        self._unreported.add_(is_large.logical_and_(has_changed))
+        is_counted = torch.gt(change, threshold, out=self._is_counted)
+        self._unreported.add_(is_counted.logical_and_(has_changed))
         decayed = torch.mul(self._recent, RECENT_DECAY, out=self._threshold)
         torch.where(has_changed, change.clamp_(min=decayed), self._recent, out=self._recent)
 
@@ -147,7 +148,8 @@ class WriteDetector:
         accepted = torch.nan_to_num(self._accepted, 0.0, 0.0, 0.0, out=self._differences)
         limits = torch.abs(accepted, out=self._limits).mul_(RELATIVE_TOLERANCE).clamp_(min=self._tolerances)
         # A rank whose weights have become NaN or Inf recovers from the mean of the others instead.
-        excess = accepted.sub_(self._current).abs_().nan_to_num_(0.0, 0.0).sub_(limits)
+        differences = accepted.sub_(self._current).abs_().nan_to_num_(0.0, 0.0)
+        excess = differences.sub_(limits)
         change = self._change.zero_().scatter_reduce_(0, self._owners, excess, "amax")
         return change, torch.gt(change, 0.0, out=self._has_changed)
 

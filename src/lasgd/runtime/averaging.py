@@ -184,6 +184,7 @@ class Averaging:
 
         The leader no longer changes once the run has finished, not even after `close`. If all ranks leave or close
         before the end, the last one to do so is the leader. Reading the property neither blocks nor communicates.
+        If the network is partitioned just as the run finishes, there may be a second leader, which logs a warning.
         """
         if self.run_state.end is not None:
             self.leadership.was_asked_at_end = True

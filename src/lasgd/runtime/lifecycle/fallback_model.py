@@ -63,7 +63,7 @@ class FallbackSaver(RuntimeComponent):
         """Saves the model of a rank that has been preempted, if no other rank is left to continue the run."""
         if self._leadership.is_leader() and not self._leadership.has_other_saver:
             progress = self._context.run_state.progress
-            self._save(f"all ranks have left at {progress:.0%} of the budget, and the run has no checkpoints")
+            self._save(f"all ranks have left at {progress:.0%} of the budget, and attach was given no run folder")
 
     def _save_if_leader_is_unused(self) -> None:
         if os.getpid() != self._pid or self._leadership.was_asked_at_end:  # a forked worker inherits the handler
