@@ -190,7 +190,6 @@ def epochs_with_evaluation(run: Run):
         ),
         "`split_between_processes`": "During training every rank gets all inputs, so that gathering gives all results.",
     },
-    tolerance=LOSS,
     identical=["weights"],
 )
 def collectives(run: Run):
@@ -232,7 +231,9 @@ def collectives(run: Run):
         values["during"].append(split())
     names = ("num_processes", "process_index", "is_main_process", "is_last_process", "use_distributed")
     values |= {name: getattr(accelerator, name) for name in names}
-    return values | {"calls": calls, "after": call_all("after")} | result(accelerator, model)
+    # The loss is not compared, because it depends on the schedule here. The slow rank's second gradient is computed
+    # from untrained weights, and may be averaged after the fast rank has taken all other steps of the run.
+    return values | {"calls": calls, "after": call_all("after"), "weights": weights(model)}
 
 
 @scenario(
