@@ -1,7 +1,8 @@
 """Runs a test command many times in a row, to measure how long it takes and whether it always passes.
 
 Every second run shares the machine with a process that keeps one core busy. No run is retried. Install the command's
-dependencies first, by running it once.
+dependencies first, by running it once. With --busy-pid, a long single-threaded job that is running anyway serves as
+that process, and is suspended during the other runs.
 
     python benchmarks/overhead/repeat_tests.py                      `make test`, 20 times
     python benchmarks/overhead/repeat_tests.py --target test-all    `make test-all`, 3 times
@@ -21,6 +22,8 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
+
+import psutil
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -61,10 +64,24 @@ def busy_process() -> Iterator[None]:
         yield
 
 
-def wait_run(command: Sequence[str], is_busy: bool, log: Path, timeout_s: float) -> Outcome:
+@contextlib.contextmanager
+def machine_load(is_busy: bool, job: psutil.Process | None) -> Iterator[None]:
+    """Keeps one core busy, or none, until the end of the block. The `job` is the load for as long as it runs."""
+    with contextlib.ExitStack() as stack:
+        if job is None or not job.is_running() or job.status() == psutil.STATUS_ZOMBIE:
+            if is_busy:
+                stack.enter_context(busy_process())
+        elif not is_busy:
+            job.suspend()
+            stack.callback(job.resume)
+        yield
+
+
+def wait_run(
+    command: Sequence[str], is_busy: bool, log: Path, timeout_s: float, job: psutil.Process | None = None
+) -> Outcome:
     """Runs `command` in the repository's root, and writes its output to `log`."""
-    load = busy_process() if is_busy else contextlib.nullcontext()
-    with load, log.open("w") as output:
+    with machine_load(is_busy, job), log.open("w") as output:
         begin_s = time.monotonic()
         process = subprocess.Popen(
             command, cwd=FOLDER.parent, stdin=subprocess.DEVNULL, stdout=output, stderr=output, process_group=0
@@ -100,7 +117,13 @@ def main() -> int:
     parser = make_parser("repeat_TARGET", __doc__)
     parser.add_argument("--target", choices=RUNS, default="test", help="the Makefile target to run")
     parser.add_argument("--runs", type=int, help="the number of runs")
+    parser.add_argument("--busy-pid", type=int, help="a running job to use as the busy process")
     arguments = parser.parse_args()
+    job = None
+    if arguments.busy_pid is not None:
+        if not psutil.pid_exists(arguments.busy_pid):
+            parser.error(f"--busy-pid should be the ID of a running process, got {arguments.busy_pid}")
+        job = psutil.Process(arguments.busy_pid)
     runs = arguments.runs
     if runs is None:
         runs = 2 if arguments.quick else RUNS[arguments.target]
@@ -113,7 +136,7 @@ def main() -> int:
     print(f"the output of each run goes to {logs}", flush=True)
     outcomes = []
     for number in range(1, runs + 1):
-        outcome = wait_run(["make", arguments.target], number % 2 == 0, logs / f"{number}.log", TIMEOUT_S)
+        outcome = wait_run(["make", arguments.target], number % 2 == 0, logs / f"{number}.log", TIMEOUT_S, job)
         outcomes.append(outcome)
         print(f"run {number} of {runs}: {outcome}", flush=True)
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import signal
 
+import psutil
 import pytest
 
-from overhead.repeat_tests import Outcome, bars, wait_run
+from overhead.repeat_tests import Outcome, bars, machine_load, wait_run
 
 OUTPUT = """
 ======== 12 passed, 1 skipped in 3.10s ========
@@ -27,6 +29,18 @@ def test_a_run_reports_the_exit_code_and_the_tests_of_all_calls_of_pytest(tmp_pa
 @pytest.mark.processes
 def test_a_run_that_hangs_is_killed(tmp_path):
     assert wait_run(["sleep", "600"], False, tmp_path / "log", timeout_s=0.01).exit_code == -signal.SIGKILL
+
+
+@pytest.mark.processes
+def test_a_job_that_serves_as_the_busy_process_is_suspended_during_an_idle_run():
+    job = psutil.Popen(["sleep", "600"])
+    try:
+        with machine_load(False, job):
+            assert os.WIFSTOPPED(os.waitpid(job.pid, os.WUNTRACED)[1])
+        assert os.WIFCONTINUED(os.waitpid(job.pid, os.WCONTINUED)[1])
+    finally:
+        job.kill()
+        job.communicate()
 
 
 def test_every_run_must_pass_but_only_those_on_an_idle_machine_must_be_fast():
