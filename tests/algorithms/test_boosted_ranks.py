@@ -49,6 +49,7 @@ def common_mean(replicas) -> torch.Tensor:
     return first
 
 
+@pytest.mark.slow
 def test_five_ranks_come_further_in_flat_directions_and_four_compute_what_they_did():
     def mean(boost, n):
         return common_mean(descend(ranks_with(boost, n), 80).replicas)

@@ -109,6 +109,7 @@ def test_one_round_of_lasgd_makes_all_equal(n):
     st.sampled_from(["ring", "complete", "exponential"]),
     st.integers(1, 40),
 )
+@pytest.mark.slow
 def test_ad_psgd_never_deadlocks_and_loses_nothing_at_its_end(n, step_s, bytes_per_s, latency_s, name, steps):
     start = unequal(n)
     network = NetworkModel(n, bytes_per_s, latency_s=latency_s)

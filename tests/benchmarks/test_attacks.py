@@ -34,6 +34,7 @@ def test_a_client_with_the_secret_is_accepted(monkeypatch):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the flood comes from several loopback addresses")
+@pytest.mark.slow
 def test_a_flood_of_the_relay_does_not_close_the_connections_of_ranks(monkeypatch):
     monkeypatch.setattr("resilience.attacks.FLOOD_CONNECTIONS", 300)
     with StoreServer("127.0.0.1", 0, SECRET) as server, contextlib.ExitStack() as stack:

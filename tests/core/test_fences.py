@@ -285,6 +285,7 @@ def run(seed: int, monkeypatch: pytest.MonkeyPatch, kind: type[TracedFences] = O
         one.end()
 
 
+@pytest.mark.slow
 def test_no_order_that_the_events_allow_changes_what_is_learnt(monkeypatch):
     monkeypatch.setattr(TracedFences, "places", set())
     for seed in range(SCHEDULES):

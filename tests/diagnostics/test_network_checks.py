@@ -84,6 +84,7 @@ def test_a_name_that_leads_elsewhere_is_noted_where_torchrun_might_use_it(monkey
     assert not finding.remedy
 
 
+@pytest.mark.slow
 def test_a_missing_server_and_a_wrong_secret_are_distinguished(monkeypatch):
     monkeypatch.setattr(network_checks, "REQUEST_TIMEOUT_S", 1.0)
     [finding] = check_network("127.0.0.1:9", Secret.generate())

@@ -23,6 +23,7 @@ class Net(nn.Sequential):
 """
 
 
+@pytest.mark.slow
 def test_a_run_that_loses_rank_0_ends_with_its_model_and_the_record_of_all(tmp_path):
     (tmp_path / "my_models.py").write_text(MODEL)
     options = ("--elastic", "--ranks", "2", "--model", "my_models:Net", "--workers", "0", "--batch-size", "8")

@@ -78,6 +78,7 @@ def assert_has_fallback_model(command: Command) -> None:
 
 
 @pytest.mark.parametrize("fails", ["0 attach, 1 attach", "1 import"])
+@pytest.mark.slow
 def test_both_commands_fail_and_end_if_no_rank_can_train(run, fails):
     for command in run(FAILS=fails):
         assert command.wait(60) == 1

@@ -26,6 +26,7 @@ def assert_delivers(sender: Messenger, receiver: Messenger, size: int = 3_000_00
 @pytest.mark.parametrize(
     "announced, route", [(("", ""), "direct"), ((UNREACHABLE, ""), "direct"), ((UNREACHABLE, UNREACHABLE), "relay")]
 )
+@pytest.mark.slow
 def test_a_name_is_enough_and_a_pair_is_relayed_only_if_neither_can_connect_to_the_other(announced, route):
     with StoreServer("127.0.0.1", 0, SECRET) as server:
         first, second = (Messenger(SECRET, "127.0.0.1", server.address, announced=each) for each in announced)
@@ -78,6 +79,7 @@ def test_a_messenger_with_another_secret_delivers_nothing():
         stranger.close(flush=False)
 
 
+@pytest.mark.slow
 def test_closing_delivers_what_is_queued():
     with messengers(2, is_relayed=True) as (first, second):
         assert_delivers(first, second, 10)
@@ -87,6 +89,7 @@ def test_closing_delivers_what_is_queued():
         assert message is not None and message.size == 5_000_000
 
 
+@pytest.mark.slow
 def test_a_closed_channel_keeps_no_messages():
     with messengers(2) as (first, second):
         second.close_channel("old")

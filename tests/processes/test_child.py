@@ -110,6 +110,7 @@ def test_a_child_that_ignores_sigint_is_killed_at_the_third_interrupt(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.timeout(40)
+@pytest.mark.slow
 def test_a_run_over_its_limit_is_ended(tmp_path):
     log = tmp_path / "log"
     assert run_child(python(CLEAN), log, InterruptCounter(), limit_s=1.5) in (130, -signal.SIGINT)

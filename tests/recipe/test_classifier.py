@@ -46,6 +46,7 @@ def test_evaluate_reproduces_the_results_of_the_run(run, data, capsys, folder):
     assert (result["top1"], result["images"], result["loss"]) == (final.top1, 30, pytest.approx(final.loss, rel=1e-5))
 
 
+@pytest.mark.slow
 def test_a_run_on_class_folders_states_its_data_and_is_evaluated_on_the_held_out_images(data, tmp_path, capsys):
     run = train(tmp_path, data / "val", "--model", "cnn4", "--image-size", "16", "--mirror=false")
     said, record = capsys.readouterr().out, read_run(run)
@@ -72,6 +73,7 @@ def test_predict_reproduces_the_top1_of_the_run_and_prints_a_table(run, data, ca
     ]
 
 
+@pytest.mark.slow
 def test_a_picture_of_a_digit_is_scaled_like_the_arrays_of_the_dataset(tmp_path, capsys):
     run = train(tmp_path / "run", "digits", "--model", "cnn4")
     assert run_json(capsys, "evaluate", run, "--workers", 0)["top1"] == read_run(run).final.top1

@@ -143,12 +143,14 @@ def test_the_workers_of_a_killed_rank_are_killed_too(fakes):
     assert lines["worker"].rest() == []
 
 
+@pytest.mark.slow
 def test_the_culprit_is_named_and_not_the_rank_that_only_blamed_a_peer_first(fakes):
     fakes.behave(rank_0="blame", rank_1="raise after the blame", other="wait")
     with pytest.raises(LasgdError, match=r"rank 1 of 3 failed .* ValueError: boom"):
         fakes.launch(3)
 
 
+@pytest.mark.slow
 def test_where_all_only_blame_a_peer_the_blame_is_the_error(fakes):
     fakes.behave(rank_1="blame", other="wait")
     with pytest.raises(PeerError, match="rank 1 of 2: somebody is silent"):

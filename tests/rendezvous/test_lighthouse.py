@@ -27,6 +27,7 @@ def connect(address: str, secret: Secret, timeout_s: float, rank: int = -1, fact
 
 
 @pytest.mark.timeout(60)
+@pytest.mark.slow
 def test_ranks_average_without_one_that_reaches_the_lighthouse_but_not_all_of_them(monkeypatch, caplog):
     monkeypatch.setattr(
         gloo_transport,
@@ -68,6 +69,7 @@ def test_startup_values_may_grow_while_they_are_written():
 
 
 @pytest.mark.timeout(60)
+@pytest.mark.slow
 def test_a_restarted_lighthouse_gets_the_startup_values_again():
     secret, address = Secret.generate(), ("127.0.0.1", 0)
     for is_new in (True, False):
@@ -82,6 +84,7 @@ def test_a_restarted_lighthouse_gets_the_startup_values_again():
 
 
 @pytest.mark.timeout(60)
+@pytest.mark.slow
 def test_the_store_does_not_grow_with_every_generation():
     secret = Secret.generate()
     with StoreServer("127.0.0.1", 0, secret, [MembershipService(1, is_new=True)]) as server:

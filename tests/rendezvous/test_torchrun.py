@@ -57,6 +57,7 @@ def test_the_store_outlives_the_averaging_that_made_it_for_whoever_has_come_for_
     assert store.get("rank 1") == b"is here"
 
 
+@pytest.mark.slow
 def test_a_listener_that_never_answers_is_no_store(port, monkeypatch):
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setattr(torchrun, "STORE_TIMEOUT_S", 0.5)
@@ -75,6 +76,7 @@ def test_a_store_of_the_launcher_that_nobody_hosts_is_called_so(port, monkeypatc
         wait_rendezvous(0.5)
 
 
+@pytest.mark.slow
 def test_rank_0_that_cannot_reach_its_own_store_is_told_so(port, monkeypatch):
     monkeypatch.setenv("MASTER_ADDR", "no-such-host.invalid")
     with pytest.raises(ConfigurationError, match=r"rank 0 of 2: cannot reach its own store at no-such-host\.invalid"):

@@ -243,6 +243,7 @@ def test_all_replicas_are_equal_bit_for_bit_at_the_agreed_end():
     assert {a._lifecycle.phase for a in ended} == {LifecyclePhase.CLOSED}
 
 
+@pytest.mark.slow
 def test_a_rank_whose_loader_ends_early_goes_on_answering():
     _, models, attached = attach_points([0.0, 8.0], samples=400, lr=1e-4)
     has_left = threading.Event()
@@ -273,6 +274,7 @@ def test_when_all_loaders_end_early_that_is_the_end_and_every_rank_says_so():
     assert models[0].x.item() == models[1].x.item() == 4.0
 
 
+@pytest.mark.slow
 def test_the_end_agreed_while_a_rank_is_inside_a_long_step_discards_that_step(two):
     ranks = two(samples=2, steps_per_round=1e-9)
     ranks.begin()  # this round's headers know of no samples yet
@@ -828,6 +830,7 @@ def test_waking_up_and_making_the_snapshot_are_part_of_a_round_so_that_rounds_ke
     assert headers[2][0, RankStatusField.ROUND_S] >= 0.02
 
 
+@pytest.mark.slow
 def test_a_rank_whose_loop_ends_long_before_the_others_says_so(two):
     ranks = two(samples=10**7)
     ranks.begin()

@@ -309,6 +309,7 @@ def test_a_wish_to_stop_ends_all_ranks_in_the_same_step():
     assert torch.equal(values(first), values(second))
 
 
+@pytest.mark.slow
 def test_a_local_step_after_the_end_is_refused_and_nobody_waits_for_it():
     def loop(r, averaging, model, optimizer):
         until_finished(r, averaging, model, optimizer)

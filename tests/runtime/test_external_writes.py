@@ -155,6 +155,7 @@ def test_equal_weights_that_are_loaded_before_the_first_step_are_not_sent():
 
 
 @pytest.mark.parametrize("wire", WIRES)
+@pytest.mark.slow
 def test_different_initializations_from_data_give_their_mean(wire):
     model, _ = train(started=lambda rank: nn.init.constant_(rank.model.weight, 100.0 * rank.machine.index), wire=wire)
     assert_trained_from(model.weight, 50.0)
@@ -162,6 +163,7 @@ def test_different_initializations_from_data_give_their_mean(wire):
 
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize("step_s", [(0.4, 0.5), (0.4, 0.4, 2.0)], ids=["similar", "straggler"])
+@pytest.mark.slow
 def test_a_rollback_that_ranks_make_at_different_moments_counts_once(wire, step_s):
     def roll_back(rank: Rank) -> None:
         rank.machine.compute(5 * (rank.machine.index == 0))  # it evaluates first
@@ -184,6 +186,7 @@ def test_a_write_to_a_single_element_is_not_amplified():
     assert 10 <= model.weight[3, 7] < 10 + TRAINED
 
 
+@pytest.mark.slow
 def test_a_write_that_keeps_the_norm_is_not_amplified():
     model, _ = train(epoch_done=lambda rank: rank.model.weight[3].neg_())
     assert -1 - TRAINED / 2 < model.weight[3].mean() < -1 + TRAINED / 2
@@ -237,6 +240,7 @@ def test_masks_and_clamps_hold_in_the_final_model_although_one_loop_has_ended_ea
 
 
 @pytest.mark.parametrize("wire", WIRES)
+@pytest.mark.slow
 def test_weight_decay_that_the_script_applies_itself_is_not_amplified(wire):
     """Steps add 0.01 and the decay removes a twentieth, so the weights settle at 0.19."""
     model, _ = train(stepped=lambda rank: rank.model.weight.mul_(0.95), wire=wire, steps=150)
@@ -244,6 +248,7 @@ def test_weight_decay_that_the_script_applies_itself_is_not_amplified(wire):
 
 
 @pytest.mark.parametrize("wire", WIRES)
+@pytest.mark.slow
 def test_ranks_that_keep_writing_different_values_end_with_their_mean(wire):
     model, _ = train(stepped=lambda rank: rank.model.weight.fill_(10.0 * rank.machine.index), wire=wire)
     assert model.weight.mean() == pytest.approx(5.0, abs=0.5) and (model.weight - 5).abs().max() <= 5
@@ -290,6 +295,7 @@ def test_loading_initial_weights_after_attach_does_not_roll_back_a_run_in_progre
 
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize("when", ["started", "epoch_done", "stepped"])
+@pytest.mark.slow
 def test_masks_that_differ_between_ranks_end_as_that_of_one_rank(wire, when):
     def prune(rank: Rank) -> None:
         rank.model.mask = rank.model.mask * (torch.arange(32) != 16 * rank.machine.index + min(rank.step // 4, 15))
@@ -322,6 +328,7 @@ def test_counters_and_running_statistics_follow_the_steps_of_the_average_rank(wi
     assert model.running.mean() == pytest.approx(1.0, abs=0.25)
 
 
+@pytest.mark.slow
 def test_a_joining_rank_receives_a_boolean_mask_that_the_script_has_reassigned():
     def create_model() -> Model:
         model = Model()
@@ -341,6 +348,7 @@ def test_a_joining_rank_receives_a_boolean_mask_that_the_script_has_reassigned()
     assert received == [[True, False, True, False]]
 
 
+@pytest.mark.slow
 def test_buffers_that_the_first_forward_pass_resizes_end_as_those_of_one_rank():
     def observe(rank: Rank) -> None:
         rank.model.mask.resize_(50).fill_(rank.step + 1000 * rank.averaging.rank)

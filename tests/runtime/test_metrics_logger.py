@@ -93,6 +93,7 @@ def test_a_sink_that_fails_is_noted_once_and_neither_training_nor_the_others_not
     assert len(sink.entries) >= 3
 
 
+@pytest.mark.slow
 def test_a_sink_that_hangs_does_not_hold_the_training_up(rank, monkeypatch):
     monkeypatch.setattr(module, "LOG_INTERVAL_S", 0.0)
     monkeypatch.setattr(module, "CLOSE_TIMEOUT_S", 0.01)

@@ -68,6 +68,7 @@ def adamw(model):
 
 @pytest.mark.parametrize("wire", [slow("fp32"), "int8"])
 @pytest.mark.parametrize("adds_group", [False, True])
+@pytest.mark.slow
 def test_a_layer_that_ranks_unfreeze_at_different_steps_is_averaged_from_then_on(adds_group, wire):
     models, sizes, means = [with_frozen_body(seed) for seed in range(2)], [], []
     start = values(models[0][0])
@@ -218,6 +219,7 @@ def train_after(change, **options):
             train_step(model, optimizer, 0)
 
 
+@pytest.mark.slow
 def test_other_algorithms_refuse_unfreezing():
     with pytest.raises(ConfigurationError, match=r"'0\.weight' was frozen when lasgd\.attach was called"):
         train_after(lambda model, _: model.requires_grad_(True), algorithm="local_sgd")

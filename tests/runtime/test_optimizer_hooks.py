@@ -277,6 +277,7 @@ def test_clipping_a_scheduler_and_bf16_autocast_work_as_ever():
 
 
 @pytest.mark.filterwarnings("ignore")  # torch's own, of its compiler
+@pytest.mark.slow
 def test_a_compiled_model_sees_merges_and_is_not_compiled_again():
     network = ScriptedNetwork(2, deliver_at_once=True)
     torch._dynamo.reset()

@@ -97,6 +97,7 @@ def test_a_rare_head_whose_gradient_is_zero_in_between_causes_no_reset():
     assert error_with_lasgd(pair)[1] == 0
 
 
+@pytest.mark.slow
 def test_a_rank_with_rare_heads_that_does_diverge_is_reset_and_says_so(caplog):
     pair = [replace(tasks.TASKS["rare head, SGD"](0), steps=350) for _ in range(2)]
 

@@ -97,6 +97,7 @@ for x in torch.ones(3, 1, 1):
     assert "rank 0 of 1" in command.err and "the script ended without averaging.finish(), at 0." in command.err
 
 
+@pytest.mark.slow
 def test_a_rank_that_is_killed_is_named_within_seconds(tmp_path):
     with running(Ranks(tmp_path, "die", 3)) as ranks:
         assert ranks.end(1)[0] == -signal.SIGKILL

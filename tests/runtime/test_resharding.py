@@ -102,6 +102,7 @@ def test_every_rank_begins_with_the_mean_of_all_that_was_learnt_and_all_samples_
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 5])
+@pytest.mark.slow
 def test_the_run_continues_to_its_end_with_identical_replicas(of_three, ranks):
     all_ranks = attach_ranks(ranks)
 

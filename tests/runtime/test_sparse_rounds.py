@@ -96,12 +96,14 @@ def test_ranks_learn_and_end_identical_and_only_changing_buffers_travel_uncompre
     assert loss_of(models[0], 9999) < 0.7 * loss_of(initial, 9999)
 
 
+@pytest.mark.slow
 def test_without_any_update_the_model_keeps_its_bits():
     models = [create_model() for _ in range(RANKS)]
     raise_any(train(models, lr=0.0))
     assert all(map(torch.equal, models[0].parameters(), create_model().parameters()))
 
 
+@pytest.mark.slow
 def test_the_end_is_an_exact_average_if_there_is_time_for_it(monkeypatch, dense):
     monkeypatch.setattr(run_state, "MIN_END_S", math.inf)
     raise_any(train(models := [create_model() for _ in range(RANKS)]))
@@ -109,6 +111,7 @@ def test_the_end_is_an_exact_average_if_there_is_time_for_it(monkeypatch, dense)
     assert max(dense) > 30_000
 
 
+@pytest.mark.slow
 def test_ranks_whose_latest_means_differ_end_identical_nevertheless(dense):
     def corrupt(rank: int, averaging: lasgd.Averaging) -> None:
         if rank == 1 and (latest := averaging.replica.latest_mean.view()) is not None:
@@ -120,6 +123,7 @@ def test_ranks_whose_latest_means_differ_end_identical_nevertheless(dense):
     assert sum(size > 30_000 for size in dense) == RANKS, "only that fragment is averaged exactly"
 
 
+@pytest.mark.slow
 def test_a_rank_that_holds_nan_owns_no_chunk_and_recovers():
     models, periods = [create_model() for _ in range(RANKS)], set()
 
@@ -150,6 +154,7 @@ def test_an_invalid_payload_stops_all_ranks_and_its_receiver_names_the_sender(mo
 
 
 @pytest.mark.parametrize("is_large", [False, True])
+@pytest.mark.slow
 def test_a_crashed_run_resumes_without_sending_weights(tmp_path, dense, monkeypatch, is_large):
     monkeypatch.setattr("lasgd.checkpoint.checkpointer.MAX_COPIED_BYTES", 0 if is_large else 2**30)
 

@@ -164,6 +164,7 @@ def test_a_join_stays_quantized_and_continues_from_another_member_if_its_senders
     assert sent[:5] == [9, 8, 7, 6, 5] and sent[-1] == 1
 
 
+@pytest.mark.slow
 def test_a_corrupted_reference_is_noticed_and_only_what_differs_is_sent_again(monkeypatch, caplog):
     sizes, send = [], MeanTransfer._send
 
@@ -285,6 +286,7 @@ def test_the_initial_weights_come_from_a_rank_that_has_them_if_the_first_one_is_
         assert all(torch.equal(rank.at_start, run.ranks[0].initial) for rank in run.finish(lost=1))
 
 
+@pytest.mark.slow
 def test_a_checkpoint_comes_from_another_rank_if_its_sender_is_lost(monkeypatch, tmp_path):
     with elastic_run(monkeypatch, 1) as run:
         [first] = run.start(0, run=tmp_path / "0")

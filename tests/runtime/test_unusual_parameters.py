@@ -42,6 +42,7 @@ def train(
 
 @pytest.mark.parametrize("wire", ["sparse", "int8"])
 @pytest.mark.parametrize("scale", [1e-8, 1e6])
+@pytest.mark.slow
 def test_a_parameter_of_another_scale_and_its_neighbours_all_reach_the_mean(wire, scale):
     def create() -> tuple[nn.Module, torch.optim.Optimizer]:
         model = nn.ParameterDict({"constant": torch.zeros(1), "near": torch.zeros(30), "rest": torch.zeros(64, 32)})
@@ -59,6 +60,7 @@ def test_a_parameter_of_another_scale_and_its_neighbours_all_reach_the_mean(wire
     assert mean["near"].mean().item() == pytest.approx(progress, rel=0.5)
 
 
+@pytest.mark.slow
 def test_rows_that_few_batches_touch_move_as_far_with_adagrad_as_under_ddp():
     rows = 8
 
@@ -93,6 +95,7 @@ def test_a_large_table_of_which_a_batch_touches_few_rows_gets_a_higher_learning_
     assert distance(rows=256) / distance(rows=8) == pytest.approx(2**0.25, rel=0.05)
 
 
+@pytest.mark.slow
 def test_a_complex_parameter_learns_exactly_like_its_real_and_imaginary_parts():
     def final_weight(initial: torch.Tensor) -> torch.Tensor:
         def create() -> tuple[nn.Module, torch.optim.Optimizer]:

@@ -63,6 +63,7 @@ def test_weighting_by_shard_scales_each_rank_s_learning_rate_by_its_speed():
 @pytest.mark.parametrize(
     ("difference", "through_batches"), [({"classes": (5, 10)}, True), ({"shift": 1.0}, False)], ids=["labels", "inputs"]
 )
+@pytest.mark.slow
 def test_different_data_at_different_speeds_is_reported_and_weighted(difference, through_batches, caplog):
     assert train_in_turns([shard(0), shard(1, **difference)], through_batches=through_batches) == WEIGHTED
     assert caplog.text.count("the ranks have different data") == 2
@@ -86,6 +87,7 @@ SORTED = TensorDataset(torch.linspace(0, 1, 20_000)[:, None].repeat(1, 4))
     ],
     ids=["equal distributions", "tiny shards", "shared dataset", "switched off"],
 )
+@pytest.mark.slow
 def test_nothing_is_reported_or_weighted_for(loaders, options, caplog):
     assert train_in_turns(loaders, **options) == [1, 1]
     assert "different data" not in caplog.text

@@ -58,6 +58,7 @@ def test_a_transfer_may_take_longer_than_its_timeout_while_data_moves(monkeypatc
 
 
 @pytest.mark.parametrize("is_relayed", [False, True])
+@pytest.mark.slow
 def test_a_closed_connection_fails_a_round_long_before_its_timeout(is_relayed):
     with messengers(2, is_relayed) as created:
         pair = transports(created)

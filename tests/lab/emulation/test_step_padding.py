@@ -129,6 +129,7 @@ def test_stalls_come_at_the_steps_at_which_they_have_always_come():
     ]
 
 
+@pytest.mark.slow
 def test_stalls_come_as_often_as_their_probability():
     # 20,000 draws with p = 1 %: 200 expected, standard deviation 14; the draws are fixed, five deviations allowed
     stalls = sum(

@@ -29,6 +29,7 @@ def folder(tmp_path_factory):
     return out
 
 
+@pytest.mark.slow
 def test_the_page_shows_a_run_of_a_custom_loop(folder, tmp_path):
     page, text = (path.read_text() for path in write_report([folder], tmp_path))
     assert "Sequential, lasgd" in page and "Finished, with 1 rank" in page
@@ -37,6 +38,7 @@ def test_the_page_shows_a_run_of_a_custom_loop(folder, tmp_path):
     assert "| 0 |" in text and "| optimizer | SGD |" in text
 
 
+@pytest.mark.slow
 def test_a_resumed_runs_speed_is_that_of_the_whole_run(folder, tmp_path):
     resumed = tmp_path / "resumed"
     shutil.copytree(folder, resumed)

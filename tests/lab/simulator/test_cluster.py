@@ -165,6 +165,7 @@ def test_auto_finds_the_fragments_that_the_network_asks_for():
     st.sampled_from(registry.names()),
 )
 @example([1.0, 1.7], 3.3, 3, "lasgd")  # two fragments arrive within one step, the last one first
+@pytest.mark.slow
 def test_with_and_without_gradients_the_same_things_happen_at_the_same_times(steps, round_s, fragments, algorithm):
     parts = fragments if fragments == 3 and algorithm == "lasgd" else 1
     asked = fragments if algorithm == "lasgd" else 1
