@@ -201,6 +201,24 @@ def test_batchnorm_variance_is_never_negative(schedule, seed):
         assert all((m.running_var >= 0).all() for m in models)
 
 
+def test_nan_in_a_buffer_does_not_return_with_a_later_correction_that_has_no_buffers():
+    model = nn.BatchNorm1d(2)
+    replica = Replica(model, RankCounters(batch_size=1))
+    (fragment,) = replica.fragments
+
+    def correct(has_buffers: bool) -> None:
+        sent = replica.snapshot(fragment)
+        replica.correct(fragment, sent, AllReduceResult(sent.values.clone(), has_buffers=has_buffers))
+
+    correct(has_buffers=True)
+    model.running_var.fill_(torch.nan)
+    replica.merge()
+    model.running_var.fill_(1.0)  # as a rollback or a recovery does
+    correct(has_buffers=False)  # as most sparse rounds do
+    replica.merge()
+    assert model.running_var.tolist() == [1.0, 1.0]
+
+
 def test_data_rebound_by_the_user_between_rounds_is_followed():
     models = [Point([0.0, 0.0]), Point([4.0, 2.0])]
     ranks = averaged(models)

@@ -131,6 +131,9 @@ class FragmentViews:
                 torch._foreach_add_(residuals, tensors)
                 torch._foreach_copy_(tensors, residuals)
                 torch._foreach_sub_(residuals, tensors)
+        if self.buffer_groups:
+            # The floors now depend on x, which may hold NaN, and a correction without buffers does not renew them.
+            self.floors.fill_(-math.inf)
         has_remainder = bool(skipped) or (self.has_low_precision and not replace)
         if has_remainder:
             self._device_residual[self.parameter_end :].zero_()
