@@ -251,7 +251,7 @@ def latest_mean() -> Process:
         content, *updates = messages_of(data)
         mean_transfer.write_pieces(content, pieces, [0, 5, 74], "rank 1")
         for update in updates:
-            mean_transfer.replay_update(update, mean, "rank 1")
+            mean_transfer.replay_update(update, mean, [(200, 260, 16.0)], "rank 1")
 
     yield process
 

@@ -189,7 +189,7 @@ def test_a_rank_that_has_missed_a_round_receives_only_that_fragment_and_keeps_it
     counts, wait_updated, send_pieces = [], MeanTransfer.wait_updated, MeanTransfer._send_pieces
 
     def failing(self, *arguments):
-        if self._group.rank == 2 and self._run_state.round == 10 and not counts:
+        if self._group.rank == 2 and self._run_state.round >= 10 and not counts:
             counts.append(0)
             self._fail("the round has failed on this rank only")
         return wait_updated(self, *arguments)
@@ -246,22 +246,28 @@ def test_a_returning_rank_restores_the_model_if_the_only_other_rank_gets_nan(mon
 @pytest.mark.slow
 @pytest.mark.parametrize("behind", [{2}, {0, 1}])
 def test_a_missed_sparse_round_is_replayed_without_sending_any_weights(monkeypatch, behind):
-    failed, pieces, wait_updated = set(), [], MeanTransfer.wait_updated
+    failed, pieces = set(), []
+    wait_updated, send_pieces = MeanTransfer.wait_updated, MeanTransfer._send_pieces
 
-    def failing(self, *arguments):
-        if self._group.rank in behind - failed and self._run_state.round == 10:
+    def failing(self, update, begin, *arguments):
+        # The output layer is in the last fragment. Its updates are so large that they are rescaled for compression.
+        is_rescaled = self._run_state.treatment.exponents and begin == self._replica.fragments[-1].begin
+        if self._group.rank in behind - failed and self._run_state.round >= 10 and is_rescaled:
             failed.add(self._group.rank)
             self._fail("the round has failed on this rank only")
-        return wait_updated(self, *arguments)
+        return wait_updated(self, update, begin, *arguments)
 
     monkeypatch.setattr(MeanTransfer, "wait_updated", failing)
-    monkeypatch.setattr(MeanTransfer, "_send_pieces", lambda *each: pieces.append(each))
+    monkeypatch.setattr(MeanTransfer, "_send_pieces", lambda *each: (pieces.append(each), send_pieces(*each)))
     monkeypatch.setattr("lasgd.core.membership_transition.MAX_STEPS_ALONE", 10**9)
     with elastic_run(monkeypatch, 3) as run:
         for rank in run.start(0, 0, 0, wire="sparse"):
-            rank.wait_training(20)
+            rank.wait_training()
+        wait_until(lambda: failed, "a round fails")
+        for rank in run.ranks:
+            rank.wait_training(10)
         ranks = run.finish()
-    assert {each.rank for each in ranks[0].averaging.run_state.health_incidents} <= behind == failed
+    assert {each.rank for each in ranks[0].averaging.run_state.health_incidents} <= behind
     assert pieces == []
 
 

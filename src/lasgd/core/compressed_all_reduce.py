@@ -52,6 +52,29 @@ def chunk_blocks(codec: Codec, elements: int, owners: int) -> int:
     return -(-elements // (owners * codec.block))
 
 
+def scales_within(scales: Sequence[tuple[int, int, float]], begin: int, elements: int) -> list[tuple[slice, float]]:
+    """Returns those `AllReduceInput.scales` that overlap with a range, as slices of that range with their factors."""
+    return [
+        (slice(max(0, first - begin), last - begin), factor)
+        for first, last, factor in scales
+        if first < begin + elements and begin < last
+    ]
+
+
+def add_update(codec: Codec, codes: Tensor, mean: Tensor, scales: Sequence[tuple[slice, float]]) -> None:
+    """Adds the encoded update `codes` (1, blocks, bytes per block) to `mean` in place, and undoes its `scales`."""
+    if not scales:
+        codec.add_decoded(codes, mean)
+        return
+    # Other threads read the mean, so it cannot be rescaled in place. Only a negative zero leaves the bits of every
+    # number unchanged, which makes the result independent of how a round is split into segments.
+    update = torch.full_like(mean, -0.0)
+    codec.add_decoded(codes, update)
+    for part, factor in scales:
+        update[part].div_(factor)
+    mean.add_(update)
+
+
 class CompressedAllReduce:
     """One rank's latest mean and buffers. Memory: D elements and two encoded copies of a fragment."""
 
@@ -180,25 +203,14 @@ class CompressedSegment:
         """Adds the gathered update to the latest mean. Leaves what this rank has effectively sent in its values."""
         values, weight, begin = self._values, self._sent.weight, self._sent.begin + self._offset
         latest = self._all_reduce.latest[begin : begin + values.numel()]
-        scales = [
-            (slice(max(0, first - self._offset), last - self._offset), factor)
-            for first, last, factor in self._sent.scales
-            if first < self._offset + values.numel() and self._offset < last
-        ]
+        scales = scales_within(self._sent.scales, self._offset, values.numel())
         if weight:
             if weight != 1.0:
                 values.div_(weight)
             for part, factor in scales:
                 values[part].div_(factor)
             values.add_(latest)
-        if not scales:
-            self._codec.add_decoded(self._update, latest)
-            return
-        update = torch.zeros_like(latest)  # other threads read the latest mean, so it cannot be rescaled in place
-        self._codec.add_decoded(self._update, update)
-        for part, factor in scales:
-            update[part].div_(factor)
-        latest.add_(update)
+        add_update(self._codec, self._update, latest, scales)
 
     def _raise_defect(self, rows: Sequence[tuple[Tensor, int]]) -> None:
         """Names the sender of the first invalid row. `rows` has the codes and the element count of every member."""

@@ -28,7 +28,7 @@ import torch
 from torch import Tensor
 
 from lasgd.core.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, find_codec
-from lasgd.core.compressed_all_reduce import CompressedAllReduce
+from lasgd.core.compressed_all_reduce import CompressedAllReduce, add_update, scales_within
 from lasgd.core.replica import Replica
 from lasgd.core.run_state import SharedRunState
 from lasgd.errors import PeerError
@@ -54,6 +54,7 @@ class MeanTransfer:
         self._missing: dict[int, list[int] | None] = {}  # the pieces left to transfer, by peer; None before step 1
         self._sent_s: dict[int, float] = {}
         self._updates: deque[tuple[int, bytes]] = deque(maxlen=MAX_REPLAYED_ROUNDS)  # with the number of their round
+        self._scales: list[tuple[int, int, float]] = []  # those of the missed rounds, with offsets in the whole mean
         self._pieces, self._channel, self._progress = Pieces([]), "", TransferProgress("", 0)
 
     def begin(self, senders: Sequence[int], receivers: Mapping[int, int]) -> None:
@@ -70,6 +71,9 @@ class MeanTransfer:
         self._missing = {(a if b == group.rank else b): None for a, b in pairs if group.rank in (a, b)}
         if messenger is None or not self._missing:
             return
+        # Only a survey changes the scales, and no rounds are replayed if one of them was a survey.
+        exponents, slots = run_state.treatment.exponents, self._replica.layout.slots
+        self._scales = [(slot.begin, slot.end, 2.0 ** exponents[slot.name]) for slot in slots if slot.name in exponents]
         with self._replica.fences.side_stream():
             if receives and self._own is None:
                 self._own, self._all_reduce.latest = self._all_reduce.latest, self._all_reduce.latest.clone()
@@ -126,7 +130,7 @@ class MeanTransfer:
         for _ in range(MAX_REPLAYED_ROUNDS + 1):
             if not (message := self._wait_message(peer, timeout_s)):
                 break
-            replay_update(message, self._all_reduce.latest, f"rank {peer}")
+            replay_update(message, self._all_reduce.latest, self._scales, f"rank {peer}")
         else:
             raise malformed(f"rank {peer}", "missed updates", f"there are more than {MAX_REPLAYED_ROUNDS}")
         self._send(peer, b"".join(self._pieces.digests))
@@ -183,8 +187,11 @@ class MeanTransfer:
         raise PeerError(problem)
 
 
-def replay_update(message: bytes, mean: Tensor, sender: str) -> None:
-    """Adds the sparse update in `message` to the flat `mean`, in place. Raises MalformedMessageError."""
+def replay_update(message: bytes, mean: Tensor, scales: Sequence[tuple[int, int, float]], sender: str) -> None:
+    """Adds the sparse update in `message` to the flat `mean`, in place. Raises MalformedMessageError.
+
+    `scales` has the offsets in `mean` and the factor of each tensor that was rescaled for compression.
+    """
     require(len(message) >= _UPDATE.size, sender, "a missed update", "it is truncated")
     begin, elements, index_bits = _UPDATE.unpack_from(message)
     is_valid = 0 <= begin <= begin + elements <= len(mean) and MIN_INDEX_BITS <= index_bits <= MAX_INDEX_BITS
@@ -195,7 +202,8 @@ def replay_update(message: bytes, mean: Tensor, sender: str) -> None:
     require(blocks >= math.ceil(elements / codec.block) and not remainder, sender, "a missed update", "it is truncated")
     codes = torch.frombuffer(bytearray(message), dtype=torch.uint8)[_UPDATE.size :].to(mean.device)
     if elements:  # a fragment may consist of buffers only
-        codec.add_decoded(codes.view(1, blocks, codec.block_bytes), mean[begin : begin + elements])
+        rows = codes.view(1, blocks, codec.block_bytes)
+        add_update(codec, rows, mean[begin : begin + elements], scales_within(scales, begin, elements))
 
 
 def write_pieces(message: bytes, pieces: Pieces, missing: list[int], sender: str) -> None:
