@@ -275,8 +275,9 @@ def test_a_checkpoint_with_nan_does_not_count_as_saved_and_keeps_the_older_ones(
 
 def test_a_busy_disk_neither_blocks_training_nor_sees_later_steps(start, tmp_path):
     (rank,) = start(1)
-    disk_is_free = threading.Event()
-    rank.checkpointer._writer.submit(disk_is_free.wait)
+    disk_is_busy, disk_is_free = threading.Event(), threading.Event()
+    rank.checkpointer._writer.submit(lambda: (disk_is_busy.set(), disk_is_free.wait()))
+    assert disk_is_busy.wait(LIMIT_S)  # or that job could free its place in the queue at any later time
     for number in range(1, 7):
         rank.model[0].bias.data.fill_(number)
         rank.averaging.run_state.checkpoint = number
