@@ -1,8 +1,8 @@
 """Runs a test command many times in a row, to measure how long it takes and whether it always passes.
 
-Every second run shares the machine with a process that keeps one core busy. No run is retried. Install the command's
-dependencies first, by running it once. With --busy-pid, a long single-threaded job that is running anyway serves as
-that process, and is suspended during the other runs.
+Every second run of `make test` shares the machine with a process that keeps one core busy. No run is retried. Install
+the command's dependencies first, by running it once. With --busy-pid, a long single-threaded job that is running anyway
+serves as that process, and is suspended during the other runs.
 
     python benchmarks/overhead/repeat_tests.py                      `make test`, 20 times
     python benchmarks/overhead/repeat_tests.py --target test-all    `make test-all`, 3 times
@@ -136,7 +136,8 @@ def main() -> int:
     print(f"the output of each run goes to {logs}", flush=True)
     outcomes = []
     for number in range(1, runs + 1):
-        outcome = wait_run(["make", arguments.target], number % 2 == 0, logs / f"{number}.log", TIMEOUT_S, job)
+        is_busy = arguments.target == "test" and number % 2 == 0
+        outcome = wait_run(["make", arguments.target], is_busy, logs / f"{number}.log", TIMEOUT_S, job)
         outcomes.append(outcome)
         print(f"run {number} of {runs}: {outcome}", flush=True)
 
