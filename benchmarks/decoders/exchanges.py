@@ -16,6 +16,7 @@ from unittest import mock
 import torch
 
 from decoders.network import Process
+from decoders.rounds import few_windows
 from decoders.target import EndOfInput, Target, assert_printable, messages_of, sequence
 from lasgd.checkpoint import selection, transfer
 from lasgd.checkpoint.storage import ShardFile
@@ -270,7 +271,8 @@ def program_plan() -> Process:
         for row in messages_of(data)[2:]:
             ProgramStatus.decode(STATUS.unpack(row.ljust(STATUS.size, b"\0")[: STATUS.size]), 1)
 
-    yield process
+    with few_windows():
+        yield process
 
 
 def program_plan_seeds() -> list[bytes]:
