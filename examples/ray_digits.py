@@ -16,7 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset, random_split
 
 import lasgd
-from lasgd.integrations.ray import LasgdTrainer
+from lasgd.launcher.ray import LasgdTrainer
 
 
 def load_data():

@@ -10,9 +10,9 @@ from typing import Any
 
 from lasgd.lab.compare.plan import ComparisonEntry, ComparisonPlan, PlannedRun, save_plan
 from lasgd.lab.compare.results import EXIT_FILE, LOG_FILE, RESULTS_FILE, RunOutputCache, compute_results
+from lasgd.library.run_folder.records import append_metrics, write_json_atomically
+from lasgd.library.run_folder.timeline import Timeline, write_chrome_trace
 from lasgd.recipe.settings import TrainSettings
-from lasgd.run_folder.records import append_metrics, write_json_atomically
-from lasgd.run_folder.timeline import Timeline, write_chrome_trace
 
 SHARED = TrainSettings(data="digits", model="cnn4", ranks=2, samples=1000, batch_size=10, evaluations=4)
 

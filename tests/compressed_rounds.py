@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from lasgd.core.algorithm_requests import AllReduceInput
-from lasgd.core.codecs import Codec, find_codec
-from lasgd.core.compressed_all_reduce import CompressedAllReduce
-from lasgd.core.upload_shares import RoundShares
+from lasgd.library.core.algorithm_requests import AllReduceInput
+from lasgd.library.core.codecs import Codec, find_codec
+from lasgd.library.core.compressed_all_reduce import CompressedAllReduce
+from lasgd.library.core.upload_shares import RoundShares
 
 
 def codec_named(name: str) -> Codec:

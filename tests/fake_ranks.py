@@ -11,16 +11,16 @@ from typing import Any
 
 import pytest
 
-from lasgd.lab.cluster.faults import parse_faults
-from lasgd.recipe.launcher.launch import launch
+from lasgd.emulation.cluster.faults import parse_faults
+from lasgd.recipe.launch import launch
 from lasgd.recipe.settings import TrainSettings
 from training_runs import Command, running
 
-FAKE = ("-m", "lasgd.processes.rank_process", "fake_rank")
+FAKE = ("-m", "lasgd.launcher.processes.rank_process", "fake_rank")
 FAKE_RANK = """
 import json, os, signal, socket, sys, time
 from pathlib import Path
-from lasgd.errors import ConfigurationError, DataError, PeerError
+from lasgd.library.common.errors import ConfigurationError, DataError, PeerError
 
 rank, lines = os.environ["RANK"], []
 
@@ -150,8 +150,8 @@ class Fakes:
     def parent(self, world_size: int, grace_s: float = 5.0, elastic: bool = False):
         """The launcher in a process of its own, in its own session, so that signals to it reach nobody else."""
         (self._folder / "parent.py").write_text(
-            "import sys\nfrom pathlib import Path\nfrom lasgd.errors import LasgdError\n"
-            "from lasgd.recipe.launcher.launch import launch\nfrom lasgd.recipe.settings import TrainSettings\n"
+            "import sys\nfrom pathlib import Path\nfrom lasgd.library.common.errors import LasgdError\n"
+            "from lasgd.recipe.launch import launch\nfrom lasgd.recipe.settings import TrainSettings\n"
             f"settings = TrainSettings(ranks={world_size}, elastic={elastic})\n"
             f"try: code = launch(settings, Path({str(self.out)!r}), None, command={FAKE!r}, grace_s={grace_s})\n"
             "except LasgdError as error: print(error, file=sys.stderr); code = 1\n"

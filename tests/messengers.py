@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
-from lasgd.network.messenger import Messenger
-from lasgd.network.secret import Secret
-from lasgd.network.store_server import StoreServer
+from lasgd.library.communication.network.messenger import Messenger
+from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.store_server import StoreServer
 
 SECRET = Secret.generate()
 UNREACHABLE = "127.0.0.1:1"

@@ -16,14 +16,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lasgd.algorithms import registry
-from lasgd.core.rank_counters import RankCounters
-from lasgd.core.replica import Replica
-from lasgd.core.run_state import SharedRunState
-from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank
 from lasgd.lab.simulator.virtual_clock import ScheduledCall
+from lasgd.library.algorithms import registry
+from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.replica import Replica
+from lasgd.library.core.run_state import SharedRunState
 from scripted_driver import Point
 
 Rate = float | Callable[[float], float]

@@ -13,8 +13,8 @@ from collections.abc import Callable
 import torch
 from torch import Tensor, nn
 
-from lasgd.algorithms import registry
-from lasgd.core.algorithm_requests import (
+from lasgd.library.algorithms import registry
+from lasgd.library.core.algorithm_requests import (
     AllReduceMean,
     AllReduceResult,
     ComputeGradient,
@@ -24,10 +24,10 @@ from lasgd.core.algorithm_requests import (
     WaitHandOver,
     WaitNextRound,
 )
-from lasgd.core.rank_counters import RankCounters
-from lasgd.core.replica import Replica
-from lasgd.core.run_state import SharedRunState
-from lasgd.core.status_header import RankStatusField
+from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.replica import Replica
+from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.status_header import RankStatusField
 
 
 class Ranks:

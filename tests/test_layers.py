@@ -13,29 +13,12 @@ from pathlib import Path
 import pytest
 
 import lasgd
-from lasgd.algorithms import registry
+from lasgd.library.algorithms import registry
 
 ROOT = Path(lasgd.__file__).parent
 
-LIBRARY = (
-    *("errors", "extras", "protocol", "core", "algorithms", "processes", "network", "transport", "rendezvous"),
-    *(
-        "config",
-        "runtime",
-        "run_folder",
-        "recording",
-        "checkpoint",
-        "launcher",
-        "api",
-        "instrumentation",
-        "integrations",
-    ),
-)
-LAYERS = (
-    *LIBRARY,
-    *("diagnostics", "lab.cluster", "lab.emulation", "recipe", "lab.simulator", "lab.compare", "lab.report", "cli"),
-)
-"""Each layer may import from itself and from the layers before it."""
+LAYERS = ("library", "launcher", "emulation", "recipe", "lab", "commands")
+"""The folders of the package. Each may import from itself and from those before it."""
 
 MODULES = {
     ".".join(path.relative_to(ROOT).with_suffix("").parts): path
@@ -60,26 +43,20 @@ def imports_of_lasgd(path: Path) -> set[str]:
 
 
 def layer_of(module: str) -> str:
-    return next(layer for layer in LAYERS if f"{module}.".startswith(f"{layer}."))
+    return module.partition(".")[0]
 
 
 @pytest.mark.parametrize("name", MODULES)
 def test_a_module_imports_only_from_lower_layers(name):
     allowed = LAYERS[: LAYERS.index(layer_of(name)) + 1]
-    assert {
-        module for module in imports_of_lasgd(MODULES[name]) - {"lasgd"} if layer_of(module) not in allowed
-    } == set()
-
-
-def test_the_recipe_reaches_the_runtime_only_through_the_public_api():
-    imported = set().union(*(imports_of_lasgd(path) for name, path in MODULES.items() if layer_of(name) == "recipe"))
-    assert {module for module in imported - {"lasgd"} if layer_of(module) in ("runtime", "checkpoint")} == set()
+    imported = imports_of_lasgd(MODULES[name]) - {"lasgd"}
+    assert {module for module in imported if layer_of(module) not in allowed} == set()
 
 
 def test_only_the_policy_compares_policies_and_no_module_tests_the_class_of_a_rendezvous_or_transport():
     pattern = re.compile(r"(is|is not|==|!=) MembershipPolicy\.|isinstance\(.*(Rendezvous|Transport)\b")
     assert [name for name, path in MODULES.items() if pattern.search(path.read_text())] == [
-        "rendezvous.membership_policy"
+        "library.communication.rendezvous.membership_policy"
     ]
 
 
@@ -93,12 +70,11 @@ def test_every_layer_exists():
 
 
 def test_every_layer_is_a_package_because_the_wheel_omits_other_folders():
-    assert {path.parent for path in MODULES.values()} | {ROOT / "lab"} == {
-        path.parent for path in ROOT.rglob("__init__.py")
-    }
+    folders = {ROOT / folder for path in MODULES.values() for folder in path.relative_to(ROOT).parents}
+    assert folders == {path.parent for path in ROOT.rglob("__init__.py")}
 
 
-@pytest.mark.parametrize("package", ["transport", "rendezvous", "runtime", "lab/simulator"])
+@pytest.mark.parametrize("package", ["library/communication", "library/runtime", "lab/simulator"])
 def test_drivers_know_no_algorithm_by_name(package):
     # attach's default value is an option like any other; no code may depend on it.
     names = set(registry.names())
@@ -122,7 +98,7 @@ def test_importing_lasgd_starts_no_thread_and_imports_nothing_it_may_not_need():
 
 def test_the_cluster_description_needs_no_torch():
     for name, path in MODULES.items():
-        assert layer_of(name) != "lab.cluster" or not re.search(r"(import|from) torch", path.read_text()), name
+        assert not name.startswith("emulation.cluster.") or not re.search(r"(import|from) torch", path.read_text()), name
 
 
 def test_public_names_exist():

@@ -21,8 +21,8 @@ import torch
 from torch import Tensor, nn
 
 from helpers import slow
-from lasgd.algorithms import registry
 from lasgd.lab.simulator.recipe_run import run_simulation
+from lasgd.library.algorithms import registry
 from lasgd.recipe.settings import SimulationSettings
 
 STORED = Path(__file__).with_name("same_results.json")

@@ -17,8 +17,8 @@ import torch
 import lasgd
 from helpers import small_model
 from lasgd.__main__ import main
-from lasgd.errors import ConfigurationError
-from lasgd.extras import EXTRAS, require
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.common.extras import EXTRAS, require
 
 SOURCES = Path(lasgd.__file__).parent
 PROJECT = tomllib.loads((SOURCES.parent.parent / "pyproject.toml").read_text())["project"]
@@ -29,7 +29,7 @@ ALONE = f"""
 import sys
 sys.modules.update(dict.fromkeys({sorted(IN_EXTRAS - {"jinja2"})}))  # as good as not installed
 import torch, lasgd
-from lasgd.algorithms import registry
+from lasgd.library.algorithms import registry
 
 for name in registry.names():
     if registry.find(name).uses_p2p:

@@ -15,17 +15,17 @@ from pathlib import Path
 from typing import Any
 
 import lasgd
-from lasgd.core import status_header
-from lasgd.core.replica_health import Health
-from lasgd.core.run_state import EndReason
-from lasgd.network.key_value_service import KeyValueService
-from lasgd.protocol import PROTOCOL_VERSION
-from lasgd.recording.rank_reports import RankReport
-from lasgd.rendezvous.membership_service import MembershipService
-from lasgd.run_folder.records import RankSummary
+from lasgd.library.common.protocol import PROTOCOL_VERSION
+from lasgd.library.communication.network.key_value_service import KeyValueService
+from lasgd.library.communication.rendezvous.membership_service import MembershipService
+from lasgd.library.core import status_header
+from lasgd.library.core.replica_health import Health
+from lasgd.library.core.run_state import EndReason
+from lasgd.library.recording.rank_reports import RankReport
+from lasgd.library.run_folder.records import RankSummary
 
 SOURCES, PINNED = Path(lasgd.__file__).parent, Path(__file__).with_name("wire_format.txt")
-HOW_TO_RAISE = "raise PROTOCOL_VERSION in src/lasgd/protocol.py by one, then run `python tests/test_wire_format.py`"
+HOW_TO_RAISE = "raise PROTOCOL_VERSION in src/lasgd/library/common/protocol.py by one, then run `python tests/test_wire_format.py`"
 ENCODED_SAMPLES = ("packets", "codecs", "latest_mean", "point_to_point", "weights")
 """The fuzz targets whose seeds are binary, and come from the real encoders."""
 
@@ -58,8 +58,8 @@ def short_hash(content: bytes) -> str:
 def formats_in(path: Path) -> Iterator[str]:
     """Describes every `schema=` argument of a module, and its binary layouts unless they are those of files."""
     parts, text = path.relative_to(SOURCES.parent).with_suffix("").parts, path.read_text(encoding="utf-8")
-    # The schemas in `cli` describe options. An integration needs its framework, and defines no message of its own.
-    if "cli" in parts or "integrations" in parts:
+    # The schemas in `commands` describe options. The Ray trainer needs Ray, and defines no message of its own.
+    if parts[-2] == "commands" or parts[-1] == "ray":
         return
     if "schema=" not in text and "struct.Struct(" not in text:
         return

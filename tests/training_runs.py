@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from lasgd.run_folder.records import RunRecord, read_run
+from lasgd.library.run_folder.records import RunRecord, read_run
 from ports import free_port
 from warm_python import Python
 
@@ -202,6 +202,6 @@ def running(run: Any) -> Iterator[Any]:
 if __name__ == "__main__":  # in a rank: a function of the tests first, then `lasgd ...`
     module, _, function = sys.argv[1].partition(":")
     getattr(importlib.import_module(module), function)(int(os.environ["RANK"]))
-    from lasgd.cli.app import main
+    from lasgd.commands.app import main
 
     sys.exit(main(sys.argv[2:]))

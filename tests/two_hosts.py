@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from lasgd.lab.emulation.network_namespaces import ShapedNetwork, _ip, _run, namespaces_unavailable_reason
+from lasgd.emulation.network_namespaces import ShapedNetwork, _ip, _run, namespaces_unavailable_reason
 from warm_python import Python, enter_network
 
 NAMES = ("first-host", "second-host")

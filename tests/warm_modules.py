@@ -6,11 +6,11 @@ import gc
 import importlib
 
 NAMES = [
-    "lasgd.cli.app",
+    "lasgd.commands.app",
     "lasgd.recipe.rank",
-    "lasgd.recipe.launcher.launch",
-    "lasgd.network.authentication",
-    "lasgd.core.stability_analysis",
+    "lasgd.recipe.launch",
+    "lasgd.library.communication.network.authentication",
+    "lasgd.library.core.stability_analysis",
     "torch._dynamo",
     "torch.profiler._cupti_monitor",
     "kornia.augmentation",

@@ -29,13 +29,13 @@ from rich.console import Console
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from lasgd.cli.compare import parse_entries
-from lasgd.errors import ConfigurationError
+from lasgd.commands.compare import parse_entries
 from lasgd.lab.compare.plan import ComparisonEntry, ComparisonPlan, slugify, to_cli_options
 from lasgd.lab.compare.progress import ComparisonProgress
 from lasgd.lab.compare.results import read_run_output
 from lasgd.lab.compare.runner import ComparisonRunner
 from lasgd.lab.report.writer import write_report
+from lasgd.library.common.errors import ConfigurationError
 from lasgd.recipe.settings import TrainSettings
 from peers import registry
 from shared.comparison_runs import (

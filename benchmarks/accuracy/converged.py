@@ -28,12 +28,12 @@ from unittest.mock import patch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from lasgd.errors import DivergenceError
 from lasgd.lab.simulator import recipe_run
+from lasgd.library.common.errors import DivergenceError
+from lasgd.library.run_folder.records import read_metrics, read_run
 from lasgd.recipe.data.images import ImageFileDataset
 from lasgd.recipe.settings import SimulationSettings
 from lasgd.recipe.setup import make_model, make_optimizer, open_dataset
-from lasgd.run_folder.records import read_metrics, read_run
 from shared.converged_tables import (
     GOSSIP,
     SLOWDOWN,

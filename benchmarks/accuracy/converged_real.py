@@ -17,7 +17,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from accuracy.converged import LINKS, STUDIES, make_condition, simulate
-from lasgd.run_folder.records import read_metrics
+from lasgd.library.run_folder.records import read_metrics
 from shared.reporting import FOLDER, Bar, Report, make_parser, result_path, run_card
 from shared.synchronous_variants import MATRIX_RANK
 

@@ -27,7 +27,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import torch
 
-from lasgd.core import codecs
+from lasgd.library.core import codecs
 from shared import stored_runs
 from shared.char_lm import CharTask
 from shared.emulated_runs import EmulatedRun

@@ -28,7 +28,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from accuracy import many_ranks
 from accuracy.many_ranks import BATCH, LASGD, STEP_S, STEPS, Run
-from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.emulation.cluster.network_model import NetworkModel
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 from shared.virtual_training import TrainingLoop, train_simulated
 

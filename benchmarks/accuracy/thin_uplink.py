@@ -31,7 +31,7 @@ ALONE, THIN, EQUAL = "three alone", "with a thin rank", "with a thin rank and eq
 def train(folder: Path, index: int, seed: int, seconds: float, width: int, has_equal_shares: bool) -> None:
     """Trains as the rank behind link `index`, and writes its record to `folder`."""
     import lasgd
-    from lasgd.core import upload_shares
+    from lasgd.library.core import upload_shares
 
     if has_equal_shares:
         upload_shares.THIN_RATIO = math.inf

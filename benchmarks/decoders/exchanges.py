@@ -18,24 +18,30 @@ import torch
 from decoders.network import Process
 from decoders.rounds import few_windows
 from decoders.target import EndOfInput, Target, assert_printable, messages_of, sequence
-from lasgd.checkpoint import selection, transfer
-from lasgd.checkpoint.storage import ShardFile
-from lasgd.core.rank_counters import RankCounters
-from lasgd.core.tensor_survey import UNIFORM, SurveyResult, TensorReport, TreatmentState
-from lasgd.errors import ConfigurationError
-from lasgd.instrumentation import plan
-from lasgd.instrumentation.data_sharing import create_schedule
-from lasgd.instrumentation.speed import Speed
-from lasgd.instrumentation.status_exchange import ProgramStatus
-from lasgd.protocol import decode, encode
+from lasgd.launcher.instrumentation import plan
+from lasgd.launcher.instrumentation.data_sharing import create_schedule
+from lasgd.launcher.instrumentation.speed import Speed
+from lasgd.launcher.instrumentation.status_exchange import ProgramStatus
+from lasgd.library.checkpoint import selection, transfer
+from lasgd.library.checkpoint.storage import ShardFile
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.common.protocol import decode, encode
+from lasgd.library.communication.rendezvous.group import RankGroup
+from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.tensor_survey import UNIFORM, SurveyResult, TensorReport, TreatmentState
+from lasgd.library.recording.rank_reports import RankReport, rank_record
+from lasgd.library.run_folder import timeline
+from lasgd.library.runtime.membership.broadcast import (
+    MAX_RESIZED_ELEMENTS,
+    Pieces,
+    digest,
+    wait_broadcast,
+    wait_resized,
+)
+from lasgd.library.runtime.membership.initial_sync import compare_details
+from lasgd.library.runtime.monitoring.scalar_reducer import ScalarReducer
+from lasgd.library.runtime.state_dict import wait_loaded_states
 from lasgd.recipe import dataset_consistency
-from lasgd.recording.rank_reports import RankReport, rank_record
-from lasgd.rendezvous.group import RankGroup
-from lasgd.run_folder import timeline
-from lasgd.runtime.membership.broadcast import MAX_RESIZED_ELEMENTS, Pieces, digest, wait_broadcast, wait_resized
-from lasgd.runtime.membership.initial_sync import compare_details
-from lasgd.runtime.monitoring.scalar_reducer import ScalarReducer
-from lasgd.runtime.state_dict import wait_loaded_states
 
 FREE_DISK_BYTES = 2**16
 

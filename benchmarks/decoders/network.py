@@ -14,21 +14,33 @@ from typing import Any
 from unittest import mock
 
 from decoders.target import EndOfInput, Target, assert_printable, frames_of, message, messages_of, sequence
-from lasgd.diagnostics.network_checks import HostInfo
+from lasgd.commands.diagnostics.network_checks import HostInfo
 from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.machine_registry import MachineRegistry, MachineReport, RunStatus
-from lasgd.network.key_value_service import INT64, RequestRejected
-from lasgd.network.message_stream import MAX_ROUND_TRIP_S, Message, MessageStream, OutgoingMessage, Priority
-from lasgd.network.messenger import Contact, Messenger
-from lasgd.network.relay import DATA, ENVELOPE, HELLO, NO_NAME, UNREACHABLE
-from lasgd.network.secret import Secret
-from lasgd.network.sockets import parse_address
-from lasgd.network.store_client import SharedStore, StoreClient
-from lasgd.network.store_server import OK, REJECTED, REQUEST_HEADER, RequestDispatcher, join_frames
-from lasgd.protocol import PROTOCOL_VERSION
-from lasgd.rendezvous import lighthouse_client
-from lasgd.rendezvous.membership_service import MembershipService
-from lasgd.runtime.membership.frozen_weights import decode_request
+from lasgd.library.common.protocol import PROTOCOL_VERSION
+from lasgd.library.communication.network.key_value_service import INT64, RequestRejected
+from lasgd.library.communication.network.message_stream import (
+    MAX_ROUND_TRIP_S,
+    Message,
+    MessageStream,
+    OutgoingMessage,
+    Priority,
+)
+from lasgd.library.communication.network.messenger import Contact, Messenger
+from lasgd.library.communication.network.relay import DATA, ENVELOPE, HELLO, NO_NAME, UNREACHABLE
+from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.sockets import parse_address
+from lasgd.library.communication.network.store_client import SharedStore, StoreClient
+from lasgd.library.communication.network.store_server import (
+    OK,
+    REJECTED,
+    REQUEST_HEADER,
+    RequestDispatcher,
+    join_frames,
+)
+from lasgd.library.communication.rendezvous import lighthouse_client
+from lasgd.library.communication.rendezvous.membership_service import MembershipService
+from lasgd.library.runtime.membership.frozen_weights import decode_request
 
 SECRET = Secret("0123456789abcdef" * 4)
 OWN, PEER = Contact("aa" * 8, "10.0.0.1:5000", "a"), Contact("bb" * 8, "[fd00::2]:5000", "b")

@@ -16,26 +16,32 @@ import torch
 
 from decoders.network import OWN, PEER, Process
 from decoders.target import EndOfInput, Target, assert_printable, messages_of, sequence
-from lasgd.core import sample_schedule
-from lasgd.core.algorithm_requests import AllReduceResult
-from lasgd.core.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, find_codec
-from lasgd.core.membership_transition import MemberSyncState, plan_transition
-from lasgd.core.run_state import SharedRunState
-from lasgd.core.sample_schedule import SamplerReport, SampleSchedule
-from lasgd.core.shard_weighting import ShardWeighting
-from lasgd.core.status_header import HEADER_COLUMNS, SAMPLER_COLUMN, UPLOAD_COLUMN, RankStatusField, check_header
-from lasgd.errors import PeerError
-from lasgd.network.message_stream import Message
-from lasgd.network.messenger import LinkStatus
-from lasgd.protocol import decode, encode, require
-from lasgd.runtime.membership import mean_transfer
-from lasgd.runtime.membership.broadcast import Pieces
-from lasgd.runtime.membership.manager import MemberReport, decode_reports
-from lasgd.runtime.monitoring.scalar_reducer import ScalarReducer
-from lasgd.runtime.monitoring.stats import _rank_stats
-from lasgd.transport import zmq_p2p
-from lasgd.transport.base import TransportOptions
-from lasgd.transport.zmq_transport import ZmqTransport
+from lasgd.library.common.errors import PeerError
+from lasgd.library.common.protocol import decode, encode, require
+from lasgd.library.communication.network.message_stream import Message
+from lasgd.library.communication.network.messenger import LinkStatus
+from lasgd.library.communication.transport import zmq_p2p
+from lasgd.library.communication.transport.base import TransportOptions
+from lasgd.library.communication.transport.zmq_transport import ZmqTransport
+from lasgd.library.core import sample_schedule
+from lasgd.library.core.algorithm_requests import AllReduceResult
+from lasgd.library.core.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, find_codec
+from lasgd.library.core.membership_transition import MemberSyncState, plan_transition
+from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.sample_schedule import SamplerReport, SampleSchedule
+from lasgd.library.core.shard_weighting import ShardWeighting
+from lasgd.library.core.status_header import (
+    HEADER_COLUMNS,
+    SAMPLER_COLUMN,
+    UPLOAD_COLUMN,
+    RankStatusField,
+    check_header,
+)
+from lasgd.library.runtime.membership import mean_transfer
+from lasgd.library.runtime.membership.broadcast import Pieces
+from lasgd.library.runtime.membership.manager import MemberReport, decode_reports
+from lasgd.library.runtime.monitoring.scalar_reducer import ScalarReducer
+from lasgd.library.runtime.monitoring.stats import _rank_stats
 
 DATASET = (100, 7)
 

@@ -36,8 +36,8 @@ import lasgd
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from lasgd.library.communication.transport.gloo_transport import GlooTransport
 from lasgd.recipe.models import build_model
-from lasgd.transport.gloo_transport import GlooTransport
 from shared import gpu_correctness as correctness
 from shared.gpu_jobs import JOBS, sgd
 from shared.reporting import Bar, Report, make_parser, result_path, retention_bars, run_card, spread

@@ -38,8 +38,8 @@ import lasgd
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from lasgd.runtime.averaging import Averaging
-from lasgd.transport.gloo_transport import GlooTransport
+from lasgd.library.communication.transport.gloo_transport import GlooTransport
+from lasgd.library.runtime.averaging import Averaging
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 from shared.resnet50 import parameter_bytes, seeded_resnet50
 

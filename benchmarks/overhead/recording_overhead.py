@@ -22,11 +22,11 @@ import torch
 from torch import nn
 
 import lasgd
-from lasgd.config import attach_arguments
+from lasgd.library.config.averaging_config import attach_arguments
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from lasgd.transport.gloo_transport import GlooTransport
+from lasgd.library.communication.transport.gloo_transport import GlooTransport
 from shared.reporting import Bar, Report, make_parser, result_path, run_card, spread
 from shared.thread_ranks import run_ranks
 

@@ -28,8 +28,12 @@ import safetensors.torch
 import torch
 from torch import Tensor, nn
 
-from lasgd.core.flat_layout import FlatLayout
-from lasgd.lab.emulation.slow_steps import SlowStepEmulator
+from lasgd.emulation.slow_steps import SlowStepEmulator
+from lasgd.library.communication.rendezvous.torchrun import wait_transport
+from lasgd.library.core.flat_layout import FlatLayout
+from lasgd.library.recording.rank_reports import RankReport, build_record
+from lasgd.library.run_folder.records import LinkEmulation, RankSummary, RunRecord, StalenessSummary
+from lasgd.library.run_folder.timeline import Timeline
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import Batch, training_batches
 from lasgd.recipe.display.live import print_summary
@@ -37,10 +41,6 @@ from lasgd.recipe.eval_snapshots import EvalSnapshot, EvalSnapshotStore
 from lasgd.recipe.evaluation import ResultWriter, recorded_settings
 from lasgd.recipe.settings import TrainSettings
 from lasgd.recipe.setup import budget, make_model, make_optimizer, open_dataset, rank_seed
-from lasgd.recording.rank_reports import RankReport, build_record
-from lasgd.rendezvous.torchrun import wait_transport
-from lasgd.run_folder.records import LinkEmulation, RankSummary, RunRecord, StalenessSummary
-from lasgd.run_folder.timeline import Timeline
 
 FINISH_TIMEOUT_S = 3600.0
 """How long ranks wait for the slowest rank at the end of the run."""

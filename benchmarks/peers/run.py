@@ -28,16 +28,16 @@ sys.path.insert(0, str(FOLDER.parent))
 
 from pydantic import ValidationError  # noqa: E402
 
-from lasgd.cli.settings_validation import check_data_and_model  # noqa: E402
-from lasgd.cli.unexpected_errors import report_unexpected_errors  # noqa: E402
-from lasgd.errors import ConfigurationError, LasgdError  # noqa: E402
-from lasgd.lab.emulation import network_namespaces  # noqa: E402
-from lasgd.processes.signals import raise_on_sigint  # noqa: E402
-from lasgd.recipe.launcher.launch import launch  # noqa: E402
+from lasgd.commands.settings_validation import check_data_and_model  # noqa: E402
+from lasgd.commands.unexpected_errors import report_unexpected_errors  # noqa: E402
+from lasgd.emulation import network_namespaces  # noqa: E402
+from lasgd.library.common.errors import ConfigurationError, LasgdError  # noqa: E402
+from lasgd.library.common.signals import raise_on_sigint  # noqa: E402
+from lasgd.library.run_folder.lock import prepare_run_folder  # noqa: E402
+from lasgd.library.run_folder.records import read_run  # noqa: E402
+from lasgd.recipe.launch import launch  # noqa: E402
 from lasgd.recipe.settings import TrainSettings  # noqa: E402
 from lasgd.recipe.setup import budget  # noqa: E402
-from lasgd.run_folder.lock import prepare_run_folder  # noqa: E402
-from lasgd.run_folder.records import read_run  # noqa: E402
 from peers import registry  # noqa: E402
 
 RANKS = 4
@@ -124,7 +124,7 @@ def train(name: str, settings: TrainSettings, out: Path, ranks: int, options: Ma
     """Launches the ranks and returns the exit code. A time budget is first converted into samples."""
     paths = (str(FOLDER.parent), os.environ.get("PYTHONPATH", ""))
     os.environ["PYTHONPATH"] = os.pathsep.join(path for path in paths if path)  # where the ranks find `peers`
-    command = ("-m", "lasgd.processes.rank_process", "peers.rank", name, json.dumps(options))
+    command = ("-m", "lasgd.launcher.processes.rank_process", "peers.rank", name, json.dumps(options))
     with report_unexpected_errors(out), raise_on_sigint():  # an emulated network is removed in any case
         if (budget_s := settings.seconds) is not None:
             throughput = measure_throughput(settings, out / PROBE_FOLDER, ranks, command, options.get("sync_every", 1))

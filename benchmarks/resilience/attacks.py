@@ -34,12 +34,12 @@ import zmq
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from lasgd.network.authentication import configure_client
-from lasgd.network.relay import DATA, ENVELOPE
-from lasgd.network.secret import Secret
-from lasgd.network.store_client import StoreClient
-from lasgd.network.store_server import REQUEST_HEADER
-from lasgd.run_folder.records import read_run
+from lasgd.library.communication.network.authentication import configure_client
+from lasgd.library.communication.network.relay import DATA, ENVELOPE
+from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.store_client import StoreClient
+from lasgd.library.communication.network.store_server import REQUEST_HEADER
+from lasgd.library.run_folder.records import read_run
 from shared.emulated_runs import LighthouseRun
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 from shared.sleeping_ranks import Workload, sleeping_ranks

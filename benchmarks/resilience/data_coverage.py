@@ -41,7 +41,7 @@ def train(folder: Path, machine: Machine, samples: int, seed: int) -> None:
     import torch
 
     import lasgd
-    from lasgd.transport.gloo_transport import GlooTransport
+    from lasgd.library.communication.transport.gloo_transport import GlooTransport
 
     class SlowTransport(GlooTransport):
         def _wait_collectives(self, *arguments: Any) -> list[float]:

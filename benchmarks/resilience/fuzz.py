@@ -29,7 +29,7 @@ import psutil
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 # The excluded modules only copy and format values. Their coverage would guide nothing, and would cost time.
-with atheris.instrument_imports(include=["lasgd"], exclude=["lasgd.protocol", "lasgd.errors"]):
+with atheris.instrument_imports(include=["lasgd"], exclude=["lasgd.library.common.protocol", "lasgd.library.common.errors"]):
     from decoders import TARGETS
     from decoders.target import FOUND, Target, mutate
 from shared.reporting import Bar, Report, make_parser, result_path, run_card

@@ -26,7 +26,7 @@ import psutil
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from lasgd.errors import ConfigurationError
+from lasgd.library.common.errors import ConfigurationError
 from shared import transport_probes
 from shared.emulated_runs import NOBODY, EmulatedRun, emulated_run
 from shared.network_interference import TamperingProxy, bulk_transfers, packet_capture, queue_delays_s

@@ -24,8 +24,8 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import lasgd
-from lasgd.core.status_header import HEADER_COLUMNS
-from lasgd.transport.base import Segment
+from lasgd.library.communication.transport.base import Segment
+from lasgd.library.core.status_header import HEADER_COLUMNS
 from shared.emulated_runs import emulated_run
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 

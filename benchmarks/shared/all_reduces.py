@@ -44,8 +44,8 @@ def rank_main(sizes: Sequence[int], repeats: int, pause_s: float) -> list[Times]
     """Runs the all-reduces on this rank and returns their times, by size."""
     import torch
 
-    from lasgd.core.status_header import RankStatusField
-    from lasgd.rendezvous.torchrun import wait_transport
+    from lasgd.library.communication.rendezvous.torchrun import wait_transport
+    from lasgd.library.core.status_header import RankStatusField
 
     group = wait_transport(timeout_s=60.0)
     header = torch.zeros(group.world_size, len(RankStatusField), dtype=torch.float64)

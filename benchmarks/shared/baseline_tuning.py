@@ -16,8 +16,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from lasgd.algorithms.sparseloco import TopKCodec
-from lasgd.transport.cost import ring_bytes_sent
+from lasgd.library.algorithms.sparseloco import TopKCodec
+from lasgd.library.communication.transport.cost import ring_bytes_sent
 from peers.torchft_diloco import split_model
 from shared import paced_baselines
 from shared.char_lm import CharTask

@@ -14,15 +14,15 @@ import torch
 from torch import Tensor, nn
 
 import lasgd
-from lasgd.config import attach_arguments
-from lasgd.core.algorithm_requests import AllReduceResult
-from lasgd.core.boost_preconditioner import BoostPreconditioner
-from lasgd.core.flat_layout import FlatLayout
-from lasgd.core.rank_counters import RankCounters
-from lasgd.core.replica import Replica
-from lasgd.core.status_header import RankStatusField
-from lasgd.runtime.averaging import Averaging
-from lasgd.transport.gloo_transport import GlooTransport
+from lasgd.library.communication.transport.gloo_transport import GlooTransport
+from lasgd.library.config.averaging_config import attach_arguments
+from lasgd.library.core.algorithm_requests import AllReduceResult
+from lasgd.library.core.boost_preconditioner import BoostPreconditioner
+from lasgd.library.core.flat_layout import FlatLayout
+from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.replica import Replica
+from lasgd.library.core.status_header import RankStatusField
+from lasgd.library.runtime.averaging import Averaging
 from shared.gpu_jobs import BATCH_SIZE, Job, JobFactory, sgd
 from shared.thread_ranks import run_ranks, synchronize_stream
 

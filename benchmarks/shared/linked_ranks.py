@@ -20,8 +20,8 @@ def run_script(script: Path, arguments: Any, world_size: int, bandwidth_bytes_pe
 
     Raises ConfigurationError if network namespaces are unavailable, and RuntimeError if a rank fails.
     """
-    from lasgd.lab.emulation.network_namespaces import ShapedNetwork
-    from lasgd.network.secret import Secret
+    from lasgd.emulation.network_namespaces import ShapedNetwork
+    from lasgd.library.communication.network.secret import Secret
 
     secret = Secret.generate()
 

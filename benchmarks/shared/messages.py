@@ -36,7 +36,7 @@ def rank_main(
     """Sends or receives the messages. Returns the transfer times on rank 0, and None on other ranks."""
     import torch
 
-    from lasgd.rendezvous.torchrun import wait_transport
+    from lasgd.library.communication.rendezvous.torchrun import wait_transport
 
     group = wait_transport(timeout_s=60.0)
     p2p, vector = group.wait_p2p(60.0), torch.ones(n_bytes // 4)

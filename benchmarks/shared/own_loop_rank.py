@@ -16,10 +16,10 @@ import torch
 from torch import nn
 
 import lasgd
-from lasgd.config import attach_arguments
-from lasgd.lab.cluster.spec import ClusterSpec
-from lasgd.lab.emulation.delayed_transport import DelayedTransport, EmulatedLink
-from lasgd.rendezvous.torchrun import wait_transport
+from lasgd.emulation.cluster.spec import ClusterSpec
+from lasgd.emulation.delayed_transport import DelayedTransport, EmulatedLink
+from lasgd.library.communication.rendezvous.torchrun import wait_transport
+from lasgd.library.config.averaging_config import attach_arguments
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 START_TIMEOUT_S = 60.0

@@ -23,8 +23,8 @@ import torch
 from torch import nn
 
 import lasgd
-from lasgd.lab.cluster.network_model import payload_fraction
-from lasgd.transport.cost import ring_bytes_sent
+from lasgd.emulation.cluster.network_model import payload_fraction
+from lasgd.library.communication.transport.cost import ring_bytes_sent
 from shared.char_lm import CharTask
 from shared.emulated_runs import EmulatedRun, emulated_run
 from shared.rank_processes import TIMEOUT_S, fork_server

@@ -10,9 +10,9 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from lasgd.network.secret import Secret
-from lasgd.network.store_server import StoreServer
-from lasgd.rendezvous.membership_service import MembershipService
+from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.store_server import StoreServer
+from lasgd.library.communication.rendezvous.membership_service import MembershipService
 
 TIMEOUT_S = 1800.0
 
@@ -20,7 +20,7 @@ TIMEOUT_S = 1800.0
 def fork_server() -> Any:
     """Returns a multiprocessing context whose processes need not import torch again."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["torch._dynamo", "lasgd.api", "lasgd.recording.recorder"])
+    context.set_forkserver_preload(["torch._dynamo", "lasgd.library.api", "lasgd.library.recording.recorder"])
     return context
 
 

@@ -115,7 +115,7 @@ class Report:
 
     def store(self, out: Path) -> None:
         """Writes the report to `out` atomically."""
-        from lasgd.run_folder.records import write_json_atomically
+        from lasgd.library.run_folder.records import write_json_atomically
 
         out.parent.mkdir(parents=True, exist_ok=True)
         write_json_atomically(out, self.as_json())
@@ -150,7 +150,7 @@ def result_path(benchmark: str, arguments: argparse.Namespace, is_complete: bool
 
 def run_card(settings: dict[str, Any], seeds: Iterable[int]) -> dict[str, Any]:
     """Returns the command, date, settings, seeds, versions and CPU of this run, without host names or paths."""
-    from lasgd.run_folder.records import environment
+    from lasgd.library.run_folder.records import environment
 
     versions = environment()
     return {

@@ -11,7 +11,7 @@ from typing import TypeVar
 import torch
 import torch.distributed as dist
 
-from lasgd.transport.gloo_transport import GlooTransport
+from lasgd.library.communication.transport.gloo_transport import GlooTransport
 
 Result = TypeVar("Result")
 

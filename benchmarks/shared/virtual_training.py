@@ -7,14 +7,14 @@ from collections.abc import Callable, Sequence
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lasgd.core.rank_counters import RankCounters
-from lasgd.core.replica import Replica
-from lasgd.core.replica_health import WARM_UP_STEPS
-from lasgd.core.run_state import EndReason
-from lasgd.lab.emulation.fault_injection import match_fault_records, missed_faults_error
+from lasgd.emulation.fault_injection import match_fault_records, missed_faults_error
 from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster
+from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.replica import Replica
+from lasgd.library.core.replica_health import WARM_UP_STEPS
+from lasgd.library.core.run_state import EndReason
+from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride
 from lasgd.recipe.local_step import lr_factor
-from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
 
 WARMUP = 0.05
 """The fraction of the run used for learning rate warm-up, before the cosine decay."""

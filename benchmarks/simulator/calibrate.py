@@ -38,14 +38,14 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 
-from lasgd.algorithms import registry
-from lasgd.core.status_header import RankStatusField
-from lasgd.lab.cluster.network_model import NetworkModel
-from lasgd.lab.cluster.spec import parse_condition
+from lasgd.emulation.cluster.network_model import NetworkModel
+from lasgd.emulation.cluster.spec import parse_condition
 from lasgd.lab.simulator.bandwidth_sharing import NetworkFlowSimulator
 from lasgd.lab.simulator.simulation import SimulationConfig, simulate
 from lasgd.lab.simulator.size_only_replica import ModelSize
-from lasgd.run_folder.records import RunRecord, read_metrics, read_run
+from lasgd.library.algorithms import registry
+from lasgd.library.core.status_header import RankStatusField
+from lasgd.library.run_folder.records import RunRecord, read_metrics, read_run
 from shared import all_reduces, messages
 from shared.drawing import BLUE, GREY, IMAGES, pyplot, save
 from shared.reporting import RESULTS, Bar, Report, make_parser, result_path, run_card, spread
@@ -302,7 +302,7 @@ def cached_commits(folder: Path) -> list[str]:
 
 def calibrate_network(report: Report, repeats: int) -> None:
     """Compares all-reduce times, back to back and after a pause that refills the link's token bucket."""
-    from lasgd.lab.emulation.network_namespaces import namespaces_unavailable_reason
+    from lasgd.emulation.network_namespaces import namespaces_unavailable_reason
 
     table = _Table("link", "vector", "quantity", unit="s")
     skip_reason = namespaces_unavailable_reason(world_size=RANKS)
@@ -347,7 +347,7 @@ def calibrate_network(report: Report, repeats: int) -> None:
 
 def calibrate_messages(report: Report, repeats: int) -> None:
     """Compares the transfer times of concurrent model-sized messages to one rank."""
-    from lasgd.lab.emulation.network_namespaces import namespaces_unavailable_reason
+    from lasgd.emulation.network_namespaces import namespaces_unavailable_reason
 
     world_size, n_bytes = 1 + max(map(len, SEND_OFFSETS.values())), VECTOR_BYTES[-1]
     table = _Table("link", "messages", "which", unit="s")
@@ -500,7 +500,7 @@ def samples_for(algorithm: str, condition: str, seconds: float, elements: int) -
 
 def vector_elements() -> int:
     """Returns the number of averaged elements of cnn4 for RGB images and ten classes."""
-    from lasgd.core.flat_layout import FlatLayout
+    from lasgd.library.core.flat_layout import FlatLayout
     from lasgd.recipe.models import build_model
 
     return FlatLayout(build_model(MODEL, num_classes=10, channels=3)).size

@@ -22,14 +22,19 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from lasgd.algorithms import registry
-from lasgd.core.communication_controller import CommunicationController
-from lasgd.core.status_header import RankStatusField
-from lasgd.lab.cluster.compute_models import ComputeModel, ConstantStepTime, LogNormalStepTime, StepTimesWithStragglers
-from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.emulation.cluster.compute_models import (
+    ComputeModel,
+    ConstantStepTime,
+    LogNormalStepTime,
+    StepTimesWithStragglers,
+)
+from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.ddp_buckets import DDPOverlapModel
 from lasgd.lab.simulator.simulation import SimulationConfig, SimulationResult, simulate
 from lasgd.lab.simulator.size_only_replica import ModelSize
+from lasgd.library.algorithms import registry
+from lasgd.library.core.communication_controller import CommunicationController
+from lasgd.library.core.status_header import RankStatusField
 from shared.drawing import BLUE, GREEN, IMAGES, ORANGE, PURPLE, pyplot, save
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 

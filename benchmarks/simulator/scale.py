@@ -65,10 +65,10 @@ CELLS = {
 
 def measure(cell: Cell, ranks: int, steps: int, seed: int) -> dict[str, Any]:
     """Simulates one size in this process and returns its time and peak memory. Short runs are repeated."""
-    from lasgd.algorithms import registry
-    from lasgd.lab.cluster.spec import parse_compute, parse_network
+    from lasgd.emulation.cluster.spec import parse_compute, parse_network
     from lasgd.lab.simulator.simulation import SimulationConfig, simulate
     from lasgd.lab.simulator.size_only_replica import ModelSize
+    from lasgd.library.algorithms import registry
 
     def run(ranks: int, steps: int) -> dict[str, Any]:
         compute, network = parse_compute(cell.compute, ranks, seed), parse_network(cell.network, ranks)

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import mmdr
 
-from lasgd.cli.app import app
+from lasgd.commands.app import app
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = ("*.md", "benchmarks/*.md", "docs/*.md", "docs/*/*.md")

@@ -17,7 +17,7 @@ import submitit
 def train(options):
     """Runs one rank of `lasgd train` in a Slurm task."""
     submitit.helpers.TorchDistributedEnvironment().export(set_cuda_visible_devices=False, overwrite=True)
-    from lasgd.cli.app import main
+    from lasgd.commands.app import main
 
     if code := main(["train", *options]):
         raise SystemExit(code)

@@ -5,23 +5,29 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from lasgd.errors import ConfigurationError, DataError, DivergenceError, InternalError, LasgdError, PeerError
-from lasgd.extras import require
+from lasgd.library.common.errors import (
+    ConfigurationError,
+    DataError,
+    DivergenceError,
+    InternalError,
+    LasgdError,
+    PeerError,
+)
+from lasgd.library.common.extras import require
+from lasgd.library.common.version import __version__
 
 if TYPE_CHECKING:
-    from lasgd.api import attach, connect
-    from lasgd.checkpoint.checkpointer import Checkpointer
-    from lasgd.config import AveragingConfig
-    from lasgd.core.mean_collector import MeanSnapshot
+    from lasgd.library.api import attach, connect
+    from lasgd.library.checkpoint.checkpointer import Checkpointer
+    from lasgd.library.communication.rendezvous.group import RankGroup
+    from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
+    from lasgd.library.config.averaging_config import AveragingConfig
+    from lasgd.library.core.mean_collector import MeanSnapshot
+    from lasgd.library.recording.recorder import Recorder
+    from lasgd.library.runtime.averaging import Averaging
+    from lasgd.library.runtime.data.sampler import ElasticSampler
+    from lasgd.library.runtime.data.shared_loader import SharedLoader
     from lasgd.recipe.classifier import load_classifier
-    from lasgd.recording.recorder import Recorder
-    from lasgd.rendezvous.group import RankGroup
-    from lasgd.rendezvous.membership_policy import MembershipPolicy
-    from lasgd.runtime.averaging import Averaging
-    from lasgd.runtime.data.sampler import ElasticSampler
-    from lasgd.runtime.data.shared_loader import SharedLoader
-
-__version__ = "0.1.0"
 
 __all__ = [
     "Averaging",
@@ -46,17 +52,17 @@ __all__ = [
 ]
 
 _LAZY_MODULES = {
-    "Averaging": "runtime.averaging",
-    "AveragingConfig": "config",
-    "Checkpointer": "checkpoint.checkpointer",
-    "ElasticSampler": "runtime.data.sampler",
-    "RankGroup": "rendezvous.group",
-    "MeanSnapshot": "core.mean_collector",
-    "MembershipPolicy": "rendezvous.membership_policy",
-    "Recorder": "recording.recorder",
-    "SharedLoader": "runtime.data.shared_loader",
-    "attach": "api",
-    "connect": "api",
+    "Averaging": "library.runtime.averaging",
+    "AveragingConfig": "library.config.averaging_config",
+    "Checkpointer": "library.checkpoint.checkpointer",
+    "ElasticSampler": "library.runtime.data.sampler",
+    "RankGroup": "library.communication.rendezvous.group",
+    "MeanSnapshot": "library.core.mean_collector",
+    "MembershipPolicy": "library.communication.rendezvous.membership_policy",
+    "Recorder": "library.recording.recorder",
+    "SharedLoader": "library.runtime.data.shared_loader",
+    "attach": "library.api",
+    "connect": "library.api",
     "load_classifier": "recipe.classifier",
 }
 

@@ -8,17 +8,17 @@ if __name__ == "__main__" and sys.path[0] == os.getcwd():
 
 import signal
 
-from lasgd.errors import ConfigurationError
-from lasgd.extras import require
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.common.extras import require
 
 
 def main() -> int:
     """Runs the command and returns its exit status. Ctrl-C ends it at once, even while packages are being imported."""
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # else the caller has it ignored
-        signal.signal(signal.SIGINT, signal.SIG_DFL)  # see lasgd.processes.signals.exit_on_sigint
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # see lasgd.library.common.signals.exit_on_sigint
     command = sys.argv[1:2]
     if command == ["run"]:  # it needs no extra
-        from lasgd.cli.run import main as run_script
+        from lasgd.commands.run import main as run_script
 
         return run_script(sys.argv[2:])
     try:
@@ -26,7 +26,7 @@ def main() -> int:
     except ConfigurationError as error:
         print(f"lasgd: {error}", file=sys.stderr)
         return 2
-    from lasgd.cli.app import main as run
+    from lasgd.commands.app import main as run
 
     return run()
 

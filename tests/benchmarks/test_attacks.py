@@ -8,10 +8,10 @@ import sys
 import pytest
 
 from helpers import LIMIT_S
-from lasgd.network.messenger import Messenger
-from lasgd.network.secret import Secret
-from lasgd.network.sockets import parse_address
-from lasgd.network.store_server import StoreServer
+from lasgd.library.communication.network.messenger import Messenger
+from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.sockets import parse_address
+from lasgd.library.communication.network.store_server import StoreServer
 from messengers import UNREACHABLE
 from resilience.attacks import ATTEMPTS, flood, relay_attack, zeromq_attack
 

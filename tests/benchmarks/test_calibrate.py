@@ -26,7 +26,7 @@ def test_a_round_lasts_from_when_the_last_rank_joined_whatever_the_clocks_say():
 
 
 def test_messages_that_share_a_link_are_predicted_from_when_each_begins():
-    from lasgd.lab.cluster.network_model import NetworkModel
+    from lasgd.emulation.cluster.network_model import NetworkModel
     from simulator.calibrate import simulate_messages
 
     assert simulate_messages(NetworkModel(3, 100.0), [0.0, 0.5], 100) == pytest.approx({0: 1.5, 1: 1.5})
@@ -56,8 +56,8 @@ def test_histograms_are_as_far_apart_as_the_fraction_that_differs():
 
 def as_real(virtual, folder, algorithm):
     """The same run as `lasgd train` would have written it."""
-    from lasgd.run_folder.records import RunRecord
-    from lasgd.run_folder.timeline import Timeline, write_chrome_trace
+    from lasgd.library.run_folder.records import RunRecord
+    from lasgd.library.run_folder.timeline import Timeline, write_chrome_trace
     from simulator.calibrate import RANKS
 
     timelines = [Timeline(rank) for rank in range(RANKS)]
@@ -104,7 +104,7 @@ def test_a_real_run_that_went_as_predicted_is_measured_as_predicted(algorithm, t
 
 
 def test_an_all_reduce_of_cnn4_is_predicted_with_frames_and_header():
-    from lasgd.core.status_header import RankStatusField
+    from lasgd.library.core.status_header import RankStatusField
     from simulator.calibrate import predict_stats, vector_elements
 
     elements = vector_elements()

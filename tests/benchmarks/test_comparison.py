@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from lasgd.errors import ConfigurationError
+from lasgd.library.common.errors import ConfigurationError
 from lasgd.recipe.settings import TrainSettings
 
 

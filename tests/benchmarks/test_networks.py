@@ -7,8 +7,8 @@ import shutil
 
 import pytest
 
-from lasgd.lab.cluster.spec import parse_condition
-from lasgd.lab.emulation.network_namespaces import namespaces_unavailable_reason
+from lasgd.emulation.cluster.spec import parse_condition
+from lasgd.emulation.network_namespaces import namespaces_unavailable_reason
 from resilience import networks, thin_links
 from shared import emulated_runs, transport_probes
 from shared.reporting import Bar

@@ -14,9 +14,9 @@ import torch
 import torch.distributed as dist
 from safetensors.torch import load_file
 
-from lasgd.errors import ConfigurationError
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.run_folder.records import RunRecord, read_metrics, read_run
 from lasgd.recipe.settings import TrainSettings
-from lasgd.run_folder.records import RunRecord, read_metrics, read_run
 from training_runs import Command, running
 from wide_model import WIDE
 

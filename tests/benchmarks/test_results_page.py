@@ -44,7 +44,7 @@ def rank_record(rank, steps, compute_s, waited_s=0.0, rounds=100):
 
 
 def run_record(algorithm, ranks, wall_s=10.0, **changes):
-    from lasgd.run_folder.records import RunRecord
+    from lasgd.library.run_folder.records import RunRecord
 
     fields = {
         "status": "finished",

@@ -91,11 +91,11 @@ def test_one_size_is_run_and_measured():
 
 @pytest.mark.slow
 def test_fragments_settle_where_auto_does_in_a_run():
-    from lasgd.algorithms import registry
-    from lasgd.lab.cluster.compute_models import ConstantStepTime
-    from lasgd.lab.cluster.network_model import NetworkModel
+    from lasgd.emulation.cluster.compute_models import ConstantStepTime
+    from lasgd.emulation.cluster.network_model import NetworkModel
     from lasgd.lab.simulator.simulation import SimulationConfig, simulate
     from lasgd.lab.simulator.size_only_replica import ModelSize
+    from lasgd.library.algorithms import registry
     from simulator.clusters import settled_fragments
 
     for latency_s, bytes_per_s in ((0.0, 1e4), (0.0, 1e3), (0.2, 1e4), (0.0, 1e9)):
@@ -117,7 +117,7 @@ def test_fragments_settle_where_auto_does_in_a_run():
 
 
 def test_the_method_is_the_one_that_suits_the_message():
-    from lasgd.lab.cluster.network_model import NetworkModel
+    from lasgd.emulation.cluster.network_model import NetworkModel
     from simulator.clusters import best_method
 
     assert best_method(NetworkModel(12, 1e6, latency_s=1e-6), 1e8) == "ring", "12 is no power of two"
@@ -128,7 +128,7 @@ def test_the_method_is_the_one_that_suits_the_message():
 
 
 def test_a_network_that_takes_so_many_steps_takes_them():
-    from lasgd.core.status_header import RankStatusField
+    from lasgd.library.core.status_header import RankStatusField
     from simulator.clusters import STEP_S, VECTOR, network_with_delay, round_s
 
     network = network_with_delay(16, 2.5)

@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 from documents import DOCUMENTS, ROOT, blocks, text_of
 
-from lasgd.cli.app import app
-from lasgd.cli.compare import ComparisonOptions, build_plan
-from lasgd.cli.run import build_parser
-from lasgd.cli.settings_validation import check_settings, check_simulation
-from lasgd.errors import LasgdError
-from lasgd.extras import EXTRAS
+from lasgd.commands.app import app
+from lasgd.commands.compare import ComparisonOptions, build_plan
+from lasgd.commands.run import build_parser
+from lasgd.commands.settings_validation import check_settings, check_simulation
 from lasgd.lab.simulator.recipe_setup import build_cluster_models
+from lasgd.library.common.errors import LasgdError
+from lasgd.library.common.extras import EXTRAS
 from lasgd.recipe.settings import SimulationSettings, TrainSettings
 from training_runs import Command, running
 

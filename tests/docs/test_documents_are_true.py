@@ -11,17 +11,17 @@ from enum import Enum
 import pytest
 from documents import DOCUMENTS, ROOT, anchors, blocks, text_of, without_blocks
 
-from lasgd.core import fragment_state
-from lasgd.core.fragment_state import WeightMergeMode
-from lasgd.core.status_header import RankStatusField
-from lasgd.lab.cluster.compute_models import ConstantStepTime
-from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.emulation.cluster.compute_models import ConstantStepTime
+from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.compare.advisor import advise
 from lasgd.lab.compare.cluster_profile import ClusterProfile
 from lasgd.lab.simulator.size_only_replica import ModelSize
+from lasgd.library.core import fragment_state
+from lasgd.library.core.fragment_state import WeightMergeMode
+from lasgd.library.core.status_header import RankStatusField
+from lasgd.library.runtime.lifecycle import phase
+from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.recipe.settings import MAY_DIFFER, option
-from lasgd.runtime.lifecycle import phase
-from lasgd.runtime.lifecycle.phase import LifecyclePhase
 
 SOURCES = sorted((ROOT / "src").rglob("*.py"))
 

@@ -8,7 +8,7 @@ import signal
 import pytest
 import torch
 
-from lasgd.run_folder.progress import read_progress
+from lasgd.library.run_folder.progress import read_progress
 from training_runs import Command, finished, running, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]

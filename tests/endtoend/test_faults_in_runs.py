@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from lasgd.lab.emulation.network_namespaces import namespaces_unavailable_reason
-from lasgd.rendezvous.eviction_timeout import MAX_EVICTION_S
-from lasgd.run_folder.step_log import read_steps
+from lasgd.emulation.network_namespaces import namespaces_unavailable_reason
+from lasgd.library.communication.rendezvous.eviction_timeout import MAX_EVICTION_S
+from lasgd.library.run_folder.step_log import read_steps
 from training_runs import Command, finished, running
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(180)]

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from lasgd.lab.emulation import network_namespaces
-from lasgd.run_folder.records import read_metrics, read_run
+from lasgd.emulation import network_namespaces
+from lasgd.library.run_folder.records import read_metrics, read_run
 from training_runs import Command, Ranks, finished, running
 from wide_model import BYTES, WIDE
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from lasgd.cli.app import main
+from lasgd.commands.app import main
 from lasgd.launcher.invitation import Invitation
-from lasgd.run_folder.progress import read_progress
-from lasgd.run_folder.records import read_run
+from lasgd.library.run_folder.progress import read_progress
+from lasgd.library.run_folder.records import read_run
 from training_runs import Command, finished, running, wait_until
 
 MODEL = """

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
+from lasgd.library.run_folder.records import has_checkpoint, read_run
 from lasgd.recipe.data.batches import Batch, TrainingBatchDataset
 from lasgd.recipe.loop import TrainingLoop
-from lasgd.run_folder.records import has_checkpoint, read_run
 from training_runs import Command, Ranks, finished, positions, record_positions, running, wait_checkpoint, wait_until
 from wide_model import WIDE
 
@@ -154,7 +154,7 @@ import os
 import torch
 from torch import nn
 
-from lasgd.core.replica_health import DivergenceDetector
+from lasgd.library.core.replica_health import DivergenceDetector
 
 examined = []  # one entry for each drift of this rank that was examined
 

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 import lasgd
-from lasgd.errors import ConfigurationError
-from lasgd.network.secret import Secret
-from lasgd.network.store_server import StoreServer
-from lasgd.rendezvous.membership_service import MembershipService
-from lasgd.run_folder.progress import read_progress
-from lasgd.run_folder.records import read_run
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.store_server import StoreServer
+from lasgd.library.communication.rendezvous.membership_service import MembershipService
+from lasgd.library.run_folder.progress import read_progress
+from lasgd.library.run_folder.records import read_run
 from training_runs import wait_until
 from warm_python import server
 

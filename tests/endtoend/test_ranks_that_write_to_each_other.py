@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from lasgd.algorithms import registry
-from lasgd.run_folder.records import RunRecord, read_metrics, read_run
+from lasgd.library.algorithms import registry
+from lasgd.library.run_folder.records import RunRecord, read_metrics, read_run
 from training_runs import Ranks, finished, running, wait_checkpoint
 from wide_model import BYTES, WIDE
 

@@ -11,7 +11,7 @@ from itertools import chain
 import pytest
 import torch
 
-from lasgd.run_folder.records import read_metrics, read_run
+from lasgd.library.run_folder.records import read_metrics, read_run
 from training_runs import (
     Command,
     Ranks,
@@ -194,7 +194,7 @@ def fill_the_disk_after_the_second_checkpoint(rank: int) -> None:
     """In a rank: on rank 1 files larger than a megabyte no longer fit."""
     import resource
 
-    from lasgd.checkpoint.storage import ShardStorage
+    from lasgd.library.checkpoint.storage import ShardStorage
 
     start_save = ShardStorage.start_save
 

@@ -11,10 +11,10 @@ import safetensors.torch
 import torch
 
 from lasgd import load_classifier
+from lasgd.library.run_folder.records import read_metrics, read_run
 from lasgd.recipe.data.dataset import open_data, open_validation
 from lasgd.recipe.evaluation import evaluate
 from lasgd.recipe.models import build_model
-from lasgd.run_folder.records import read_metrics, read_run
 from training_runs import Command, Ranks, finished, running, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]

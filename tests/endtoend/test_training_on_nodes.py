@@ -8,9 +8,9 @@ from unittest.mock import ANY, MagicMock
 import pytest
 import torch
 
+from lasgd.library.run_folder.progress import read_progress
+from lasgd.library.run_folder.records import read_metrics, read_run
 from lasgd.recipe import intra_node_ddp
-from lasgd.run_folder.progress import read_progress
-from lasgd.run_folder.records import read_metrics, read_run
 from training_runs import Command, Ranks, finished, running, wait_checkpoint, wait_until
 from wide_model import WIDE
 

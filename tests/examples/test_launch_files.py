@@ -7,7 +7,7 @@ import shlex
 
 import pytest
 
-from lasgd.cli.app import app
+from lasgd.commands.app import app
 from shared.examples import EXAMPLES
 from training_runs import Command, running
 

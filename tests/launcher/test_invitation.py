@@ -11,14 +11,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from lasgd.cli.app import main
-from lasgd.cli.run import build_parser
-from lasgd.errors import ConfigurationError, PeerError
+from lasgd.commands.app import main
+from lasgd.commands.run import build_parser
 from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.lighthouse import Lighthouse, LighthouseOptions
-from lasgd.network.secret import Secret
-from lasgd.network.sockets import parse_address
-from lasgd.protocol import PROTOCOL_VERSION
+from lasgd.library.common.errors import ConfigurationError, PeerError
+from lasgd.library.common.protocol import PROTOCOL_VERSION
+from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.sockets import parse_address
 from ports import free_port
 
 SECRET = Secret("0123456789abcdef" * 4)
@@ -126,7 +126,7 @@ def test_a_port_on_which_nothing_answers_is_no_lighthouse():
 
 
 def test_the_version_of_the_running_lighthouse_counts_even_if_the_invitation_has_ours(capsys, monkeypatch):
-    monkeypatch.setattr("lasgd.rendezvous.membership_service.PROTOCOL_VERSION", 999)
+    monkeypatch.setattr("lasgd.library.communication.rendezvous.membership_service.PROTOCOL_VERSION", 999)
     with host() as lighthouse:
         monkeypatch.setenv("LASGD_INVITATION", lighthouse.local.encode())
         assert "has version 999 of the lasgd protocol, but this machine has" in refusal(capsys, "run", "train.py")

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from lasgd.errors import MalformedMessageError
 from lasgd.launcher.machine_registry import (
     CLOSED_TIMEOUT_S,
     MAX_REPORT_INTERVAL_S,
@@ -17,7 +16,8 @@ from lasgd.launcher.machine_registry import (
     MachineReport,
     RunStatus,
 )
-from lasgd.network.authentication import DEAD_CONNECTION_S
+from lasgd.library.common.errors import MalformedMessageError
+from lasgd.library.communication.network.authentication import DEAD_CONNECTION_S
 
 
 class Run:

@@ -6,10 +6,11 @@ import signal
 
 import pytest
 
+from lasgd.launcher.processes.rank_process import RankErrorReport
+from lasgd.launcher.processes.supervisor import RankExit
 from lasgd.launcher.rank_outcomes import MachineResult, RankOutcome, is_script_failure, judge_machine, may_replace
-from lasgd.processes.rank_process import INTERRUPTED, RankErrorReport
-from lasgd.processes.supervisor import RankExit
-from lasgd.rendezvous.lighthouse_client import MODEL_LOST_MESSAGE
+from lasgd.library.common.rank_state_file import INTERRUPTED
+from lasgd.library.communication.rendezvous.lighthouse_client import MODEL_LOST_MESSAGE
 
 
 def exited(code: int, rank: int = 0) -> RankExit:

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from lasgd.extras import EXTRAS
+from lasgd.library.common.extras import EXTRAS
 from training_runs import Command, running, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]

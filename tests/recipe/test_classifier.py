@@ -15,9 +15,9 @@ from pictures import CLASSES, assert_reproduces_run, make_dataset, picture, refu
 from PIL import ExifTags, Image
 
 import lasgd
-from lasgd.cli.app import main
+from lasgd.commands.app import main
+from lasgd.library.run_folder.records import read_run
 from lasgd.recipe.data.dataset import open_data
-from lasgd.run_folder.records import read_run
 
 
 @pytest.fixture(scope="module")

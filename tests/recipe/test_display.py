@@ -10,9 +10,9 @@ import torch
 from rich.console import Console
 
 from helpers import alone, small_model
+from lasgd.library.run_folder.progress import progress_line
 from lasgd.recipe.display.live import ProgressDisplay, format_health_event, print_summary, run_warnings
 from lasgd.recipe.display.progress_view import ProgressState, format_duration, format_log_line
-from lasgd.run_folder.progress import progress_line
 
 HALF = ProgressState(
     samples=26_500,

@@ -7,9 +7,9 @@ import signal
 import pytest
 
 from fake_ranks import Fakes
-from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.recipe.launcher.launch import DEPARTED_MESSAGE
-from lasgd.run_folder.records import read_run
+from lasgd.library.common.errors import ConfigurationError, LasgdError
+from lasgd.library.run_folder.records import read_run
+from lasgd.recipe.launch import DEPARTED_MESSAGE
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 

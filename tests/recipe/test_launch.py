@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from fake_ranks import FAKE, Fakes
-from lasgd.errors import ConfigurationError, DataError, LasgdError, PeerError
-from lasgd.lab.emulation import network_namespaces
-from lasgd.processes.supervisor import ProcessSupervisor
-from lasgd.recipe.launcher.launch import launch
+from lasgd.emulation import network_namespaces
+from lasgd.launcher.processes.supervisor import ProcessSupervisor
+from lasgd.library.common.errors import ConfigurationError, DataError, LasgdError, PeerError
+from lasgd.library.run_folder.records import read_run
+from lasgd.recipe.launch import launch
 from lasgd.recipe.settings import TrainSettings
-from lasgd.run_folder.records import read_run
 from training_runs import Command, running
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
@@ -321,7 +321,7 @@ def test_without_namespaces_the_reason_is_printed_once_and_the_ranks_throttle_th
 
 RENDEZVOUS = """
 import os, torch, torch.distributed as dist
-from lasgd.rendezvous.torchrun import wait_transport
+from lasgd.library.communication.rendezvous.torchrun import wait_transport
 group = wait_transport(50.0)
 x = torch.ones(1) * (1 + group.rank)
 group.wait_all_reduce(torch.zeros(1), x, 50.0)
@@ -343,9 +343,9 @@ dist.destroy_process_group()
 LAUNCH = """
 import sys
 from pathlib import Path
-from lasgd.recipe.launcher.launch import launch
+from lasgd.recipe.launch import launch
 from lasgd.recipe.settings import TrainSettings
-command = ("-m", "lasgd.processes.rank_process", "rendezvous_rank")
+command = ("-m", "lasgd.launcher.processes.rank_process", "rendezvous_rank")
 sys.exit(launch(TrainSettings(ranks=2, condition=sys.argv[1]), Path("out"), None, command=command))
 """
 

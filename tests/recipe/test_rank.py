@@ -6,7 +6,7 @@ import signal
 from pathlib import Path
 from types import SimpleNamespace
 
-from lasgd.processes.rank_process import SUPERVISOR_PID_VARIABLE
+from lasgd.launcher.processes.rank_process import SUPERVISOR_PID_VARIABLE
 from lasgd.recipe import rank
 from lasgd.recipe.settings import TrainSettings
 

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
-from lasgd.cli import config
-from lasgd.errors import ConfigurationError
+from lasgd.commands import config
+from lasgd.library.common.errors import ConfigurationError
 from lasgd.recipe import local_step
 from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.models import build_model

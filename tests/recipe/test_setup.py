@@ -6,7 +6,7 @@ import pytest
 import torch
 from PIL import Image
 
-from lasgd.errors import ConfigurationError
+from lasgd.library.common.errors import ConfigurationError
 from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.settings import TrainSettings
 from lasgd.recipe.setup import budget, make_model, open_dataset, pick_device

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from lasgd.core.stability_analysis import MeanStabilityModel, ReplicaDriftModel
+from lasgd.library.core.stability_analysis import MeanStabilityModel, ReplicaDriftModel
 from lasgd.recipe.display.live import run_warnings
-from lasgd.recipe.lr_headroom import MIN_STABILITY_MARGIN, run_stability_margin, stability_margin
+from lasgd.recipe.display.lr_headroom import MIN_STABILITY_MARGIN, run_stability_margin, stability_margin
 
 
 def run(staleness: float, rounds: int, cut: int, steps: int = 1000, ranks: int = 2, **settings) -> dict:

@@ -7,12 +7,12 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from unittest import mock
 
-from lasgd.core import membership_transition
-from lasgd.core.membership_transition import MemberSyncState
-from lasgd.core.replica import Replica
-from lasgd.core.run_state import SharedRunState
-from lasgd.runtime.averaging import Averaging
-from lasgd.runtime.membership.departure import Departure
+from lasgd.library.core import membership_transition
+from lasgd.library.core.membership_transition import MemberSyncState
+from lasgd.library.core.replica import Replica
+from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.runtime.averaging import Averaging
+from lasgd.library.runtime.membership.departure import Departure
 
 Patch = contextlib.AbstractContextManager
 

@@ -13,13 +13,13 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from lasgd.network.authentication import DEAD_CONNECTION_S
-from lasgd.network.key_value_service import KeyValueService, RequestRejected
-from lasgd.network.message_stream import Message
-from lasgd.network.messenger import KEEPALIVE_S, STALE_S, Contact, LinkStatus
-from lasgd.network.relay import PROBE_AFTER_S
-from lasgd.network.store_client import StoreClient, StoreRequestError
-from lasgd.network.store_server import StoreService
+from lasgd.library.communication.network.authentication import DEAD_CONNECTION_S
+from lasgd.library.communication.network.key_value_service import KeyValueService, RequestRejected
+from lasgd.library.communication.network.message_stream import Message
+from lasgd.library.communication.network.messenger import KEEPALIVE_S, STALE_S, Contact, LinkStatus
+from lasgd.library.communication.network.relay import PROBE_AFTER_S
+from lasgd.library.communication.network.store_client import StoreClient, StoreRequestError
+from lasgd.library.communication.network.store_server import StoreService
 from shared.faults.scheduler import Process, Scheduler, WaitQueue
 from shared.faults.virtual_modules import Event
 

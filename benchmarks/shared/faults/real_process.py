@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, TextIO
 from unittest import mock
 
-from lasgd.cli import run
+from lasgd.commands import run
 from shared.faults.invariants import WarningRecorder
 from shared.faults.virtual_modules import replaced_globals
 from shared.faults.workload import LIBRARY_CONSTANTS, MAX_PROCESSES, STEP_SETS, Workload, train

@@ -24,10 +24,10 @@ import numpy as np
 import torch
 
 import lasgd
-from lasgd.errors import LasgdError, PeerError
 from lasgd.launcher.lighthouse import RECOVERY_S
-from lasgd.rendezvous.lighthouse_client import allocate_rank
-from lasgd.rendezvous.membership_service import MembershipService
+from lasgd.library.common.errors import LasgdError, PeerError
+from lasgd.library.communication.rendezvous.lighthouse_client import allocate_rank
+from lasgd.library.communication.rendezvous.membership_service import MembershipService
 from shared.faults.invariants import Event, History, Outcome, Violation, WarningRecorder
 from shared.faults.network import Network, VirtualMessenger, VirtualStoreClient, VirtualStoreServer
 from shared.faults.schedule import NETWORK_KINDS, Fault, Schedule

@@ -23,8 +23,8 @@ from typing import Any
 
 from shared.faults.scheduler import MIN_WAIT_S, Scheduler, Task, WaitQueue
 
-PACKAGES = ("algorithms", "checkpoint", "core", "network", "recording", "rendezvous", "run_folder", "runtime")
-OTHER_MODULES = ("api", "config", "processes.transfer_progress", "transport.selection", "transport.zmq_transport")
+PACKAGES = ("algorithms", "checkpoint", "config", "core", "communication.network", "communication.rendezvous", "recording", "run_folder", "runtime")
+OTHER_MODULES = ("api", "common.transfer_progress", "communication.transport.selection", "communication.transport.zmq_transport")
 CLOCK_TICK_S = 1e-6
 """Reading the clock takes this long, so that no measured duration is zero."""
 
@@ -176,10 +176,10 @@ class _OperatingSystem(_Module):
 @functools.cache
 def library_modules() -> list[ModuleType]:
     """Imports and returns the modules that a rank may use. One that was imported later would use the real time."""
-    names = [f"lasgd.{name}" for name in OTHER_MODULES]
+    names = [f"lasgd.library.{name}" for name in OTHER_MODULES]
     for name in PACKAGES:
-        package = importlib.import_module(f"lasgd.{name}")
-        names += [module.name for module in pkgutil.walk_packages(package.__path__, f"lasgd.{name}.")]
+        package = importlib.import_module(f"lasgd.library.{name}")
+        names += [module.name for module in pkgutil.walk_packages(package.__path__, f"lasgd.library.{name}.")]
     for name in names:
         importlib.import_module(name)
     return [sys.modules[name] for name in names]

@@ -19,8 +19,8 @@ import numpy as np
 import torch
 
 import lasgd
-from lasgd.checkpoint.storage import list_shards, load_shard
-from lasgd.runtime.checkpoint_resharding import is_healthy
+from lasgd.library.checkpoint.storage import list_shards, load_shard
+from lasgd.library.runtime.checkpoint_resharding import is_healthy
 
 MAX_PROCESSES = 32
 BATCH_SIZE = 2

@@ -14,10 +14,10 @@ import time
 import zlib
 from typing import NamedTuple
 
-from lasgd.errors import ConfigurationError, PeerError
-from lasgd.network.secret import Secret
-from lasgd.network.sockets import parse_address
-from lasgd.protocol import ADDRESS, PROTOCOL_VERSION, check_protocol
+from lasgd.library.common.errors import ConfigurationError, PeerError
+from lasgd.library.common.protocol import ADDRESS, PROTOCOL_VERSION, check_protocol
+from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.sockets import parse_address
 
 INVITATION = re.compile(r"lasgd-(\d[\w.+]{0,30})-([A-Z2-7]{20,})", re.ASCII)
 MAX_FILE_BYTES = 2**14
@@ -82,7 +82,7 @@ class Invitation(NamedTuple):
         import zmq
         from zmq.utils.monitor import recv_monitor_message
 
-        from lasgd.network.authentication import configure_client
+        from lasgd.library.communication.network.authentication import configure_client
 
         check_protocol(self.version, "the invitation")
         problem = f"no lighthouse can be reached at {self.address}"

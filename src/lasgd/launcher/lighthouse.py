@@ -15,16 +15,16 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from lasgd.errors import ConfigurationError, format_count, format_ranks
 from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.machine_registry import SILENT_TIMEOUT_S, MachineRegistry
-from lasgd.network import sockets
-from lasgd.network.interfaces import configured_interface, interfaces, is_loopback, local_address
-from lasgd.network.secret import Secret, private_folder
-from lasgd.network.store_server import StoreServer
-from lasgd.processes.safe_output import print_line
-from lasgd.processes.signals import InterruptCounter
-from lasgd.rendezvous.membership_service import HEARTBEAT_TIMEOUT_S, MembershipService
+from lasgd.launcher.processes.safe_output import print_line
+from lasgd.library.common.errors import ConfigurationError, format_count, format_ranks
+from lasgd.library.common.signals import InterruptCounter
+from lasgd.library.communication.network import sockets
+from lasgd.library.communication.network.interfaces import configured_interface, interfaces, is_loopback, local_address
+from lasgd.library.communication.network.secret import Secret, private_folder
+from lasgd.library.communication.network.store_server import StoreServer
+from lasgd.library.communication.rendezvous.membership_service import HEARTBEAT_TIMEOUT_S, MembershipService
 
 POLL_INTERVAL_S = 0.2
 ANNOUNCE_AFTER_S = 2.0

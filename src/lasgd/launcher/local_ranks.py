@@ -12,10 +12,11 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 
-from lasgd.errors import LasgdError, PeerError
 from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.lighthouse import Lighthouse
 from lasgd.launcher.machine_link import MachineLink
+from lasgd.launcher.processes.child import POLL_INTERVAL_S
+from lasgd.launcher.processes.supervisor import ProcessSupervisor, RankCommand, RankExit, SupervisorResult
 from lasgd.launcher.rank_outcomes import (
     MachineResult,
     RankOutcome,
@@ -24,12 +25,11 @@ from lasgd.launcher.rank_outcomes import (
     judge_machine,
     may_replace,
 )
-from lasgd.network.store_client import StoreClient
-from lasgd.processes.child import POLL_INTERVAL_S
-from lasgd.processes.cpu_cores import usable_cores
-from lasgd.processes.rank_process import STATE_FILE
-from lasgd.processes.supervisor import ProcessSupervisor, RankCommand, RankExit, SupervisorResult
-from lasgd.rendezvous.lighthouse_client import allocate_rank
+from lasgd.library.common.cpu_cores import usable_cores
+from lasgd.library.common.errors import LasgdError, PeerError
+from lasgd.library.common.rank_state_file import STATE_FILE
+from lasgd.library.communication.network.store_client import StoreClient
+from lasgd.library.communication.rendezvous.lighthouse_client import allocate_rank
 
 DEFAULT_RESTARTS = 10
 """How many lost ranks an elastic run replaces on one machine, unless --max-restarts is given."""

@@ -9,13 +9,13 @@ import time
 from dataclasses import replace
 from typing import Any
 
-from lasgd.errors import PeerError
 from lasgd.launcher.machine_registry import MachineReport, RunStatus, leader_failure
-from lasgd.network.secret import Secret
-from lasgd.network.store_client import StoreClient
-from lasgd.processes.safe_output import print_line
-from lasgd.processes.signals import InterruptCounter
-from lasgd.runtime.membership.leadership import LEADER_TIMEOUT_S
+from lasgd.launcher.processes.safe_output import print_line
+from lasgd.library.common.errors import PeerError
+from lasgd.library.common.signals import InterruptCounter
+from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.store_client import StoreClient
+from lasgd.library.runtime.leadership import LEADER_TIMEOUT_S
 
 TRAINING_INTERVAL_S = 10.0
 """The time between unchanged reports during training, when links may be fully used."""

@@ -14,11 +14,11 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from lasgd.errors import MalformedMessageError, escape_controls
-from lasgd.network.key_value_service import ReplyCallback, RequestRejected
-from lasgd.protocol import RandomId, Rank, decode, decode_text, encode
-from lasgd.rendezvous.membership_messages import MAX_RANKS, Ranks
-from lasgd.rendezvous.membership_service import MembershipService
+from lasgd.library.common.errors import MalformedMessageError, escape_controls
+from lasgd.library.common.protocol import RandomId, Rank, decode, decode_text, encode
+from lasgd.library.communication.network.key_value_service import ReplyCallback, RequestRejected
+from lasgd.library.communication.rendezvous.membership_messages import MAX_RANKS, Ranks
+from lasgd.library.communication.rendezvous.membership_service import MembershipService
 
 MachineState = Literal["running", "finished", "left", "failed", "lost"]
 """Whether a machine has ranks, or else how they have ended. One that stops reporting while running is lost too."""

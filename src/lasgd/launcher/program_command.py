@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from lasgd.errors import ConfigurationError
 from lasgd.launcher.import_search import imports_package
+from lasgd.library.common.errors import ConfigurationError
 
 RANK_PLACEHOLDER = "{rank}"
 """In an argument, it stands for the number of the rank among those of its machine."""
@@ -54,10 +54,10 @@ class ProgramCommand:
         python = (sys.executable, "-P", "-m")
         is_file = os.path.isfile(name)
         if self.is_module:
-            return (*python, "lasgd.processes.rank_process", "-m", name, *arguments)
+            return (*python, "lasgd.launcher.processes.rank_process", "-m", name, *arguments)
         if is_file and name.endswith(".sh") and not os.access(name, os.X_OK):
-            return (*python, "lasgd.processes.command_process", "bash", name, *arguments)
+            return (*python, "lasgd.launcher.processes.command_process", "bash", name, *arguments)
         if is_file and (name.endswith(".py") or not os.access(name, os.X_OK)):
-            return (*python, "lasgd.processes.rank_process", "--", name, *arguments)
+            return (*python, "lasgd.launcher.processes.rank_process", "--", name, *arguments)
         executable = shutil.which(name) or os.path.abspath(name)
-        return (*python, "lasgd.processes.command_process", executable, *arguments)
+        return (*python, "lasgd.launcher.processes.command_process", executable, *arguments)

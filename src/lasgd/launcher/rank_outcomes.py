@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from lasgd.launcher.machine_registry import MachineState
-from lasgd.processes.rank_process import INTERRUPTED
-from lasgd.processes.supervisor import RankExit
-from lasgd.rendezvous.lighthouse_client import MODEL_LOST_MESSAGE
+from lasgd.launcher.processes.supervisor import RankExit
+from lasgd.library.common.rank_state_file import INTERRUPTED
+from lasgd.library.communication.rendezvous.lighthouse_client import MODEL_LOST_MESSAGE
 
 TRANSIENT_ERRORS = {
     "PeerError",

@@ -10,13 +10,13 @@ import safetensors.torch
 from pydantic import BaseModel, Field
 from torch import Tensor, nn
 
-from lasgd.errors import ConfigurationError
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.run_folder.records import has_checkpoint, is_finished, read_record, write_json_atomically
 from lasgd.recipe.data.dataset import ImageSplits
 from lasgd.recipe.data.preprocessing import Preprocessing
 from lasgd.recipe.model_libraries import find_model, loading_errors, read_folder
 from lasgd.recipe.models import build_model, check_model
 from lasgd.recipe.settings import TrainSettings, is_import_path, is_library_model
-from lasgd.run_folder.records import has_checkpoint, is_finished, read_record, write_json_atomically
 
 CLASSIFIER_FILE = "classifier.json"
 

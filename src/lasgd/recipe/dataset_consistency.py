@@ -13,9 +13,9 @@ from typing import Any
 
 import numpy as np
 
-from lasgd import RankGroup
-from lasgd.errors import ConfigurationError, format_count
-from lasgd.protocol import Label, decode_all, encode
+from lasgd.library.common.errors import ConfigurationError, format_count
+from lasgd.library.common.protocol import Label, decode_all, encode
+from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.recipe.data.dataset import ImageSplits
 from lasgd.recipe.data.images import ImageFiles, Images, InMemoryImageDataset
 

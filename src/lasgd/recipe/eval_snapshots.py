@@ -18,9 +18,11 @@ import safetensors
 import safetensors.torch
 from torch import Tensor
 
-from lasgd import Averaging, MeanSnapshot, Recorder
-from lasgd.core.replica_distance import consensus_distance, mean_replica
-from lasgd.run_folder.file_utils import BackgroundWriter, atomic_write
+from lasgd.library.core.mean_collector import MeanSnapshot
+from lasgd.library.core.replica_distance import consensus_distance, mean_replica
+from lasgd.library.recording.recorder import Recorder
+from lasgd.library.run_folder.file_utils import BackgroundWriter, atomic_write
+from lasgd.library.runtime.averaging import Averaging
 
 
 @dataclass(frozen=True)

@@ -15,9 +15,13 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from lasgd.core.flat_layout import FlatLayout
-from lasgd.errors import LasgdError
-from lasgd.processes.cpu_cores import usable_cores
+from lasgd.library.common.cpu_cores import usable_cores
+from lasgd.library.common.errors import LasgdError
+from lasgd.library.core.flat_layout import FlatLayout
+from lasgd.library.run_folder.disk_space import FullDiskFallbackWriter
+from lasgd.library.run_folder.model_file import save_model
+from lasgd.library.run_folder.records import EvalResult, RunRecord, append_metrics, truncate_metrics, write_run
+from lasgd.library.run_folder.timeline import Timeline, write_chrome_trace
 from lasgd.recipe.classifier import save_classifier
 from lasgd.recipe.data.batches import ValidationLoader
 from lasgd.recipe.data.dataset import DEFAULT_IMAGE_SIZE, ImageSplits
@@ -27,10 +31,6 @@ from lasgd.recipe.display.live import ProgressDisplay
 from lasgd.recipe.eval_snapshots import EvalSnapshotStore
 from lasgd.recipe.settings import TrainSettings
 from lasgd.recipe.setup import make_model
-from lasgd.run_folder.disk_space import FullDiskFallbackWriter
-from lasgd.run_folder.model_file import save_model
-from lasgd.run_folder.records import EvalResult, RunRecord, append_metrics, truncate_metrics, write_run
-from lasgd.run_folder.timeline import Timeline, write_chrome_trace
 
 BATCH_SIZE = 250
 """Validation batch size for images of up to 224 x 224 pixels. Larger images use proportionally smaller batches."""

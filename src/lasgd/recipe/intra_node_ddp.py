@@ -12,12 +12,12 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
-from lasgd import RankGroup
-from lasgd.errors import ConfigurationError, format_count
-from lasgd.network.interfaces import interface_of
-from lasgd.protocol import Count, Label, PositiveCount, decode_all, encode
+from lasgd.library.common.errors import ConfigurationError, format_count
+from lasgd.library.common.protocol import Count, Label, PositiveCount, decode_all, encode
+from lasgd.library.communication.network.interfaces import interface_of
+from lasgd.library.communication.rendezvous.group import RankGroup
+from lasgd.library.communication.rendezvous.torchrun import wait_rendezvous
 from lasgd.recipe.settings import TrainSettings
-from lasgd.rendezvous.torchrun import wait_rendezvous
 
 
 def wait_agreed_nodes(group: RankGroup, settings: TrainSettings) -> int | None:

@@ -8,13 +8,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lasgd import Averaging, Checkpointer
-from lasgd.lab.emulation.slow_steps import SlowStepEmulator
+from lasgd.emulation.slow_steps import SlowStepEmulator
+from lasgd.library.checkpoint.checkpointer import Checkpointer
+from lasgd.library.recording.rank_reports import WarningLog
+from lasgd.library.runtime.averaging import Averaging
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import Batch
 from lasgd.recipe.moving_average import MovingAverage
 from lasgd.recipe.settings import TrainSettings
-from lasgd.recording.rank_reports import WarningLog
 
 
 class TrainingLoop:

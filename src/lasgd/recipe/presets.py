@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from lasgd.errors import ConfigurationError, unknown_name_error
-from lasgd.processes.cpu_cores import ranks_sharing_cores, usable_cores
+from lasgd.library.common.cpu_cores import ranks_sharing_cores, usable_cores
+from lasgd.library.common.errors import ConfigurationError, unknown_name_error
 from lasgd.recipe.settings import DEFAULT_RANKS
 
 IMAGENET: dict[str, Any] = {

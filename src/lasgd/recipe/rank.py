@@ -21,14 +21,21 @@ from typing import Any
 
 import torch
 
-from lasgd import AveragingConfig, Checkpointer, LasgdError, PeerError, Recorder, connect
-from lasgd.core.run_state import EndReason
-from lasgd.errors import ConfigurationError
-from lasgd.lab.emulation.fault_injection import RankFaultInjector
-from lasgd.lab.emulation.slow_steps import SlowStepEmulator
-from lasgd.processes.rank_process import INTERRUPTED, SUPERVISOR_PID_VARIABLE
-from lasgd.processes.safe_output import fail_safe_output, print_line
-from lasgd.processes.signals import STOP_SIGNALS, graceful_stop
+from lasgd.emulation.fault_injection import RankFaultInjector
+from lasgd.emulation.slow_steps import SlowStepEmulator
+from lasgd.launcher.processes.rank_process import SUPERVISOR_PID_VARIABLE
+from lasgd.launcher.processes.safe_output import fail_safe_output, print_line
+from lasgd.library.api import connect
+from lasgd.library.checkpoint.checkpointer import Checkpointer
+from lasgd.library.common.errors import ConfigurationError, LasgdError, PeerError
+from lasgd.library.common.rank_state_file import INTERRUPTED
+from lasgd.library.common.signals import STOP_SIGNALS, graceful_stop
+from lasgd.library.config.averaging_config import AveragingConfig
+from lasgd.library.core.run_state import EndReason
+from lasgd.library.recording.rank_reports import RankReport, health_events
+from lasgd.library.recording.recorder import Recorder
+from lasgd.library.run_folder.disk_space import DiskSpaceMonitor
+from lasgd.library.run_folder.records import LinkEmulation, is_finished, read_json, write_json_atomically
 from lasgd.recipe import intra_node_ddp, setup
 from lasgd.recipe.data.batches import TrainingLoader
 from lasgd.recipe.display.live import ProgressDisplay, format_health_event, print_summary
@@ -38,9 +45,6 @@ from lasgd.recipe.loop import TrainingLoop
 from lasgd.recipe.moving_average import MovingAverage
 from lasgd.recipe.resume import RecipeCheckpointState
 from lasgd.recipe.settings import TrainSettings
-from lasgd.recording.rank_reports import RankReport, health_events
-from lasgd.run_folder.disk_space import DiskSpaceMonitor
-from lasgd.run_folder.records import LinkEmulation, is_finished, read_json, write_json_atomically
 
 WRITE_TIMEOUT_S = 600.0
 

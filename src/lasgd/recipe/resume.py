@@ -7,7 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from lasgd import Averaging, Checkpointer, ConfigurationError
+from lasgd.library.checkpoint.checkpointer import Checkpointer
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.runtime.averaging import Averaging
 from lasgd.recipe.local_step import lr_factor
 from lasgd.recipe.settings import BUDGETS, MAY_DIFFER, TrainSettings
 

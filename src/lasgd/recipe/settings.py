@@ -10,10 +10,10 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, PlainValidator, field_validator, model_validator
 
-from lasgd import MembershipPolicy
-from lasgd.core.outer_momentum import default_outer_settings, local_hyperparameters
-from lasgd.lab.cluster.faults import FaultPlan, parse_faults
-from lasgd.lab.cluster.spec import ClusterSpec, parse_condition
+from lasgd.emulation.cluster.faults import FaultPlan, parse_faults
+from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
+from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
+from lasgd.library.core.outer_momentum import default_outer_settings, local_hyperparameters
 
 Positive = Annotated[float, Field(gt=0)]
 Timeout = Annotated[float, Field(ge=0.001, le=30 * 86400)]

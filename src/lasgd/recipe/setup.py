@@ -9,21 +9,25 @@ from collections.abc import Sequence
 import torch
 from torch import nn
 
-from lasgd import Averaging, AveragingConfig, ConfigurationError, RankGroup, Recorder, attach, connect
-from lasgd.algorithms import registry
-from lasgd.algorithms.registry import Algorithm
-from lasgd.config import MAX_TIMEOUT_S, check_budget
-from lasgd.core.flat_layout import FlatLayout
-from lasgd.lab.cluster.spec import ClusterSpec
-from lasgd.lab.emulation.delayed_transport import DelayedTransport, EmulatedLink
+from lasgd.emulation.cluster.spec import ClusterSpec
+from lasgd.emulation.delayed_transport import DelayedTransport, EmulatedLink
+from lasgd.library.algorithms import registry
+from lasgd.library.algorithms.registry import Algorithm
+from lasgd.library.api import attach, connect
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.communication.rendezvous.group import RankGroup
+from lasgd.library.communication.transport.base import TransportFactory
+from lasgd.library.config.averaging_config import MAX_TIMEOUT_S, AveragingConfig, check_budget
+from lasgd.library.core.flat_layout import FlatLayout
+from lasgd.library.recording.recorder import Recorder
+from lasgd.library.run_folder.records import LinkEmulation
+from lasgd.library.runtime.averaging import Averaging
 from lasgd.recipe.data.dataset import ImageSplits, open_data
 from lasgd.recipe.dataset_consistency import wait_same_data
 from lasgd.recipe.intra_node_ddp import wait_agreed_nodes, wait_node_ddp
 from lasgd.recipe.model_libraries import TransformersModel, find_model, pretrained_preprocessing
 from lasgd.recipe.models import build_model, check_model, check_single_images
 from lasgd.recipe.settings import MAY_DIFFER, TrainSettings, is_library_model
-from lasgd.run_folder.records import LinkEmulation
-from lasgd.transport.base import TransportFactory
 
 
 def check_device(name: str) -> None:

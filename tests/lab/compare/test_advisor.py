@@ -8,17 +8,13 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 
-from lasgd.algorithms import registry
-from lasgd.core.outer_momentum import MIN_FRAGMENTS
-from lasgd.core.status_header import RankStatusField
-from lasgd.errors import ConfigurationError
-from lasgd.lab.cluster.compute_models import (
+from lasgd.emulation.cluster.compute_models import (
     ConstantStepTime,
     LogNormalStepTime,
     StepTimesWithStalls,
     StepTimesWithStragglers,
 )
-from lasgd.lab.cluster.network_model import NetworkModel, NodeTopology
+from lasgd.emulation.cluster.network_model import NetworkModel, NodeTopology
 from lasgd.lab.compare import throughput_estimator
 from lasgd.lab.compare.advisor import (
     MAX_P2P_RANKS,
@@ -35,6 +31,10 @@ from lasgd.lab.compare.cluster_profile import ClusterProfile
 from lasgd.lab.compare.throughput_estimator import CachedStepTimes, ThroughputEstimator
 from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster, simulate
 from lasgd.lab.simulator.size_only_replica import ModelSize
+from lasgd.library.algorithms import registry
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.core.outer_momentum import MIN_FRAGMENTS
+from lasgd.library.core.status_header import RankStatusField
 
 pytestmark = pytest.mark.slow
 

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from lasgd.lab.compare.chaos import ChaosLimits, check_run, longest_round_gap_s
-from lasgd.run_folder import step_log
-from lasgd.run_folder.step_log import StepLog, read_steps
+from lasgd.library.run_folder import step_log
+from lasgd.library.run_folder.step_log import StepLog, read_steps
 
 
 @pytest.fixture

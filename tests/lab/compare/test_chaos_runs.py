@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from lasgd.errors import LasgdError
 from lasgd.lab.compare import chaos
-from lasgd.processes.child import InterruptCounter
+from lasgd.launcher.processes.child import InterruptCounter
+from lasgd.library.common.errors import LasgdError
 from lasgd.recipe.settings import TrainSettings
 
 

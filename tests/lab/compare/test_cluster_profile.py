@@ -13,13 +13,13 @@ import pytest
 import safetensors.torch
 import torch
 
-from lasgd.core.status_header import HEADER_COLUMNS
-from lasgd.errors import ConfigurationError, DataError
-from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.compare.cluster_profile import ClusterProfile, read_cluster_profile
-from lasgd.run_folder.records import RankSummary, RunRecord, StalenessSummary, write_run
-from lasgd.run_folder.timeline import Timeline, write_chrome_trace
-from lasgd.transport.cost import ring_all_reduce_s, ring_bytes_sent
+from lasgd.library.common.errors import ConfigurationError, DataError
+from lasgd.library.communication.transport.cost import ring_all_reduce_s, ring_bytes_sent
+from lasgd.library.core.status_header import HEADER_COLUMNS
+from lasgd.library.run_folder.records import RankSummary, RunRecord, StalenessSummary, write_run
+from lasgd.library.run_folder.timeline import Timeline, write_chrome_trace
 
 ELEMENTS = 100_000
 RANKS = 4

@@ -9,10 +9,9 @@ import pytest
 from pydantic import ValidationError
 
 from compare_folders import SHARED, plan
-from lasgd.cli.app import app
-from lasgd.cli.compare import parse_entries
-from lasgd.errors import ConfigurationError
-from lasgd.lab.cluster.spec import parse_condition
+from lasgd.commands.app import app
+from lasgd.commands.compare import parse_entries
+from lasgd.emulation.cluster.spec import parse_condition
 from lasgd.lab.compare.plan import (
     BASELINE,
     PLAN_FILE,
@@ -24,6 +23,7 @@ from lasgd.lab.compare.plan import (
     to_cli_options,
     train_command,
 )
+from lasgd.library.common.errors import ConfigurationError
 from lasgd.recipe.settings import TrainSettings
 
 

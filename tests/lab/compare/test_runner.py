@@ -13,12 +13,12 @@ import pytest
 
 import lasgd.lab.compare.runner as runner
 from compare_folders import plan, write_run_folder
-from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.lab.compare.plan import ComparisonEntry, ComparisonPlan, PlannedRun
 from lasgd.lab.compare.progress import ComparisonProgress
 from lasgd.lab.compare.results import LOG_FILE
 from lasgd.lab.compare.runner import ComparisonResult, ComparisonRunner
-from lasgd.run_folder.lock import lock_folder
+from lasgd.library.common.errors import ConfigurationError, LasgdError
+from lasgd.library.run_folder.lock import lock_folder
 
 
 class FakeProcesses:

@@ -15,7 +15,6 @@ import numpy as np
 import pytest
 
 from compare_folders import plan, write_comparison
-from lasgd.errors import ConfigurationError
 from lasgd.lab.compare.plan import ComparisonPlan, PlannedRun
 from lasgd.lab.report import summary, tables
 from lasgd.lab.report.charts import LIGHT_COLOURS, assign_styles, inline_svg
@@ -23,6 +22,7 @@ from lasgd.lab.report.comparison_data import ComparisonData, mean_min_max
 from lasgd.lab.report.document import ReportTable
 from lasgd.lab.report.timeline_chart import COLUMNS, build_rows, column_coverage, plot_timeline
 from lasgd.lab.report.writer import build_comparison_report, write_report
+from lasgd.library.common.errors import ConfigurationError
 
 pytestmark = pytest.mark.slow
 

@@ -10,9 +10,9 @@ import pytest
 import torch
 
 from helpers import alone, small_model, train_step
-from lasgd.cli.app import main
-from lasgd.errors import ConfigurationError
+from lasgd.commands.app import main
 from lasgd.lab.report.writer import write_report
+from lasgd.library.common.errors import ConfigurationError
 
 
 @pytest.fixture(scope="module")

@@ -9,8 +9,8 @@ import sys
 
 import pytest
 
-from lasgd.lab.cluster import all_reduce_schedules
-from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.emulation.cluster import all_reduce_schedules
+from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.bandwidth_sharing import NetworkFlowSimulator
 
 pytestmark = [

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lasgd.errors import ConfigurationError, InternalError
-from lasgd.lab.cluster.network_model import NetworkModel, NodeTopology
+from lasgd.emulation.cluster.network_model import NetworkModel, NodeTopology
 from lasgd.lab.simulator.bandwidth_sharing import MessageArrival, NetworkFlowSimulator, max_min_rates
+from lasgd.library.common.errors import ConfigurationError, InternalError
 
 CAPACITY = st.floats(1e-3, 1e12)
 

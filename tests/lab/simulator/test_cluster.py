@@ -11,17 +11,17 @@ import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from lasgd.algorithms import registry
-from lasgd.algorithms.registry import Algorithm
-from lasgd.core.algorithm_requests import AllReduceMean
-from lasgd.core.rank_counters import RankCounters
-from lasgd.core.replica import Replica
-from lasgd.core.run_state import EndReason, SharedRunState
-from lasgd.errors import InternalError
-from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank
 from lasgd.lab.simulator.size_only_replica import ModelSize, SizeOnlyReplica
+from lasgd.library.algorithms import registry
+from lasgd.library.algorithms.registry import Algorithm
+from lasgd.library.common.errors import InternalError
+from lasgd.library.core.algorithm_requests import AllReduceMean
+from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.replica import Replica
+from lasgd.library.core.run_state import EndReason, SharedRunState
 from scripted_driver import Point
 
 
@@ -227,7 +227,7 @@ def test_a_cluster_that_has_run_is_gone_when_it_is_unreferenced(algorithm):
 
 
 def _five_steps(replica, run_state):
-    from lasgd.core.algorithm_requests import ComputeGradient, StepOptimizer
+    from lasgd.library.core.algorithm_requests import ComputeGradient, StepOptimizer
 
     for _ in range(5):
         yield ComputeGradient()

@@ -8,17 +8,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lasgd.algorithms import registry
-from lasgd.core.rank_counters import RankCounters
-from lasgd.core.run_state import SharedRunState
-from lasgd.lab.cluster.compute_models import ConstantStepTime, StepTimesWithStalls, StepTimesWithStragglers
-from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.emulation.cluster.compute_models import ConstantStepTime, StepTimesWithStalls, StepTimesWithStragglers
+from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.compare.throughput_estimator import CachedStepTimes
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, DDPOverlapModel
 from lasgd.lab.simulator.rank_state import SimulatedRank
 from lasgd.lab.simulator.simulation import SimulationConfig, simulate
 from lasgd.lab.simulator.size_only_replica import ModelSize, SizeOnlyReplica
+from lasgd.library.algorithms import registry
+from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.run_state import SharedRunState
 
 MIB = 2**20
 

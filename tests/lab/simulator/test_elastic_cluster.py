@@ -8,19 +8,19 @@ from itertools import repeat
 import pytest
 import torch
 
-from lasgd.algorithms import registry
-from lasgd.core.rank_counters import RankCounters
-from lasgd.core.replica import Replica
-from lasgd.core.run_state import EndReason, SharedRunState
-from lasgd.errors import LasgdError
-from lasgd.lab.cluster.compute_models import ConstantStepTime
-from lasgd.lab.cluster.faults import draw_fault_plan, parse_faults
-from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.emulation.cluster.compute_models import ConstantStepTime
+from lasgd.emulation.cluster.faults import draw_fault_plan, parse_faults
+from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.cluster import CommunicationModel
 from lasgd.lab.simulator.elastic import ElasticCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank
 from lasgd.lab.simulator.simulation import SimulationConfig, simulate
 from lasgd.lab.simulator.size_only_replica import ModelSize
+from lasgd.library.algorithms import registry
+from lasgd.library.common.errors import LasgdError
+from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.replica import Replica
+from lasgd.library.core.run_state import EndReason, SharedRunState
 from scripted_driver import Point
 
 pytestmark = pytest.mark.slow

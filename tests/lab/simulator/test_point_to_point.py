@@ -11,9 +11,16 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lasgd.algorithms import common
-from lasgd.algorithms.registry import Algorithm
-from lasgd.core.algorithm_requests import (
+from lasgd.emulation.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkModel
+from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
+from lasgd.lab.simulator.point_to_point import SimulatedConnections, limit_to_round_time
+from lasgd.lab.simulator.rank_state import SimulatedRank
+from lasgd.lab.simulator.size_only_replica import ModelSize, SizeOnlyReplica, SizeOnlyTensor
+from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
+from lasgd.library.algorithms import common
+from lasgd.library.algorithms.registry import Algorithm
+from lasgd.library.common.errors import InternalError
+from lasgd.library.core.algorithm_requests import (
     ComputeGradient,
     MessageChannel,
     Receive,
@@ -23,15 +30,8 @@ from lasgd.core.algorithm_requests import (
     WaitGossipEnd,
     WaitNextGossip,
 )
-from lasgd.core.rank_counters import RankCounters
-from lasgd.core.run_state import SharedRunState
-from lasgd.errors import InternalError
-from lasgd.lab.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkModel
-from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
-from lasgd.lab.simulator.point_to_point import SimulatedConnections, limit_to_round_time
-from lasgd.lab.simulator.rank_state import SimulatedRank
-from lasgd.lab.simulator.size_only_replica import ModelSize, SizeOnlyReplica, SizeOnlyTensor
-from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
+from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.run_state import SharedRunState
 
 
 def transmit(network: NetworkModel, messages: list[tuple[float, int, int, int]]) -> list[tuple[float, int, int, int]]:

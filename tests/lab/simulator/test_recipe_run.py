@@ -12,20 +12,20 @@ import pytest
 import safetensors.torch
 import torch
 
-from lasgd.algorithms import registry
-from lasgd.cli.app import main
-from lasgd.errors import ConfigurationError, DivergenceError
-from lasgd.lab.cluster.spec import parse_condition
+from lasgd.commands.app import main
+from lasgd.emulation.cluster.spec import parse_condition
 from lasgd.lab.simulator import recipe_run, recipe_setup
 from lasgd.lab.simulator.recipe_run import SimulatedRun, run_simulation
 from lasgd.lab.simulator.simulation import simulate
+from lasgd.library.algorithms import registry
+from lasgd.library.common.errors import ConfigurationError, DivergenceError
+from lasgd.library.run_folder.records import read_metrics, read_run
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import MultiRankBatchLoader, training_batches
 from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.display.live import ProgressDisplay
 from lasgd.recipe.settings import SimulationSettings
 from lasgd.recipe.setup import make_model, make_optimizer
-from lasgd.run_folder.records import read_metrics, read_run
 
 pytestmark = pytest.mark.slow
 

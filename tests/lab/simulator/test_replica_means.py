@@ -9,9 +9,9 @@ import pytest
 import torch
 from torch import Tensor
 
-from lasgd.algorithms import registry
-from lasgd.core.mean_collector import MeanCollector, MeanSnapshot
-from lasgd.core.replica_distance import consensus_distance, mean_replica
+from lasgd.library.algorithms import registry
+from lasgd.library.core.mean_collector import MeanCollector, MeanSnapshot
+from lasgd.library.core.replica_distance import consensus_distance, mean_replica
 from lasgd.recipe.eval_snapshots import EvalSnapshot, EvalSnapshotStore
 from quadratics import Run
 

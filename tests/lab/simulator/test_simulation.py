@@ -10,14 +10,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lasgd.algorithms import registry
-from lasgd.core.status_header import RankStatusField
-from lasgd.errors import ConfigurationError
-from lasgd.lab.cluster.compute_models import ConstantStepTime, LogNormalStepTime, StepTimesWithStragglers
-from lasgd.lab.cluster.network_model import NetworkModel
-from lasgd.lab.cluster.spec import parse_condition
+from lasgd.emulation.cluster.compute_models import ConstantStepTime, LogNormalStepTime, StepTimesWithStragglers
+from lasgd.emulation.cluster.network_model import NetworkModel
+from lasgd.emulation.cluster.spec import parse_condition
 from lasgd.lab.simulator.simulation import SimulationConfig, SimulationResult, simulate
 from lasgd.lab.simulator.size_only_replica import ModelSize
+from lasgd.library.algorithms import registry
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.core.status_header import RankStatusField
 
 VECTOR = ModelSize(10_000)
 COMMUNICATING = [name for name in registry.names() if registry.find(name).shares_run_state]

@@ -9,8 +9,8 @@ import pytest
 import torch
 from test_cluster import Run, points
 
-from lasgd.core.outer_momentum import MIN_FRAGMENTS
-from lasgd.core.stability_analysis import MAX_STABLE_GROWTH, MeanStabilityModel, ReplicaDriftModel
+from lasgd.library.core.outer_momentum import MIN_FRAGMENTS
+from lasgd.library.core.stability_analysis import MAX_STABLE_GROWTH, MeanStabilityModel, ReplicaDriftModel
 
 CURVATURE, N = 1.6, 4
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from lasgd.errors import DataError
+from lasgd.library.common.errors import DataError
 from lasgd.recipe.data.archive import archive_stem, default_cache, unpack_cached, wait_lock
 
 FILES = {f"set/train/cat/{number}.txt": os.urandom(1500) for number in range(20)}

@@ -11,14 +11,14 @@ import pytest
 import torch
 from PIL import Image
 
-from lasgd.errors import DataError
+from lasgd.library.common.errors import DataError
+from lasgd.library.runtime.data.shared_loader import SharedLoader
 from lasgd.recipe.data import augment, dataset
 from lasgd.recipe.data import batches as data_module
 from lasgd.recipe.data.batches import Batch, TrainingLoader, ValidationLoader, training_batches
 from lasgd.recipe.data.dataset import ImageSplits, open_data
 from lasgd.recipe.data.images import FolderImageFiles, ImageDecoder, list_images
 from lasgd.recipe.data.preprocessing import Preprocessing
-from lasgd.runtime.data.shared_loader import SharedLoader
 
 EXAMPLES = Path(os.environ.get("LASGD_TEST_DATA", Path(__file__).parents[4] / "shared" / "data"))
 

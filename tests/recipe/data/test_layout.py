@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from lasgd.errors import DataError
+from lasgd.library.common.errors import DataError
 from lasgd.recipe.data import layout
 from lasgd.recipe.data.dataset import open_data, open_validation
 from lasgd.recipe.dataset_consistency import describe_dataset

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from lasgd.errors import DataError
+from lasgd.library.common.errors import DataError
 from lasgd.recipe.data import loader
 from lasgd.recipe.data.batches import Batch, TrainingLoader
 from lasgd.recipe.data.dataset import DIGITS, open_data

@@ -10,7 +10,7 @@ import pytest
 import torch
 from PIL import Image
 
-from lasgd.errors import DataError
+from lasgd.library.common.errors import DataError
 from lasgd.recipe.data import webdataset as shards_module
 from lasgd.recipe.data.batches import training_batches
 from lasgd.recipe.data.dataset import ImageSplits, open_data

@@ -17,14 +17,14 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from lasgd.algorithms import registry
-from lasgd.algorithms.registry import Algorithm
-from lasgd.algorithms.sparseloco import BLOCK
-from lasgd.errors import format_ranks
 from lasgd.lab.compare.cluster_profile import ClusterProfile
 from lasgd.lab.compare.formatting import format_bytes, format_short_time
 from lasgd.lab.compare.plan import ALONE
 from lasgd.lab.compare.throughput_estimator import THROUGHPUT_TOLERANCE, ThroughputEstimate, ThroughputEstimator
+from lasgd.library.algorithms import registry
+from lasgd.library.algorithms.registry import Algorithm
+from lasgd.library.algorithms.sparseloco import BLOCK
+from lasgd.library.common.errors import format_ranks
 from lasgd.recipe.display.live import widen_table
 
 SAMPLE_EFFICIENCY: dict[int, dict[float, float]] = {

@@ -15,16 +15,16 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from lasgd.errors import LasgdError
-from lasgd.lab.cluster.faults import Fault, FaultPlan, parse_faults
+from lasgd.emulation.cluster.faults import Fault, FaultPlan, parse_faults
 from lasgd.lab.compare.plan import train_command
 from lasgd.lab.compare.results import LOG_FILE, read_run_output
-from lasgd.processes.child import InterruptCounter, last_line, run_child
+from lasgd.launcher.processes.child import InterruptCounter, last_line, run_child
+from lasgd.library.common.errors import LasgdError
+from lasgd.library.run_folder.lock import lock_folder
+from lasgd.library.run_folder.progress import read_progress
+from lasgd.library.run_folder.records import environment, write_json_atomically
+from lasgd.library.run_folder.step_log import StepRecord, read_steps
 from lasgd.recipe.settings import TrainSettings
-from lasgd.run_folder.lock import lock_folder
-from lasgd.run_folder.progress import read_progress
-from lasgd.run_folder.records import environment, write_json_atomically
-from lasgd.run_folder.step_log import StepRecord, read_steps
 
 CHAOS_FILE = "chaos.json"
 MAX_OVERHEAD_S = 600.0

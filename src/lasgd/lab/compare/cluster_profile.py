@@ -17,19 +17,19 @@ from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
-from lasgd.algorithms import registry
-from lasgd.core.status_header import HEADER_COLUMNS
-from lasgd.errors import ConfigurationError, DataError
-from lasgd.lab.cluster.compute_models import ComputeModel, RecordedStepTimes
-from lasgd.lab.cluster.network_model import NetworkModel, payload_fraction
-from lasgd.lab.cluster.spec import parse_condition
-from lasgd.lab.cluster.step_time_files import read_step_times
+from lasgd.emulation.cluster.compute_models import ComputeModel, RecordedStepTimes
+from lasgd.emulation.cluster.network_model import NetworkModel, payload_fraction
+from lasgd.emulation.cluster.spec import parse_condition
+from lasgd.emulation.cluster.step_time_files import read_step_times
 from lasgd.lab.compare.formatting import format_bytes, format_short_time
 from lasgd.lab.simulator.size_only_replica import ModelSize
+from lasgd.library.algorithms import registry
+from lasgd.library.common.errors import ConfigurationError, DataError
+from lasgd.library.communication.transport.cost import ring_bytes_sent
+from lasgd.library.core.status_header import HEADER_COLUMNS
+from lasgd.library.run_folder.records import RunRecord, has_checkpoint, read_run
+from lasgd.library.run_folder.timeline import read_chrome_trace
 from lasgd.recipe.display.live import OVERRUN_LIMIT
-from lasgd.run_folder.records import RunRecord, has_checkpoint, read_run
-from lasgd.run_folder.timeline import read_chrome_trace
-from lasgd.transport.cost import ring_bytes_sent
 
 _MAX_STEPS = 2000  # per rank; the latest steps are kept
 _HEADER_ROW_BYTES = 8 * HEADER_COLUMNS

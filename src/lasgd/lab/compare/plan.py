@@ -18,10 +18,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from lasgd.errors import ConfigurationError
-from lasgd.lab.cluster.spec import ClusterSpec, parse_condition
+from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.run_folder.records import read_json, write_json_atomically
 from lasgd.recipe.settings import TrainSettings, option
-from lasgd.run_folder.records import read_json, write_json_atomically
 
 PLAN_FILE = "compare.json"
 TARGET_FRACTION = 0.95

@@ -17,7 +17,7 @@ from rich.text import Text
 from lasgd.lab.compare.formatting import format_percent, format_seconds
 from lasgd.lab.compare.plan import PlannedRun
 from lasgd.lab.compare.results import RunOutput
-from lasgd.processes.escaping_console import EscapingConsole
+from lasgd.launcher.processes.escaping_console import EscapingConsole
 from lasgd.recipe.display.progress_view import format_duration
 
 MAX_ROWS = 12  # in the live table; the report lists all runs

@@ -10,10 +10,10 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from lasgd.errors import LasgdError
 from lasgd.lab.compare.plan import BASELINE, TARGET_FRACTION, ComparisonEntry, ComparisonPlan, PlannedRun
-from lasgd.processes.child import last_line
-from lasgd.run_folder.records import environment, read_json, read_metrics
+from lasgd.launcher.processes.child import last_line
+from lasgd.library.common.errors import LasgdError
+from lasgd.library.run_folder.records import environment, read_json, read_metrics
 
 RESULTS_FILE = "results.json"
 LOG_FILE = Path("logs") / "command.log"

@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.lab.compare.plan import PLAN_FILE, ComparisonPlan, PlannedRun, resume_plan, save_plan, simulate_command
 from lasgd.lab.compare.progress import ComparisonProgress
 from lasgd.lab.compare.results import EXIT_FILE, LOG_FILE, RESULTS_FILE, RunOutputCache, best_lr, compute_results
-from lasgd.processes.child import InterruptCounter, last_line, run_child
-from lasgd.run_folder.lock import lock_folder
-from lasgd.run_folder.records import write_json_atomically
+from lasgd.launcher.processes.child import InterruptCounter, last_line, run_child
+from lasgd.library.common.errors import ConfigurationError, LasgdError
+from lasgd.library.run_folder.lock import lock_folder
+from lasgd.library.run_folder.records import write_json_atomically
 
 
 @dataclass(frozen=True)

@@ -11,14 +11,14 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import count, islice
 
-from lasgd.algorithms.registry import Algorithm
-from lasgd.core.outer_momentum import MIN_FRAGMENTS
-from lasgd.core.status_header import RankStatusField
-from lasgd.lab.cluster.compute_models import CHUNK, ComputeModel
+from lasgd.emulation.cluster.compute_models import CHUNK, ComputeModel
 from lasgd.lab.compare.cluster_profile import ClusterProfile
 from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster, collect_result, make_timing_replicas
 from lasgd.lab.simulator.size_only_replica import ModelSize
-from lasgd.transport.cost import ring_bytes_sent
+from lasgd.library.algorithms.registry import Algorithm
+from lasgd.library.communication.transport.cost import ring_bytes_sent
+from lasgd.library.core.outer_momentum import MIN_FRAGMENTS
+from lasgd.library.core.status_header import RankStatusField
 
 THROUGHPUT_TOLERANCE = 0.05
 """Throughputs that differ by less than this fraction are considered equal."""

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from lasgd.errors import ConfigurationError
 from lasgd.lab.compare.results import RESULTS_FILE, cost_to_target, read_run_output
-from lasgd.run_folder.records import read_json
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.run_folder.records import read_json
 
 
 class ComparedRun:

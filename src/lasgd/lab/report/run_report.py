@@ -6,14 +6,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from lasgd.errors import ConfigurationError, format_count
 from lasgd.lab.compare.formatting import format_bytes, format_number, format_percent, format_seconds
 from lasgd.lab.compare.results import read_run_output, training_time_s
 from lasgd.lab.report.charts import plot_logs
 from lasgd.lab.report.document import ReportDocument, ReportTable
 from lasgd.lab.report.timeline_chart import plot_timeline
+from lasgd.library.common.errors import ConfigurationError, format_count
+from lasgd.library.run_folder.progress import read_progress
 from lasgd.recipe.display.live import run_warnings
-from lasgd.run_folder.progress import read_progress
 
 
 def build_run_report(folder: Path) -> ReportDocument:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from lasgd.errors import format_count
 from lasgd.lab.compare.formatting import format_percent, format_seconds
 from lasgd.lab.compare.plan import BASELINE
 from lasgd.lab.report.comparison_data import ComparedRun, ComparisonData
+from lasgd.library.common.errors import format_count
 from lasgd.recipe.display.live import OVERRUN_LIMIT
 
 TIE_FACTOR = 1.05

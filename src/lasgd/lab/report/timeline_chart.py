@@ -14,8 +14,8 @@ from typing import Any
 
 import numpy as np
 
-from lasgd.errors import DataError
-from lasgd.run_folder.timeline import read_chrome_trace
+from lasgd.library.common.errors import DataError
+from lasgd.library.run_folder.timeline import read_chrome_trace
 
 WINDOW_S = 10.0
 COLUMNS = 800

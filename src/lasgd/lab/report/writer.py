@@ -6,15 +6,15 @@ import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 
-from lasgd.errors import ConfigurationError, escape_controls
-from lasgd.lab.cluster.spec import parse_condition
+from lasgd.emulation.cluster.spec import parse_condition
 from lasgd.lab.compare.results import RESULTS_FILE
 from lasgd.lab.report import charts, summary, tables
 from lasgd.lab.report.comparison_data import ComparisonData
 from lasgd.lab.report.document import ReportDocument
 from lasgd.lab.report.run_report import build_run_report
 from lasgd.lab.report.timeline_chart import plot_timeline
-from lasgd.run_folder.file_utils import atomic_write
+from lasgd.library.common.errors import ConfigurationError, escape_controls
+from lasgd.library.run_folder.file_utils import atomic_write
 
 _RETENTION_NOTE = (
     "Retention is an algorithm's local steps per second relative to independent ranks, which never communicate, under "

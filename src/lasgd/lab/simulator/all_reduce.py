@@ -9,12 +9,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lasgd.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult, RoundPurpose
-from lasgd.core.codecs import Codec
-from lasgd.core.compressed_all_reduce import CompressedAllReduce, chunk_blocks
-from lasgd.core.run_state import SharedRunState
-from lasgd.core.upload_shares import RoundShares
 from lasgd.lab.simulator.rank_state import SimulatedRank
+from lasgd.library.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult, RoundPurpose
+from lasgd.library.core.codecs import Codec
+from lasgd.library.core.compressed_all_reduce import CompressedAllReduce, chunk_blocks
+from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.upload_shares import RoundShares
 
 
 class InMemoryAllReduce:

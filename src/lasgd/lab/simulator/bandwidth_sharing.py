@@ -16,8 +16,8 @@ from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
 
-from lasgd.errors import InternalError
-from lasgd.lab.cluster.network_model import LinkId, NetworkModel
+from lasgd.emulation.cluster.network_model import LinkId, NetworkModel
+from lasgd.library.common.errors import InternalError
 
 Link = TypeVar("Link", bound=Hashable)
 

@@ -29,9 +29,17 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lasgd.algorithms.registry import Algorithm, CoroutineFactory
-from lasgd.core import algorithm_requests as requests
-from lasgd.core.algorithm_requests import (
+from lasgd.emulation.cluster.network_model import NetworkModel
+from lasgd.lab.simulator.all_reduce import InMemoryAllReduce
+from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, DDPOverlapModel
+from lasgd.lab.simulator.point_to_point import P2PRequestHandler, limit_to_round_time
+from lasgd.lab.simulator.rank_state import PENDING, PerRankRunState, RankCoroutine, SimulatedRank, TimelineCallback
+from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
+from lasgd.library.algorithms.registry import Algorithm, CoroutineFactory
+from lasgd.library.common.errors import ConfigurationError, InternalError, format_ranks
+from lasgd.library.communication.transport.cost import ring_bytes_sent
+from lasgd.library.core import algorithm_requests as requests
+from lasgd.library.core.algorithm_requests import (
     AllReduceMean,
     AllReduceResult,
     Answer,
@@ -40,20 +48,12 @@ from lasgd.core.algorithm_requests import (
     StepOptimizer,
     WaitNextRound,
 )
-from lasgd.core.mean_collector import MeanCollector
-from lasgd.core.rank_counters import StepTimer
-from lasgd.core.replica_distance import mean_replica
-from lasgd.core.run_state import SharedRunState
-from lasgd.core.status_header import RankStatusField, header_row
-from lasgd.errors import ConfigurationError, InternalError, format_ranks
-from lasgd.lab.cluster.network_model import NetworkModel
-from lasgd.lab.simulator.all_reduce import InMemoryAllReduce
-from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, DDPOverlapModel
-from lasgd.lab.simulator.point_to_point import P2PRequestHandler, limit_to_round_time
-from lasgd.lab.simulator.rank_state import PENDING, PerRankRunState, RankCoroutine, SimulatedRank, TimelineCallback
-from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
-from lasgd.run_folder.records import FaultRecord
-from lasgd.transport.cost import ring_bytes_sent
+from lasgd.library.core.mean_collector import MeanCollector
+from lasgd.library.core.rank_counters import StepTimer
+from lasgd.library.core.replica_distance import mean_replica
+from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.status_header import RankStatusField, header_row
+from lasgd.library.run_folder.records import FaultRecord
 
 _HEADER_ROW = Struct(f"{len(RankStatusField)}d")
 _MAX_RANKS_IN_ERROR = 8

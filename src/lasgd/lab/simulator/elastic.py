@@ -15,16 +15,16 @@ import copy
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from lasgd.core.algorithm_requests import AllReduceMean, Answer, FailedResponse, WaitNextRound
-from lasgd.core.membership_transition import MembershipTransition, MemberSyncState, plan_transition
-from lasgd.core.run_state import SharedRunState
-from lasgd.errors import ConfigurationError, LasgdError, PeerError
-from lasgd.lab.cluster.faults import Fault, FaultPlan
+from lasgd.emulation.cluster.faults import Fault, FaultPlan
 from lasgd.lab.simulator.cluster import SimulatedCluster
 from lasgd.lab.simulator.rank_state import PENDING, RankCoroutine
 from lasgd.lab.simulator.virtual_clock import ScheduledCall
-from lasgd.rendezvous.membership_service import HEARTBEAT_TIMEOUT_S
-from lasgd.run_folder.records import FaultRecord
+from lasgd.library.common.errors import ConfigurationError, LasgdError, PeerError
+from lasgd.library.communication.rendezvous.membership_service import HEARTBEAT_TIMEOUT_S
+from lasgd.library.core.algorithm_requests import AllReduceMean, Answer, FailedResponse, WaitNextRound
+from lasgd.library.core.membership_transition import MembershipTransition, MemberSyncState, plan_transition
+from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.run_folder.records import FaultRecord
 
 
 class ElasticCluster(SimulatedCluster):

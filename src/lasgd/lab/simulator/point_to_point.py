@@ -8,11 +8,11 @@ import random
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from lasgd.core.algorithm_requests import Answer, Receive, ReceivedMessage, Send, StopResponse, WaitNextGossip
-from lasgd.lab.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkModel
+from lasgd.emulation.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkModel
 from lasgd.lab.simulator.bandwidth_sharing import NetworkFlowSimulator
 from lasgd.lab.simulator.rank_state import PENDING, RankCoroutine
 from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
+from lasgd.library.core.algorithm_requests import Answer, Receive, ReceivedMessage, Send, StopResponse, WaitNextGossip
 
 
 class SimulatedConnections:

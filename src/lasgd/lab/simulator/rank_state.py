@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from lasgd.core.algorithm_requests import (
+from lasgd.lab.simulator.virtual_clock import ScheduledCall, ScheduledEvent
+from lasgd.library.core.algorithm_requests import (
     AllReduceMean,
     AllReduceResult,
     Answer,
@@ -16,9 +17,8 @@ from lasgd.core.algorithm_requests import (
     ReceivedMessage,
     Request,
 )
-from lasgd.core.rank_counters import IntervalCallback, RankCounters, StepTimer
-from lasgd.core.run_state import SharedRunState
-from lasgd.lab.simulator.virtual_clock import ScheduledCall, ScheduledEvent
+from lasgd.library.core.rank_counters import IntervalCallback, RankCounters, StepTimer
+from lasgd.library.core.run_state import SharedRunState
 
 TimelineCallback = Callable[[int, str, float, float], None]
 """Records an interval (rank, kind, begin_s, end_s). The kinds are `compute`, `round`, `wait`, `update`, `exchange`."""

@@ -13,19 +13,23 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from lasgd.core.mean_collector import MeanCollector, MeanSnapshot
-from lasgd.core.rank_counters import RankCounters
-from lasgd.core.replica import Replica
-from lasgd.core.replica_distance import consensus_distance
-from lasgd.core.replica_health import WARM_UP_STEPS
-from lasgd.core.run_state import EndReason
-from lasgd.errors import DivergenceError, LasgdError
-from lasgd.lab.emulation.fault_injection import match_fault_records, missed_faults_error
+from lasgd.emulation.fault_injection import match_fault_records, missed_faults_error
 from lasgd.lab.simulator.recipe_setup import build_simulation, check_memory, lacks_step_time, load_workload
 from lasgd.lab.simulator.simulation import SimulationResult, build_cluster, collect_result, make_timing_replicas
-from lasgd.processes.cpu_cores import usable_cores
-from lasgd.processes.rank_process import INTERRUPTED
-from lasgd.processes.signals import STOP_SIGNALS, graceful_stop
+from lasgd.library.common.cpu_cores import usable_cores
+from lasgd.library.common.errors import DivergenceError, LasgdError
+from lasgd.library.common.rank_state_file import INTERRUPTED
+from lasgd.library.common.signals import STOP_SIGNALS, graceful_stop
+from lasgd.library.core.mean_collector import MeanCollector, MeanSnapshot
+from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.replica import Replica
+from lasgd.library.core.replica_distance import consensus_distance
+from lasgd.library.core.replica_health import WARM_UP_STEPS
+from lasgd.library.core.run_state import EndReason
+from lasgd.library.recording.rank_reports import RankReport, WarningLog, build_record, rank_record
+from lasgd.library.run_folder.records import write_json_atomically, write_unfinished
+from lasgd.library.run_folder.timeline import Timeline
+from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import Batch, MultiRankBatchLoader
 from lasgd.recipe.data.dataset import ImageSplits
@@ -35,10 +39,6 @@ from lasgd.recipe.eval_snapshots import EvalSnapshot, EvalSnapshotStore
 from lasgd.recipe.evaluation import ResultWriter, recorded_settings
 from lasgd.recipe.settings import SimulationSettings
 from lasgd.recipe.setup import make_optimizer, pick_device, rank_seed
-from lasgd.recording.rank_reports import RankReport, WarningLog, build_record, rank_record
-from lasgd.run_folder.records import write_json_atomically, write_unfinished
-from lasgd.run_folder.timeline import Timeline
-from lasgd.runtime.lifecycle.hyperparameters import HyperparameterOverride
 
 DISPLAY_INTERVAL_S = 0.25
 GRADIENT_TIMEOUT_S = 3600.0

@@ -12,14 +12,14 @@ import psutil
 import torch
 from torch import nn
 
-from lasgd.core.flat_layout import FlatLayout
-from lasgd.errors import ConfigurationError
-from lasgd.lab.cluster.compute_models import ComputeModel
-from lasgd.lab.cluster.network_model import NetworkModel
-from lasgd.lab.cluster.spec import parse_compute, parse_network
-from lasgd.lab.cluster.spec_syntax import SIZE, OptionTermParser
+from lasgd.emulation.cluster.compute_models import ComputeModel
+from lasgd.emulation.cluster.network_model import NetworkModel
+from lasgd.emulation.cluster.spec import parse_compute, parse_network
+from lasgd.emulation.cluster.spec_syntax import SIZE, OptionTermParser
 from lasgd.lab.simulator.simulation import SimulationConfig
 from lasgd.lab.simulator.size_only_replica import ModelSize
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import ShardBatchDataset
 from lasgd.recipe.data.dataset import ImageSplits

@@ -14,18 +14,18 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Literal
 
-from lasgd.algorithms.registry import Algorithm
-from lasgd.core.mean_collector import MeanCollector
-from lasgd.core.rank_counters import RankCounters
-from lasgd.core.run_state import SharedRunState
-from lasgd.lab.cluster.compute_models import ComputeModel, stall_s
-from lasgd.lab.cluster.faults import FaultPlan
-from lasgd.lab.cluster.network_model import NetworkModel
+from lasgd.emulation.cluster.compute_models import ComputeModel, stall_s
+from lasgd.emulation.cluster.faults import FaultPlan
+from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, DDPOverlapModel
 from lasgd.lab.simulator.elastic import ElasticCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank, SimulatedTrainer, TimelineCallback
 from lasgd.lab.simulator.size_only_replica import ModelSize, SizeOnlyReplica
+from lasgd.library.algorithms.registry import Algorithm
+from lasgd.library.core.mean_collector import MeanCollector
+from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.run_state import SharedRunState
 
 
 @dataclass(frozen=True)

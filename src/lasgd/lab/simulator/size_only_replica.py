@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from lasgd.core.algorithm_requests import AllReduceInput, AllReduceResult, FailedResponse
-from lasgd.core.rank_counters import RankCounters
-from lasgd.core.replica_health import Health
+from lasgd.library.core.algorithm_requests import AllReduceInput, AllReduceResult, FailedResponse
+from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.replica_health import Health
 
 
 class SizeOnlyTensor(NamedTuple):

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from typing import Any, Protocol
 
-from lasgd.errors import ConfigurationError
+from lasgd.library.common.errors import ConfigurationError
 
 TARGET_WINDOW_SIZE = 128
 """The number of timestamps that a window should hold: about as many as fit into the CPU's L1 cache."""

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from lasgd.errors import ConfigurationError, DataError
+from lasgd.library.common.errors import ConfigurationError, DataError
 
 LOCK_TIMEOUT_S = 600.0
 MAX_GROWTH, MIN_SIZE_LIMIT_BYTES = 50, 100 * 10**6

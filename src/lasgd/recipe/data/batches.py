@@ -16,8 +16,9 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
-from lasgd import ElasticSampler, SharedLoader
-from lasgd.errors import DataError, escape_controls
+from lasgd.library.common.errors import DataError, escape_controls
+from lasgd.library.runtime.data.sampler import ElasticSampler
+from lasgd.library.runtime.data.shared_loader import SharedLoader
 from lasgd.recipe.data import augment, sample_order
 from lasgd.recipe.data.dataset import DIGIT_ARRAYS, ImageSplits
 from lasgd.recipe.data.images import Images, InMemoryImageDataset, Label, Pixels, format_names

@@ -14,7 +14,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from lasgd.errors import DataError, format_count, unknown_name_error
+from lasgd.library.common.errors import DataError, format_count, unknown_name_error
 from lasgd.recipe.data import archive
 from lasgd.recipe.data.augment import Augmentation
 from lasgd.recipe.data.images import (

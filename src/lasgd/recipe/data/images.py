@@ -19,7 +19,7 @@ import numpy as np
 import simplejpeg
 from PIL import Image, UnidentifiedImageError
 
-from lasgd.errors import DataError
+from lasgd.library.common.errors import DataError
 from lasgd.recipe.data.preprocessing import Preprocessing
 
 EXTENSIONS = tuple(b".jpg .jpeg .jfif .png .bmp .gif .webp .avif .ppm .pgm .tif .tiff".split())

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
-from lasgd.errors import DataError
+from lasgd.library.common.errors import DataError
 from lasgd.recipe.data import sample_order
 from lasgd.recipe.data.images import (
     LISTED_EXTENSIONS,

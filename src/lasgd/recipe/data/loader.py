@@ -20,10 +20,10 @@ from torch.utils.data import DataLoader, Dataset
 from torch.utils.data._utils import signal_handling
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
 
-from lasgd.errors import DataError, LasgdError
-from lasgd.processes.child import describe_exit
-from lasgd.processes.rank_process import die_with_parent
-from lasgd.processes.signals import block_sigint
+from lasgd.launcher.processes.child import describe_exit
+from lasgd.launcher.processes.rank_process import die_with_parent
+from lasgd.library.common.errors import DataError, LasgdError
+from lasgd.library.common.signals import block_sigint
 
 Item = TypeVar("Item")
 

@@ -13,7 +13,7 @@ from PIL import ExifTags, Image, ImageOps
 from pydantic import BaseModel, Field, model_validator
 from torch import Tensor
 
-from lasgd.errors import DataError
+from lasgd.library.common.errors import DataError
 
 MAX_PIXELS = 90 * 10**6
 """Limit on decoded pixels per image, at up to 12 bytes each. Larger JPEG files are downscaled while decoding."""

@@ -17,10 +17,10 @@ from pathlib import Path
 
 import numpy as np
 
-from lasgd.errors import DataError, LasgdError
+from lasgd.library.common.errors import DataError, LasgdError
+from lasgd.library.run_folder.file_utils import atomic_write
 from lasgd.recipe.data.archive import StrictTarInfo
 from lasgd.recipe.data.images import EXTENSIONS, LISTED_EXTENSIONS, ImageFiles, format_names
-from lasgd.run_folder.file_utils import atomic_write
 
 SPLITS = ("train", "val")
 INDEX_VERSION = 3  # part of the cache key

@@ -16,9 +16,11 @@ from rich.measure import Measurement
 from rich.table import Table
 from rich.text import Text
 
-from lasgd.core.replica_health import Health
-from lasgd.errors import format_ranks
-from lasgd.processes.escaping_console import EscapingConsole
+from lasgd.launcher.processes.escaping_console import EscapingConsole
+from lasgd.library.common.errors import format_ranks
+from lasgd.library.core.replica_health import Health
+from lasgd.library.run_folder.status import HEARTBEAT_TIMEOUT_S, RunStatus, read_status
+from lasgd.recipe.display.lr_headroom import MIN_STABILITY_MARGIN, LearningRateHeadroom, run_stability_margin
 from lasgd.recipe.display.progress_view import (
     MAX_WARNINGS,
     ProgressState,
@@ -29,8 +31,6 @@ from lasgd.recipe.display.progress_view import (
     limit_rows,
     parse_progress,
 )
-from lasgd.recipe.lr_headroom import MIN_STABILITY_MARGIN, LearningRateHeadroom, run_stability_margin
-from lasgd.run_folder.status import HEARTBEAT_TIMEOUT_S, RunStatus, read_status
 
 POLL_INTERVAL_S = 1.0
 OVERRUN_LIMIT = 0.02

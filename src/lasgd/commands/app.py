@@ -1,0 +1,109 @@
+"""The `lasgd` command: dispatches to a subcommand and converts errors into a message on stderr and an exit code.
+
+Exit codes are 0 for success, 1 for an error during the run, 2 for invalid options or files, and 130 for an interrupt.
+Subcommands import torch lazily to keep --help fast.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections.abc import Sequence
+from functools import partial
+
+from cyclopts import App, CycloptsError, Parameter, UnusedCliTokensError
+from pydantic import ValidationError
+from rich.text import Text
+
+from lasgd.commands import chaos, compare, doctor, inference, lighthouse, report, run, simulate, train, watch
+from lasgd.commands.config import format_validation_error
+from lasgd.commands.option_groups import assign_help_groups
+from lasgd.commands.unexpected_errors import describe_unexpected_error
+from lasgd.emulation.cluster import faults
+from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
+from lasgd.launcher.invitation import INVITATION
+from lasgd.launcher.processes.escaping_console import EscapingConsole
+from lasgd.library.common.errors import ConfigurationError, LasgdError
+from lasgd.library.common.signals import exit_on_sigint
+from lasgd.library.common.version import __version__
+from lasgd.recipe.settings import SimulationSettings, TrainSettings
+
+# Conditions and fault plans are objects in the settings, but a single token on the command line.
+_single_token = partial(Parameter, n_tokens=1, accepts_keys=False, metavar="SPEC")
+_single_token(converter=lambda _, tokens: parse_condition(tokens[0].value))(ClusterSpec)
+_single_token(converter=lambda _, tokens: faults.parse_faults(tokens[0].value))(faults.FaultPlan)
+for _model in (TrainSettings, SimulationSettings, compare.CommonRunSettings, chaos.ChaosSettings):
+    assign_help_groups(_model)
+
+app = App(
+    name="lasgd",
+    help="Train one PyTorch model on many unequal machines without any of them ever waiting.",
+    version=__version__,
+    help_format="plaintext",
+    default_parameter=Parameter(negative=()),
+)
+app.command(lambda: None, name="run", help=run.HELP, sort_key=-1)  # for --help; it parses its own arguments
+app.command(train.train, help=train.HELP, sort_key=0)
+app.command(inference.predict, help=inference.PREDICT_HELP, sort_key=1)
+app.command(inference.evaluate, help=inference.EVALUATE_HELP, sort_key=2)
+for _index, _module in enumerate((watch, report, simulate, compare, chaos, lighthouse, doctor), start=3):
+    app.command(getattr(_module, _module.__name__.rpartition(".")[2]), help=_module.HELP, sort_key=_index)
+
+
+def main(tokens: Sequence[str] | None = None) -> int:
+    """Runs `lasgd` with these arguments, by default those of the process, and returns the exit code."""
+    _open_standard_streams()
+    with exit_on_sigint():
+        return _run(sys.argv[1:] if tokens is None else list(tokens))
+
+
+def _run(tokens: list[str]) -> int:
+    for token in tokens:
+        if not token.isascii() and token != token.encode(errors="replace").decode():
+            return _report_error([f"{token}: file and folder names must be valid UTF-8. Rename it."], 2)
+    if tokens[:1] == ["run"]:
+        return run.main(tokens[1:])
+    try:
+        command, bound, _ = app.parse_args(tokens, exit_on_error=False, print_error=False)
+        return command(*bound.args, **bound.kwargs) or 0
+    except CycloptsError as error:
+        return _report_error(_format_usage_error(error), 2)
+    except ConfigurationError as error:
+        return _report_error(str(error).splitlines(), 2)
+    except LasgdError as error:
+        return _report_error(str(error).splitlines(), 1)
+    except KeyboardInterrupt:
+        return 130
+    except BrokenPipeError:  # `lasgd --help | head`
+        with contextlib.suppress(OSError):
+            os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+        return 1
+    except Exception as error:
+        return _report_error([describe_unexpected_error(error)], 1)
+
+
+def _format_usage_error(error: CycloptsError) -> list[str]:
+    if isinstance(error.__cause__, ValidationError):
+        return format_validation_error(error.__cause__)
+    if isinstance(error, UnusedCliTokensError):
+        return [f"unexpected: {' '.join(error.unused_tokens or [])}. See --help."]
+    return [" ".join(str(error).split())]
+
+
+def _report_error(lines: list[str], code: int) -> int:
+    console, rank = EscapingConsole(stderr=True), os.environ.get("RANK", "0")
+    prefix = "lasgd:" if rank == "0" or lines[0].startswith(f"rank {rank} of ") else f"lasgd: rank {rank}:"
+    for line in (INVITATION.sub("INVITATION", line) for line in lines):
+        console.print(Text.assemble((prefix, "bold red"), " ", line), soft_wrap=not console.is_terminal)
+    return code
+
+
+def _open_standard_streams() -> None:
+    """Opens /dev/null for each closed standard stream, so that no file or socket is assigned its descriptor."""
+    for descriptor in (0, 1, 2):
+        try:
+            os.fstat(descriptor)
+        except OSError:
+            # The new descriptor has the lowest free number, which is this one. Ranks inherit it.
+            os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)

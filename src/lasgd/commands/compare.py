@@ -1,0 +1,373 @@
+"""The `lasgd compare` command, which trains with several algorithms, cluster speeds and seeds and writes a report."""
+
+from __future__ import annotations
+
+import math
+import os
+import shlex
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated, Any
+
+from cyclopts import Group, Parameter
+from pydantic import BaseModel, Field, ValidationError
+from rich.console import Console
+from rich.text import Text
+
+from lasgd.commands.config import check_keys, format_validation_error, read_config, resolve_settings
+from lasgd.commands.multi_gpu_options import reject_nodes
+from lasgd.commands.option_groups import FLATTEN, CommonPath, ConfigFile, PresetName
+from lasgd.commands.settings_validation import check_data_and_model, check_settings
+from lasgd.commands.unexpected_errors import report_unexpected_errors
+from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
+from lasgd.lab.compare.plan import (
+    ALONE,
+    PLAN_FILE,
+    TARGET_FRACTION,
+    ComparisonEntry,
+    ComparisonPlan,
+    TuningMode,
+    read_plan_file,
+    to_cli_options,
+)
+from lasgd.lab.compare.progress import ComparisonProgress, build_runs_table
+from lasgd.lab.compare.runner import ComparisonResult, ComparisonRunner
+from lasgd.launcher.processes.escaping_console import EscapingConsole
+from lasgd.launcher.processes.safe_output import fail_safe_output, print_error
+from lasgd.library.common.errors import ConfigurationError, unknown_name_error
+from lasgd.library.common.rank_state_file import INTERRUPTED
+from lasgd.library.run_folder.lock import new_run_path
+from lasgd.recipe.settings import ConditionField, Positive, TrainSettings
+
+DEFAULT_ALGORITHMS = "lasgd,sync_sgd"
+DEFAULT_REFERENCE = "sync_sgd"
+
+HELP = (
+    "Run the same training with several algorithms, conditions and seeds, and write a report.\n\n"
+    "Runs `lasgd train` once for every combination, one after another. To continue an interrupted comparison, run the "
+    "same command again; you may add algorithms, conditions and seeds to it."
+)
+
+SHARED_FIELDS = frozenset(
+    {
+        *("data", "image_size", "model", "pretrained", "norm", "batch_size", "samples", "epochs", "seconds"),
+        *("ranks", "device", "seed", "condition", "evaluations", "algorithm"),
+    }
+)
+"""Settings that are the same for all entries of a comparison."""
+
+_HINTS = {"seed": "Give --seeds.", "condition": "Give --condition, once for each.", "algorithm": "Use NAME for it."}
+_HIDDEN = Parameter(parse=False, show=False)
+
+
+class CommonRunSettings(TrainSettings):
+    """The training settings common to all runs of a comparison. Fields that vary per run are hidden from the CLI."""
+
+    algorithm: Annotated[str, _HIDDEN] = "lasgd"
+    condition: Annotated[ConditionField, _HIDDEN] = ClusterSpec()
+    seed: Annotated[int, _HIDDEN] = 0
+    evaluations: Annotated[int, Field(ge=0, le=10_000)] = 20
+    """Number of snapshots of the averaged model to save during each run and evaluate afterwards."""
+    checkpoints: Annotated[int, Field(ge=0, le=10_000)] = 0
+    """Number of checkpoints to save during each run. An interrupted run starts again, so it needs none."""
+
+
+_PER_RUN_OPTIONS = {"algorithm": "--algorithms", "condition": "--condition", "seed": "--seeds"}
+
+
+StringList = Annotated[list[str], Parameter(show_default=",".join)]
+
+
+class ComparisonOptions(BaseModel):
+    """The options of `lasgd compare` that select the algorithms, cluster speeds, seeds and learning rates."""
+
+    algorithms: StringList = Field(
+        default=[DEFAULT_ALGORITHMS],
+        description="Algorithms, separated by commas. Each may have settings of its own, as in "
+        "lasgd,local_sgd:steps-per-round=10. The entry `alone` is one machine by itself.",
+    )
+    condition: StringList = ["fast"]
+    """Emulated slowdowns, as in `lasgd train --help`. Repeat the option for several conditions."""
+    seeds: StringList = ["0"]
+    """Random seeds, separated by commas."""
+    lr_grid: list[str] | None = Field(
+        default=None,
+        description="Learning rates to try, separated by commas. Each algorithm tries all of them with the first seed "
+        "under each condition, and keeps the one with the lowest final loss. Default: all use --lr.",
+    )
+    tune: TuningMode = "real"
+    """Whether --lr-grid is tried in real runs or in virtual time, by `lasgd simulate`."""
+    target: float | None = Field(
+        default=None,
+        description="Target top-1 accuracy (0 to 1) for the time-to-accuracy comparison. Default: "
+        f"{TARGET_FRACTION:g} times the reference's accuracy under the same condition.",
+    )
+    reference: str | None = Field(
+        default=None,
+        description="The algorithm that the report compares the others with. "
+        f"Default: {DEFAULT_REFERENCE} if it is included, otherwise the first.",
+    )
+    run_limit_s: Positive | None = None
+    """Seconds after which a run is stopped and counts as failed. Default: no limit."""
+
+
+def compare(
+    *,
+    selection: Annotated[
+        ComparisonOptions | None, Parameter(name="*", group=Group("What to compare", sort_key=0))
+    ] = None,
+    settings: Annotated[CommonRunSettings | None, FLATTEN] = None,
+    out: CommonPath = None,
+    config: ConfigFile = None,
+    preset: PresetName = None,
+) -> int:
+    """Runs `lasgd compare` and returns its exit code.
+
+    Args:
+        out: Folder for the results: a new one, or that of a comparison to continue. Default: runs/compare-TIME.
+    """
+    if "RANK" in os.environ and "WORLD_SIZE" in os.environ:
+        raise ConfigurationError("lasgd compare starts its own local ranks; it does not run under torchrun.")
+    out, selection = out or new_run_path("compare"), selection or ComparisonOptions()
+    plan = build_plan(out, selection, config, settings, preset)
+    console = EscapingConsole()
+    with report_unexpected_errors(out), fail_safe_output():
+        check_data_and_model(plan.shared)  # once, before any run: it unpacks an archive
+        comparison = ComparisonRunner(plan, out, ComparisonProgress(console), selection.run_limit_s)
+        console.print(Text(_describe_plan(comparison.plan, out)), soft_wrap=True)
+        result = comparison.run()
+        return _report_results(result, comparison.plan, out, console)
+
+
+def build_plan(
+    out: Path,
+    selection: ComparisonOptions,
+    config: Path | None = None,
+    settings: TrainSettings | None = None,
+    preset: str | None = None,
+) -> ComparisonPlan:
+    """Builds and validates the comparison plan from the command's options. Raises ConfigurationError."""
+    shared = _shared_settings(settings, config, preset)
+    entries = parse_entries(selection.algorithms, shared)
+    seeds = _parse_seeds(selection.seeds)
+    if selection.tune == "virtual" and not selection.lr_grid:
+        raise ConfigurationError("--tune virtual requires --lr-grid, which lists the learning rates to try.")
+    plan = ComparisonPlan(
+        shared=shared,
+        entries=entries,
+        conditions=_parse_conditions(selection.condition),
+        seeds=seeds,
+        reference=_choose_reference(selection.reference, entries, out),
+        target=_check_target(selection.target),
+        lr_grid=_parse_grid(selection.lr_grid or []),
+        tune=selection.tune,
+        tuning_seed=seeds[0],
+    )
+    for name in plan.conditions:
+        for entry in plan.entries:
+            check_settings(entry.settings(shared, name, seeds[0]))
+    return replace(plan, command=_format_command(plan, out))
+
+
+def _shared_settings(settings: TrainSettings | None, config: Path | None, preset: str | None) -> TrainSettings:
+    for name in () if config is None else read_config(config):
+        if name in _PER_RUN_OPTIONS:
+            raise ConfigurationError(
+                f"{config}: config key {name!r} differs from run to run in a comparison. Remove it, and give "
+                f"{_PER_RUN_OPTIONS[name]}."
+            )
+    resolved = resolve_settings(settings, config, schema=CommonRunSettings, preset=preset)
+    reject_nodes(resolved)
+    explicit = {"ranks": resolved.world_size, "evaluations": resolved.evaluations, "checkpoints": resolved.checkpoints}
+    return TrainSettings.model_validate(resolved.model_dump(exclude_unset=True) | explicit)
+
+
+def _parse_conditions(specs: Sequence[str]) -> tuple[str, ...]:
+    """Returns the normalized cluster descriptions of --condition. Raises ConfigurationError for equivalent ones."""
+    names: dict[Any, str] = {}
+    for spec in specs:
+        name = "+".join(token.strip() for token in spec.casefold().split("+"))
+        condition = parse_condition(name)
+        if condition in names:
+            raise ConfigurationError(
+                f"--condition: {names[condition]} and {name} are the same condition. Give it once."
+            )
+        names[condition] = name
+    return tuple(names.values())
+
+
+def _parse_seeds(specs: Sequence[str]) -> tuple[int, ...]:
+    seeds = []
+    for token in _split_commas(specs):
+        if not (token.isascii() and token.isdecimal()) or int(token) >= 2**32:
+            raise ConfigurationError(f"--seeds: {token!r} is not a seed. Expected integers from 0, as in 0,1,2.")
+        seeds.append(int(token))
+    return _check_unique(seeds, "--seeds")
+
+
+def _parse_grid(specs: Sequence[str]) -> tuple[float, ...]:
+    grid = []
+    for token in _split_commas(specs):
+        try:
+            lr = float(token)
+        except ValueError:
+            lr = math.nan
+        if not 0 < lr < math.inf:
+            raise ConfigurationError(
+                f"--lr-grid: {token!r} is not a learning rate. Expected numbers above 0, as in 0.05,0.1,0.2."
+            )
+        grid.append(lr)
+    return tuple(sorted(_check_unique(grid, "--lr-grid")))
+
+
+def _split_commas(specs: Iterable[str]) -> list[str]:
+    return [token.strip() for spec in specs for token in spec.split(",")]
+
+
+def _check_unique(values: list[Any], option: str) -> tuple[Any, ...]:
+    for value in values:
+        if values.count(value) > 1:
+            raise ConfigurationError(f"{option}: {value:g} is given twice.")
+    return tuple(values)
+
+
+def _check_target(target: float | None) -> float | None:
+    if target is not None and not 0 < target <= 1:
+        hint = f" Did you mean {target / 100:g}?" if 1 < target <= 100 else ""
+        raise ConfigurationError(f"--target: must be above 0 and at most 1, got {target:g}.{hint}")
+    return target
+
+
+def _choose_reference(requested: str | None, entries: Sequence[ComparisonEntry], out: Path) -> str:
+    """Returns the label of the reference algorithm, chosen from the algorithms in `entries` or stored in `out`."""
+    labels = [entry.label for entry in entries]
+    stored: Mapping[str, Any] = read_plan_file(out) if (out / PLAN_FILE).exists() else {}
+    known = labels + [entry["label"] for call in stored.get("asked", ()) for entry in call["entries"]]
+    if requested is not None and requested not in known:
+        raise unknown_name_error("--reference: entry", requested, known)
+    if requested is None and stored.get("reference") in known:
+        return stored["reference"]
+    return requested or (DEFAULT_REFERENCE if DEFAULT_REFERENCE in known else labels[0])
+
+
+def _format_command(plan: ComparisonPlan, out: Path) -> str:
+    """Returns the `lasgd compare` command line that reproduces `plan`."""
+    tokens = ["lasgd", "compare", "--algorithms", ",".join(entry.label.partition(" (")[0] for entry in plan.entries)]
+    for condition in plan.conditions:
+        tokens += ["--condition", condition]
+    tokens += ["--seeds", ",".join(map(str, plan.seeds))]
+    if plan.lr_grid:
+        tokens += ["--lr-grid", ",".join(f"{lr:.12g}" for lr in plan.lr_grid), "--tune", plan.tune]
+    if plan.target is not None:
+        tokens += ["--target", f"{plan.target:g}"]
+    return shlex.join([*tokens, "--reference", plan.reference, *to_cli_options(plan.shared), "--out", str(out)])
+
+
+def _describe_plan(plan: ComparisonPlan, out: Path) -> str:
+    lines = [
+        f"comparing {', '.join(entry.label for entry in plan.entries)}: {plan.shared.model} on {plan.shared.data}, "
+        f"{plan.shared.ranks} ranks, conditions {', '.join(plan.conditions)}, seeds "
+        f"{', '.join(map(str, plan.seeds))}; results go to {out}"
+    ]
+    untuned = [entry.label for entry in plan.entries if plan.lr_grid and "lr" in entry.overrides]
+    if untuned:
+        lines.append(f"not tuned, because their learning rate is given: {', '.join(untuned)}")
+    return "\n".join(lines)
+
+
+def _report_results(result: ComparisonResult, plan: ComparisonPlan, out: Path, console: Console) -> int:
+    """Writes the report, prints the results table and any failures, and returns the exit code."""
+    from lasgd.lab.report.writer import write_report  # requires the `compare` extra
+
+    runs = result.results["runs"]
+    if any(run["status"] == "finished" for run in runs):
+        console.print()
+        console.print(build_runs_table([run for run in runs if run["status"] != "missing"]))
+    paths = write_report([out], out)
+    console.print(Text(f"report: {', '.join(map(str, paths))}"), soft_wrap=True)
+    if result.interrupted:
+        print_error(f"interrupted; resume with: {plan.command}")
+        return INTERRUPTED
+    if failed := result.failed:
+        first = failed[0]
+        print_error(
+            f"lasgd: {len(failed)} of {len(runs)} runs did not finish, the first is {first['algorithm']}, "
+            f"{first['condition']}, seed {first['seed']}: {first['error'] or first['status']}. Run the same command "
+            "again to retry them."
+        )
+        return 1
+    return 0
+
+
+def parse_entries(arguments: Iterable[str], shared: TrainSettings) -> tuple[ComparisonEntry, ...]:
+    """Parses --algorithms: comma-separated entries of the form NAME[:setting=value]... Raises ConfigurationError.
+
+    A repeated entry, which shows the run-to-run variance, gets a label such as `lasgd (2)`.
+    """
+    specs = _split_commas(arguments)
+    if not any(specs):
+        raise ConfigurationError("--algorithms: no entry is given. Expected names, as in lasgd,sync_sgd.")
+    label_counts: Counter[str] = Counter()
+    return tuple(_parse_entry(spec, shared, label_counts) for spec in specs)
+
+
+def _parse_entry(spec: str, shared: TrainSettings, label_counts: Counter[str]) -> ComparisonEntry:
+    from lasgd.library.algorithms.registry import find  # imports torch
+
+    name, *pairs = (token.strip() for token in spec.split(":"))
+    context = f"--algorithms: entry {spec!r}"
+    if not name:
+        raise ConfigurationError(
+            f"{context} names no algorithm. Expected NAME[:setting=value]..., separated by commas, as in "
+            "lasgd,local_sgd:steps-per-round=10."
+        )
+    values: dict[str, Any] = {}
+    for pair in pairs:
+        key, equals, value = (token.strip() for token in pair.partition("="))
+        if not equals or not value:
+            raise ConfigurationError(f"{context}: {pair!r} is not a setting. Expected setting=value, as in lr=0.1.")
+        if key in values:
+            raise ConfigurationError(f"{context}: {key!r} is given twice.")
+        values[key] = value
+        if key.replace("-", "_") not in TrainSettings.model_fields:
+            allowed = (field.replace("_", "-") for field in TrainSettings.model_fields.keys() - SHARED_FIELDS)
+            raise unknown_name_error(f"{context}: setting", key, allowed)
+    values = check_keys(values, f"{context}: setting")
+    for field in values:
+        if field in SHARED_FIELDS:
+            option = field.replace("_", "-")
+            raise ConfigurationError(
+                f"{context}: {option} is the same for all entries of a comparison. "
+                + (_HINTS.get(field) or f"Give it once, as --{option}.")
+            )
+    with _prefix_errors(context):
+        parsed = TrainSettings.model_validate(values)
+    overrides = {field: getattr(parsed, field) for field in values}
+    label = ":".join(
+        [name, *(f"{field.replace('_', '-')}={_format_value(value)}" for field, value in overrides.items())]
+    )
+    if name == ALONE:
+        name, overrides = DEFAULT_REFERENCE, overrides | {"ranks": 1}
+    label_counts[label] += 1
+    entry = ComparisonEntry(label if label_counts[label] == 1 else f"{label} ({label_counts[label]})", name, overrides)
+    with _prefix_errors(context):
+        settings = entry.settings(shared, "fast", 0)
+    # With a budget in seconds, the condition decides how many steps there are, and with them the best learning rate.
+    return replace(entry, is_tuned_once=settings.seconds is None and find(name).is_synchronous)
+
+
+@contextmanager
+def _prefix_errors(context: str) -> Iterator[None]:
+    try:
+        yield
+    except ValidationError as error:
+        raise ConfigurationError("\n".join(f"{context}: {line}" for line in format_validation_error(error))) from error
+
+
+def _format_value(value: Any) -> str:
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    return f"{value:.12g}" if isinstance(value, float) else str(value)

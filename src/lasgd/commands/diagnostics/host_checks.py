@@ -1,0 +1,185 @@
+"""Checks the local host: package versions, memory, GPUs, network interface, host name, limits, disk and clock."""
+
+from __future__ import annotations
+
+import os
+import platform
+import shutil
+import socket
+import sys
+import time
+from dataclasses import dataclass
+from importlib.metadata import PackageNotFoundError, version
+from importlib.util import find_spec
+from pathlib import Path
+
+import psutil
+
+from lasgd.library.common.cpu_cores import usable_cores
+from lasgd.library.common.errors import PeerError, format_count
+from lasgd.library.common.extras import EXTRAS
+from lasgd.library.communication.network.interfaces import configured_interface, interfaces, is_loopback, local_address
+
+MIN_FREE_MEMORY_BYTES = 0.5e9  # for one rank with a small model
+MIN_FREE_DISK_BYTES = 1e9
+MIN_OPEN_FILES = 1024
+
+
+@dataclass(frozen=True)
+class DiagnosticResult:
+    """The result of one diagnostic check. A remedy without `is_error` is advice that applies only to some setups."""
+
+    topic: str
+    detail: str
+    remedy: str = ""
+    is_error: bool = False
+
+
+def failure(topic: str, detail: str, remedy: str) -> DiagnosticResult:
+    """Returns the result of a failed check, with a one-sentence remedy."""
+    return DiagnosticResult(topic, detail, remedy, is_error=True)
+
+
+def check_host(run_folder: Path) -> list[DiagnosticResult]:
+    """Runs all checks of the local host and returns their results. `run_folder` need not exist yet."""
+    return [
+        _check_versions(),
+        _check_extras(),
+        _check_memory(),
+        _check_gpus(),
+        _check_interface(),
+        _check_hostname(),
+        _check_open_files(),
+        _check_disk(run_folder),
+        _check_clock(),
+    ]
+
+
+def package_versions() -> dict[str, str]:
+    """Returns the installed versions of Python, lasgd and torch."""
+    installed = {"Python": platform.python_version()}
+    for package in ("lasgd", "torch"):
+        try:
+            installed[package] = version(package)
+        except PackageNotFoundError:  # on the path, but not installed
+            installed[package] = "unknown"
+    return installed
+
+
+def external_address() -> str:
+    """Returns the address at which other hosts probably reach this one, or a loopback address if there is none."""
+    address = local_address("", configured_interface())
+    if not is_loopback(address):
+        return address
+    candidates = [ip for addresses in interfaces().values() for ip in addresses if not is_loopback(ip)]
+    return next(iter(candidates), address)
+
+
+def external_hostname() -> str:
+    """Returns the host name that torchrun advertises to other hosts if rank 0 runs on this one."""
+    return socket.getfqdn()  # as torch.distributed.elastic does
+
+
+def _check_versions() -> DiagnosticResult:
+    return DiagnosticResult("versions", ", ".join(f"{name} {number}" for name, number in package_versions().items()))
+
+
+def _check_extras() -> DiagnosticResult:
+    missing = [extra for extra, packages in EXTRAS.items() if any(find_spec(package) is None for package in packages)]
+    installed = ", ".join(extra for extra in EXTRAS if extra not in missing) or "none"
+    hint = f"; for more: pip install '.[{','.join(missing)}]' in lasgd's source folder" if missing else ""
+    return DiagnosticResult("extras", installed + hint)
+
+
+def _check_memory() -> DiagnosticResult:
+    memory = psutil.virtual_memory()
+    cores = format_count(usable_cores(), "core")
+    detail = f"{cores}, {memory.available / 1e9:.1f} of {memory.total / 1e9:.1f} GB memory free"
+    if memory.available < MIN_FREE_MEMORY_BYTES:
+        return failure("CPUs", detail, "Close other programs: a rank needs at least 0.5 GB.")
+    return DiagnosticResult("CPUs", detail)
+
+
+def _check_gpus() -> DiagnosticResult:
+    import torch
+
+    if torch.cuda.is_available():
+        names = [torch.cuda.get_device_name(device) for device in range(torch.cuda.device_count())]
+        return DiagnosticResult("GPUs", ", ".join(f"{names.count(name)} x {name}" for name in dict.fromkeys(names)))
+    if not list(Path("/dev").glob("nvidia[0-9]*")):
+        return DiagnosticResult("GPUs", "none")
+    cuda = torch.version.cuda
+    if cuda is None:
+        return failure("GPUs", "present, but this PyTorch is built for CPUs", "Install a CUDA build of PyTorch.")
+    remedy = f"Install an NVIDIA driver for CUDA {cuda}, or a PyTorch build for the installed driver."
+    return failure("GPUs", "present, but PyTorch cannot use them", remedy)
+
+
+def _check_interface() -> DiagnosticResult:
+    interface = configured_interface()
+    try:
+        address = external_address()
+    except PeerError as error:
+        return failure(
+            "network", str(error), f"Set GLOO_SOCKET_IFNAME to one of {', '.join(interfaces())}, or unset it."
+        )
+    if is_loopback(address):
+        return DiagnosticResult(
+            "network", "this host has only a loopback address, which is enough for single-host runs"
+        )
+    name = interface or next(
+        (name for name, addresses in interfaces().items() if address in addresses), "unknown interface"
+    )
+    return DiagnosticResult("network", f"other hosts reach this one at {address} ({name})")
+
+
+def _check_hostname() -> DiagnosticResult:
+    name = external_hostname()
+    try:
+        addresses = resolve_hostname(name)
+    except OSError:
+        detail = f"{name!r} does not resolve to an address"
+        return failure("host name", detail, f"Add the line `127.0.1.1 {name}` to /etc/hosts, for torchrun.")
+    if name.partition(".")[0] == "localhost":
+        detail = "torchrun advertises this host as 'localhost', which other hosts cannot use to reach it"
+        remedy = f"On several hosts, if you use --rdzv-backend c10d, add --local-addr {external_address()}."
+        return DiagnosticResult("host name", detail, remedy)
+    return DiagnosticResult("host name", f"{name}, {', '.join(addresses)}")
+
+
+def resolve_hostname(name: str) -> list[str]:
+    """Resolves a host name to its IP addresses. Raises OSError if it has none."""
+    return sorted({str(entry[4][0]) for entry in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)})
+
+
+def _check_open_files() -> DiagnosticResult:
+    if sys.platform == "win32":
+        return DiagnosticResult("open files", "not limited")
+    import resource
+
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    if 0 <= limit < MIN_OPEN_FILES:
+        detail = f"a process may open {limit:,}, and needs several for each other rank and each image"
+        return failure("open files", detail, f"Raise the limit with `ulimit -n {MIN_OPEN_FILES}` before you start.")
+    return DiagnosticResult("open files", f"{limit:,} per process" if limit >= 0 else "not limited")
+
+
+def _check_disk(run_folder: Path) -> DiagnosticResult:
+    existing = next(folder for folder in [run_folder.absolute(), *run_folder.absolute().parents] if folder.exists())
+    free = shutil.disk_usage(existing).free
+    detail = f"{free / 1e9:,.1f} GB free for {run_folder}"
+    if not os.access(existing, os.W_OK):
+        return failure("disk", f"{existing} is not writable", "Choose another run folder with --out.")
+    if free < MIN_FREE_DISK_BYTES:
+        return failure("disk", detail, "Free some space, or choose another run folder with --out.")
+    return DiagnosticResult("disk", detail)
+
+
+def _check_clock() -> DiagnosticResult:
+    now_s = time.time()
+    detail = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(now_s))
+    if now_s < Path(__file__).stat().st_mtime:
+        return failure(
+            "clock", f"{detail}, which is before lasgd was installed", "Set the clock, or start a time service."
+        )
+    return DiagnosticResult("clock", detail)

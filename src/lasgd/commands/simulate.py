@@ -1,0 +1,76 @@
+"""The `lasgd simulate` command, which trains on a simulated cluster in virtual time."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+from cyclopts import Parameter
+
+from lasgd.commands.config import resolve_settings
+from lasgd.commands.multi_gpu_options import collapse_nodes
+from lasgd.commands.option_groups import CLUSTER, FLATTEN, CommonPath, ConfigFile
+from lasgd.commands.settings_validation import check_settings, check_simulation
+from lasgd.commands.unexpected_errors import report_unexpected_errors
+from lasgd.launcher.processes.escaping_console import EscapingConsole
+from lasgd.launcher.processes.safe_output import fail_safe_output, print_error, print_line
+from lasgd.library.common.errors import ConfigurationError, format_count
+from lasgd.library.common.rank_state_file import INTERRUPTED
+from lasgd.library.common.signals import raise_on_sigint
+from lasgd.library.run_folder.lock import new_run_path, prepare_run_folder
+from lasgd.recipe.settings import SimulationSettings, run_name
+
+HELP = (
+    "Simulate a training run on a cluster of any size, in one process on this machine.\n\n"
+    "--ranks, --network and --compute describe the cluster. The simulation trains the real model and reports its "
+    "accuracy and the time that the cluster would need. With --no-gradients it reports only the speed. "
+    "All ranks share the --workers; checkpoints, timeouts, --ema and --compile are ignored."
+)
+
+
+def simulate(
+    *,
+    settings: Annotated[SimulationSettings | None, FLATTEN] = None,
+    out: CommonPath = None,
+    config: ConfigFile = None,
+    advise: Annotated[bool, Parameter(group=CLUSTER)] = False,
+    run: Annotated[Path | None, Parameter(group=CLUSTER)] = None,
+) -> int:
+    """Runs `lasgd simulate` and returns its exit code.
+
+    Args:
+        out: Run folder for the results, new or empty. Default: runs/DATA-MODEL-ALGORITHM-virtual-TIME.
+        advise: Simulate every algorithm on this cluster, without training, and recommend one.
+        run: With --advise: take step times, bandwidth, model size and batch size from this finished run folder.
+    """
+    resolved = resolve_settings(settings, config, schema=SimulationSettings)
+    from lasgd.commands.advise import check_advice_options, describe_cluster, print_advice  # imports torch
+
+    explicit = frozenset(resolved.model_fields_set)
+    resolved = collapse_nodes(resolved.model_copy(update={"ranks": resolved.world_size}))
+    if advise:
+        if out is not None:
+            raise ConfigurationError("--advise writes nothing, so it cannot be combined with --out.")
+        check_advice_options(() if settings is None else settings.model_fields_set)
+        check_settings(resolved)
+        print_advice(resolved, explicit, run, EscapingConsole())
+        return 0
+    if run is not None:
+        raise ConfigurationError("--run works only with --advise, which reads the measurements of that run.")
+    data_description = check_simulation(resolved)
+    out = out or new_run_path(run_name(resolved))
+    with prepare_run_folder(out, None):
+        print_line(
+            f"simulating {resolved.algorithm} on {format_count(resolved.world_size, 'virtual rank')}: "
+            f"{describe_cluster(resolved)}; results go to {out}"
+        )
+        if data_description:
+            print_line(data_description)
+        with report_unexpected_errors(out), fail_safe_output():
+            from lasgd.lab.simulator.recipe_run import run_simulation
+
+            with raise_on_sigint():
+                code = run_simulation(resolved, out)
+    if code == INTERRUPTED:
+        print_error(f"interrupted; {out} contains the results so far. A simulation cannot be resumed")
+    return code

@@ -1,0 +1,63 @@
+"""The `lasgd watch` command, which displays the live progress of a run from its run folder."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from json import dumps
+from pathlib import Path
+from typing import Any
+
+from lasgd.launcher.processes.safe_output import print_line
+from lasgd.library.common.signals import raise_on_sigint
+from lasgd.library.run_folder.records import as_json
+from lasgd.library.run_folder.status import RunStatus, newest_run, read_status
+from lasgd.recipe.display.live import POLL_INTERVAL_S, ProgressDisplay, print_summary, show_status
+
+HELP = (
+    "Monitor a training run: its progress, its loss and the state of each rank.\n\n"
+    "Works for `lasgd train` and for your own loop with lasgd.attach(run=...). It only reads the run folder, so you "
+    "can start and stop it at any time. It exits when the run ends, with code 0 if the run finished and 1 otherwise."
+)
+
+
+def watch(run: Path | None = None, /, *, json: bool = False) -> int:
+    """Runs `lasgd watch` and returns its exit code.
+
+    Args:
+        run: The run folder. Default: the newest one in runs/.
+        json: Print the current state once, as a JSON object.
+    """
+    folder = newest_run(Path("runs")) if run is None else run
+    if json:
+        print_line(_format_json(folder, read_status(folder)))
+        return 0
+    with raise_on_sigint():  # so that Ctrl-C restores the cursor
+        current = _wait_end(folder)
+    if current.run is not None:
+        print_summary(current.run, out=str(folder))
+    else:
+        print_line(f"the run in {folder} has stopped: all its processes exited without recording a reason")
+    return 0 if current.status == "finished" else 1
+
+
+def _wait_end(folder: Path) -> RunStatus:
+    """Displays the progress of the run until it ends, and returns its final status."""
+    current = read_status(folder)
+    if current.status != "running":
+        return current
+    with ProgressDisplay(str(folder)) as display:
+        while current.status == "running":
+            show_status(display, current)
+            time.sleep(POLL_INTERVAL_S)
+            current = read_status(folder)
+    return current
+
+
+def _format_json(folder: Path, current: RunStatus) -> str:
+    latest: dict[str, Any] = dict(current.lines[-1]) if current.lines else {}
+    ranks: Mapping[str, list[Any]] = latest.get("ranks") or {"rank": []}
+    rows = [{name: values[index] for name, values in ranks.items()} for index in range(len(ranks["rank"]))]
+    state = {"folder": str(folder), "status": current.status, "silent_s": round(current.silent_s, 1)}
+    error = None if current.run is None else current.run.get("error")
+    return dumps(as_json({**state, "error": error, **latest, "ranks": rows}))

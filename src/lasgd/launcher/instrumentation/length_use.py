@@ -1,0 +1,41 @@
+"""Decides whether a program may get more batches in a pass than `len(loader)` has announced.
+
+A function that trains for one epoch often computes the index of the last batch before its loop, and then fails or
+miscounts after that batch. Code that asks for the length to create a scheduler, to draw a progress bar, or to divide a
+sum after the loop, does not.
+"""
+
+from __future__ import annotations
+
+from types import CodeType
+
+from lasgd.launcher.instrumentation.discovery import calling_frames
+
+
+class LengthUse:
+    """Observes which functions ask for the length of the training loader. Owned by the thread that iterates."""
+
+    def __init__(self, needs_exact_length: bool):
+        self.needs_exact_length = needs_exact_length
+        """Whether the user or the program's code has shown that no pass may exceed the length."""
+        self._setup_functions: set[CodeType] = set()
+        self._first_lines: dict[CodeType, int] = {}  # on which each function has asked for the length
+
+    def on_setup(self) -> None:
+        """Called when an optimizer or a scheduler has been created."""
+        self._setup_functions.update(frame.f_code for frame in calling_frames())
+
+    def on_length(self) -> None:
+        """Called when the program asks for the length."""
+        callers = (frame for frame in calling_frames() if frame.f_code.co_name != "__len__")
+        if (caller := next(callers, None)) is not None:
+            self._first_lines.setdefault(caller.f_code, caller.f_lineno)
+
+    def on_pass(self) -> None:
+        """Called when the program starts a pass."""
+        for frame in calling_frames():
+            function = frame.f_code
+            has_asked_before_loop = self._first_lines.get(function, frame.f_lineno) < frame.f_lineno
+            counts_batches = "enumerate" in function.co_names
+            if has_asked_before_loop and counts_batches and function not in self._setup_functions:
+                self.needs_exact_length = True

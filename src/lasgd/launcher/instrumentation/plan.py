@@ -1,0 +1,116 @@
+"""Agrees on the seed, the dataset and each rank's share of an epoch, before the program asks how long an epoch is."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Annotated, NamedTuple
+
+from msgspec import Meta
+
+from lasgd.launcher.instrumentation.speed import Speed, relative_speeds
+from lasgd.library.common.errors import DataError
+from lasgd.library.common.protocol import Count, decode, decode_all, encode
+from lasgd.library.communication.rendezvous.group import RankGroup
+from lasgd.library.runtime.data.fingerprint import differs
+
+MAX_SUMMARY_LENGTH = 64
+_Summary = Annotated[list[float], Meta(max_length=MAX_SUMMARY_LENGTH)]
+
+
+class DataDescription(NamedTuple):
+    """Identifies the training data of a rank. All fields are empty if the program has no suitable DataLoader."""
+
+    samples: Count = 0
+    summaries: Annotated[list[_Summary], Meta(max_length=16)] = []  # noqa: RUF012
+    """Several reads of the first, middle and last sample, with different random seeds."""
+
+
+class Batching(NamedTuple):
+    """How a rank's training loader groups an epoch."""
+
+    # The schedule divides an epoch with floats, so the product must be below 2**53.
+    batches: Annotated[int, Meta(ge=1, le=2**26)]
+    batch_size: Annotated[int, Meta(ge=1, le=2**24)]
+
+    @property
+    def positions(self) -> int:
+        """The size of an epoch in the sample schedule, in which the last batch counts as a full one."""
+        return self.batches * self.batch_size
+
+
+class Proposal(NamedTuple):
+    """What each rank sends to the others."""
+
+    seed: Count
+    speed: Speed
+    data: DataDescription
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The result of the agreement."""
+
+    seed: int
+    """The seed from which all ranks derive the order of the samples."""
+    shares: dict[int, float]
+    """The expected fraction of the work, by rank. A rank that joins later knows only its own."""
+    basis: str
+    """How the speeds were determined, for messages."""
+
+
+def wait_plan(group: RankGroup, own: Proposal, timeout_s: float) -> Plan:
+    """Exchanges the ranks' proposals. Collective. Raises DataError if their data differs, and PeerError."""
+
+    def exchange() -> list[Proposal]:
+        if not group.is_joining:
+            payloads = group.wait_exchange("data", encode(own), timeout_s)
+            proposals = decode_all(payloads, group.members, "its data and speed", schema=Proposal)
+            group.rendezvous.share_startup_value("plan", encode(proposals))
+            return proposals
+        stored = group.rendezvous.share_startup_value("plan", b"") or b""
+        return decode(stored, "the lighthouse", "the plan", schema=Annotated[list[Proposal], Meta(min_length=1)])
+
+    initial = group.wait_retrying(exchange, timeout_s)
+    if group.is_joining:
+        _check_same_data(["the running job", "this machine"], [initial[0].data, own.data])
+        (*speeds, own_speed), basis = relative_speeds([each.speed for each in [*initial, own]])
+        return Plan(initial[0].seed, {group.rank: min(1.0, own_speed / sum(speeds))}, basis)
+    _check_same_data([f"rank {rank}" for rank in group.members], [each.data for each in initial])
+    speeds, basis = relative_speeds([each.speed for each in initial])
+    shares = {rank: speed / sum(speeds) for rank, speed in zip(group.members, speeds, strict=True)}
+    return Plan(initial[0].seed, shares, basis)
+
+
+def wait_batchings(group: RankGroup, own: Batching | None, timeout_s: float) -> dict[int, Batching]:
+    """Returns the batching of every initial rank that has one. Collective. Raises PeerError.
+
+    It is exchanged at the first step, because a program may search for its batch size until then.
+    """
+
+    def exchange() -> dict[int, Batching]:
+        if group.is_joining:  # it receives the schedule
+            return {}
+        payloads = group.wait_exchange("batching", encode(own), timeout_s)
+        batchings = decode_all(payloads, group.members, "its batch size", schema=Batching | None)
+        return {rank: each for rank, each in zip(group.members, batchings, strict=True) if each is not None}
+
+    return group.wait_retrying(exchange, timeout_s)
+
+
+def _check_same_data(owners: Sequence[str], descriptions: Sequence[DataDescription]) -> None:
+    remedy = "Copy the same dataset to all machines, and run the same command on each"
+    first = descriptions[0]
+    for owner, other in zip(owners, descriptions, strict=True):
+        if first.samples != other.samples:
+            raise DataError(
+                f"{owners[0]} has {first.samples:,} training samples, but {owner} has {other.samples:,}. {remedy}"
+            )
+        if not (first.summaries and other.summaries):
+            continue
+        # A single read may differ because of a rare augmentation.
+        if all(differs(summary, *other.summaries) for summary in first.summaries):
+            raise DataError(
+                f"the training samples differ between {owners[0]} and {owner}. {remedy}. If the program lists "
+                "files or draws random numbers to build the dataset, it must sort the list or set a seed"
+            )

@@ -1,0 +1,303 @@
+"""The part of an unchanged program's life from its first optimizer step to the end of the run."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from lasgd.launcher.instrumentation.data_sharing import Pass, SharedEpochs, create_schedule
+from lasgd.launcher.instrumentation.discovery import TrainedObjects
+from lasgd.launcher.instrumentation.learning_rate import LearningRateOverride, find_leading, learning_rates
+from lasgd.launcher.instrumentation.messages import (
+    FOREIGN_WEIGHTS,
+    WRITTEN_WEIGHTS,
+    describe_duplicate_batches,
+    describe_simultaneous_end,
+    say,
+)
+from lasgd.launcher.instrumentation.plan import wait_batchings
+from lasgd.launcher.instrumentation.status_exchange import Position, ProgramStatus, Snapshot, StatusExchange
+from lasgd.launcher.instrumentation.weight_swap import WeightSwap
+from lasgd.library.api import attach
+from lasgd.library.common.errors import ConfigurationError, LasgdError
+from lasgd.library.common.extras import require
+from lasgd.library.common.rank_state_file import STATE_FILE
+from lasgd.library.communication.rendezvous.group import RankGroup
+from lasgd.library.config.averaging_config import AveragingConfig
+from lasgd.library.core.run_state import UNLIMITED_SAMPLES
+from lasgd.library.core.timeouts import NoProgressTimeout
+from lasgd.library.runtime.averaging import Averaging
+from lasgd.library.runtime.optimizer.optimizer_hooks import optimizer_parameters
+
+SNAPSHOT_TIMEOUT_S = 30.0
+"""A program uses its rank's latest mean if no round completes for this long, plus two steps of the slowest rank."""
+POLL_INTERVAL_S = 0.1
+MIN_COVERAGE_BATCHES = 20
+"""The shares of the ranks are too noisy to be judged before a rank has trained on this many batches."""
+TRAILING_STEPS = 2
+"""If a program ends at most this many steps after it has read the model, what it has read is the result of the run."""
+DUPLICATE_CHECK_STEP = 13
+"""The ranks compare their batches after this step. Earlier ones may have been drawn while they had the same seed.
+It is no round number, so that a periodic checkpoint is unlikely to contain the hook."""
+
+
+class ProgramRun:
+    """Averages what the program trains, and shows it the shared model. Only the training thread calls the methods."""
+
+    exchange: StatusExchange
+
+    def __init__(
+        self,
+        objects: TrainedObjects,
+        data: SharedEpochs | None,
+        first_pass: Pass | None,
+        shares: Mapping[int, float],
+        group: RankGroup,
+        config: AveragingConfig,
+        run_folder: str,
+    ):
+        """Attaches `objects`, and takes ownership of `group`. Collective. Raises LasgdError."""
+        self.objects, self._data, self._model = objects, data, objects.as_module()
+        self.steps = 0
+        """The program's calls of `optimizer.step`."""
+        self.over_since_s: float | None = None
+        """The `time.monotonic()` at which this rank has left the run, because some rank's program has ended."""
+        self._status = ProgramStatus()  # replaced here, read by the communicator
+        self._swap, self._override = WeightSwap(self._model), LearningRateOverride()
+        self._shown_at_step: int | None = None
+        self._said: set[str] = set()
+        self._final: Snapshot | None = None
+        self._former_optimizers: set[int] = set()
+        batchings = wait_batchings(group, first_pass and first_pass.loader.batching, config.start_timeout_s)
+
+        def extend(averaging: Averaging) -> None:
+            context = averaging.runtime.context
+            self.exchange = context.extension = StatusExchange(context, lambda: self._status)
+            averaging.runtime.rounds.membership.callbacks.append(self.exchange.set_members)
+            averaging.leadership.has_other_saver = True  # the program
+            averaging.schedule_check.is_enabled = False
+            if batchings:
+                context.run_state.sample_schedule = create_schedule(batchings, shares)
+
+        group.attach_callbacks.append(extend)
+        self.averaging = attach(
+            self._model,
+            objects.optimizers,
+            samples=UNLIMITED_SAMPLES,
+            batch_size=1 if data is None else data.batch_size,
+            weighting="samples",
+            run=_create_recorder(run_folder, objects.models[0]),
+            config=config,
+            group=group,
+        )
+        if data is not None:
+            data.start(self.averaging.runtime.context, first_pass, self.averaging.has_joined)
+
+    @property
+    def position(self) -> Position:
+        """How far this rank's program has trained."""
+        return Position(0.0 if self._data is None else self._data.epochs, self.steps)
+
+    @property
+    def has_shown_model(self) -> bool:
+        """Whether the program has evaluated or saved its model since its first step."""
+        return self._shown_at_step is not None
+
+    @property
+    def coverage(self) -> float:
+        """The samples of all ranks, as a fraction of those in the epochs of this rank's program. 1 if unknown."""
+        if self._data is None or self.averaging.has_joined:
+            return 1.0
+        samples_by_rank = self.averaging.run_state.samples_by_rank
+        own = samples_by_rank.get(self.averaging.rank, 0)
+        if own < MIN_COVERAGE_BATCHES * self._data.batch_size or self.exchange.is_flexible:
+            return 1.0
+        return self._data.share * sum(samples_by_rank.values()) / own
+
+    # Optimizer steps
+
+    def before_step(self, optimizer: Optimizer) -> list[float]:
+        """Restores the replica and applies the run's learning rate. Returns the program's own learning rates."""
+        self._override.restore()  # after a step that has raised an exception
+        if self.over_since_s is not None:
+            self._check_in_model(optimizer)
+            return []
+        self._swap.swap_out()
+        optimizers = self.averaging.runtime.optimizers
+        if optimizer not in optimizers:
+            self._add_optimizer(optimizer)
+        rates = learning_rates(optimizers)
+        exceeds_length = self._status.exceeds_length or (self._data is not None and self._data.exceeds_length)
+        own = ProgramStatus(self.position, exceeds_length=exceeds_length, learning_rates=rates)
+        if self._shown_at_step is not None and self.steps - self._shown_at_step < TRAILING_STEPS:
+            own = own._replace(snapshot_round=self._status.snapshot_round)
+        self._status = own
+        others = [status for rank, status in self.exchange.statuses.items() if rank != self.averaging.rank]
+        leading = find_leading([own, *others])
+        if leading is not own and any(leading.learning_rates):
+            self._override.apply(optimizers, leading.learning_rates)
+        return rates
+
+    def after_step(self, batches: int) -> None:
+        """Counts a step on this many new `batches`, and undoes it if the run is over."""
+        self._override.restore()
+        self.steps += 1
+        if self._data is None and self.over_since_s is None:
+            self._check_for_duplicate_batches()
+        if self.over_since_s is None:
+            if self._data is not None and batches:
+                self.averaging.counters.batch_size = batches * self._data.batch_size
+                self.averaging.counters.samples += batches * self._data.batch_size
+            if self.exchange.ended_by is not None:
+                self._leave_finished_run()
+        if self._final is not None:
+            self._swap.swap_in(self._final, keeps_replica=False)
+
+    def _check_for_duplicate_batches(self) -> None:
+        check = self.averaging.duplicate_check
+        if self.steps == DUPLICATE_CHECK_STEP:
+            check.restart(self.objects.models[0], lambda ranks: say(describe_duplicate_batches(ranks)))
+        elif self.steps == DUPLICATE_CHECK_STEP + 1:
+            check.close()  # a hook that has not been called would be pickled with the program's model
+
+    def _add_optimizer(self, optimizer: Optimizer) -> None:
+        """Attaches an optimizer that the program has created late, in place of those that it supersedes."""
+        self._check_in_model(optimizer)
+        kept = list(self.averaging.runtime.optimizers)
+        if id(optimizer) not in self._former_optimizers:  # otherwise the program uses both in turn
+            parameters = set(map(id, optimizer_parameters([optimizer])))
+            superseded = [each for each in kept if parameters.issuperset(map(id, optimizer_parameters([each])))]
+            self._former_optimizers.update(map(id, superseded))
+            kept = [each for each in kept if each not in superseded]
+        self.averaging.set_optimizers([*kept, optimizer])
+
+    def _check_in_model(self, optimizer: Optimizer) -> None:
+        known = set(map(id, self._model.parameters()))
+        if not known.issuperset(map(id, optimizer_parameters([optimizer]))):
+            raise ConfigurationError(
+                f"after {self.steps:,} steps, the program's {type(optimizer).__name__} begins to train parameters "
+                f"that are not in {type(self.objects.models[0]).__name__}. One run trains the models whose optimizers "
+                "exist at its first step. Start a separate `lasgd run` for each model"
+            )
+
+    # The shared model
+
+    def show_shared_model(self) -> None:
+        """Puts the mean of all ranks into the model until the next step, unless the program has loaded weights."""
+        if self._shown_at_step == self.steps or self.averaging.close_reason is not None:
+            return
+        self._shown_at_step = self.steps
+        if self.over_since_s is None and self._has_foreign_weights():
+            self._say_once(FOREIGN_WEIGHTS)
+            return
+        if self.averaging.run_state.treatment.unamplified and len(self.averaging.run_state.members) > 1:
+            self._say_once(WRITTEN_WEIGHTS)
+        snapshot = self._final or self._wait_snapshot()
+        self._swap.swap_in(snapshot, keeps_replica=self.over_since_s is None)
+
+    def keep_local(self, module: nn.Module) -> None:
+        """Stops averaging `module` if it is one of the model's copies, which the program has just overwritten."""
+        for name, child in self._model.named_children():
+            if child is module and any(module is copy for copy in self.objects.copies):
+                self.averaging.runtime.keep_local(f"{name}.")
+
+    def _say_once(self, message: str) -> None:
+        if message not in self._said:
+            self._said.add(message)
+            say(message)
+
+    def _has_foreign_weights(self) -> bool:
+        """Returns whether the program has loaded other weights since its last step, such as a moving average."""
+        repeatedly_written = self.averaging.run_state.treatment.unamplified
+        return bool(self.averaging.runtime.write_monitor.changed_parameters(repeatedly_written))
+
+    def _wait_snapshot(self, reads_model: bool = True) -> Snapshot:
+        exchange, position = self.exchange, self.position
+        if self._data is not None and self._data.first_epoch > 0:
+            # A program that has resumed after a restart ends in the same epoch of the run as the others, and must save
+            # the same snapshot. Its learning rate does not belong to that epoch.
+            position = position._replace(epochs=self._data.first_epoch + position.epochs)
+            self._status = self._status._replace(learning_rates=())
+        if not exchange.has_snapshot(position) and exchange.ended_by is None:
+            if reads_model:
+                self.averaging.replica.renew_copies()
+            self._status = self._status._replace(position=position, wants_snapshot=True)
+            begin_s = time.monotonic()
+            for _ in self._wait_rounds():
+                if exchange.has_snapshot(position) or exchange.ended_by is not None:
+                    break
+            self._status = self._status._replace(wants_snapshot=False)
+            self.averaging.counters.waited_s += time.monotonic() - begin_s
+        is_usable = exchange.has_snapshot(position) or exchange.ended_by is not None
+        if is_usable and (snapshot := exchange.snapshot) is not None:
+            self._status = self._status._replace(snapshot_round=snapshot.round)
+            return snapshot
+        say("warning: this rank lacks the agreed weights, and uses its latest average, which may differ slightly")
+        return exchange.copy_mean(position)
+
+    def _wait_rounds(self) -> Iterator[None]:
+        """Yields whenever the exchange may have changed, until rounds have stalled. Raises the run's failure."""
+        run_state, runtime = self.averaging.run_state, self.averaging.runtime
+        stall = NoProgressTimeout(SNAPSHOT_TIMEOUT_S + 2 * run_state.round_interval_s, run_state.round)
+        while not stall.has_expired(run_state.round):
+            self.exchange.changed.clear()
+            yield
+            runtime.context.lifecycle.raise_failure()
+            self.exchange.changed.wait(POLL_INTERVAL_S)
+
+    # The end
+
+    def finish(self) -> None:
+        """Ends the run for all ranks, because this rank's program has ended. Raises LasgdError."""
+        if self.over_since_s is not None:
+            return
+        if not self._status.snapshot_round:
+            # The program may have moved, fused or deleted its model by now.
+            self._wait_snapshot(reads_model=False)
+        used_round = self._status.snapshot_round
+        self._status = self._status._replace(has_ended=True)
+        for _ in self._wait_rounds():
+            if self.exchange.ended_by is not None:
+                break
+        self._leave_finished_run()
+        if self._final is not None and self._final.round != used_round and self.exchange.ended_by is not None:
+            say(describe_simultaneous_end(self.exchange.ended_by))
+
+    def leave(self) -> None:
+        """Contributes this rank's last steps and leaves, while the other ranks continue. Raises LasgdError."""
+        if self.averaging.is_running:
+            self._swap.swap_out()
+            self.averaging.leave()
+            self.averaging.finish()
+
+    def _leave_finished_run(self) -> None:
+        averaging = self.averaging
+        self._final = self._wait_snapshot(reads_model=False)
+        self._swap.discard_replica()
+        if self.exchange.ended_by is not None:
+            averaging.group.rendezvous.announce_end()
+            try:
+                averaging.runtime.wait_finished(reads_model=False)
+            except LasgdError:  # the other ranks have left already, and this one has the result
+                averaging.close("the other ranks have finished")
+        averaging.close()
+        self.over_since_s = time.monotonic()
+        Path(os.environ[STATE_FILE]).write_text("finished")  # without a leader, because every program saves the model
+
+
+def _create_recorder(folder: str, model: nn.Module) -> Any:
+    if not folder:
+        return None
+    try:
+        require("record", "`lasgd watch`")
+    except ConfigurationError:
+        return None
+    from lasgd.launcher.instrumentation.run_record import ProgramRecorder
+
+    return ProgramRecorder(folder, title=f"lasgd: {type(model).__name__}")

@@ -1,0 +1,19 @@
+"""Records the run of an unchanged program for `lasgd watch` and `lasgd report`. It needs the `record` extra."""
+
+from __future__ import annotations
+
+from lasgd.library.recording.recorder import Recorder
+
+
+class ProgramRecorder(Recorder):
+    """A recorder that saves no model, because the program does, and that waits for no other rank at the end."""
+
+    def wait_finalized(self) -> None:
+        """Writes run.json from the status of the latest round, on the leader of the run folder."""
+        if self.is_leader():
+            self._write_results(self._build_record("finished", []), [self._timeline])
+        self._is_complete = True
+        self.release()
+
+    def _save_model(self) -> None:
+        pass

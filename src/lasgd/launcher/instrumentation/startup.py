@@ -1,0 +1,82 @@
+"""Runs when a Python process of the command starts, and instruments PyTorch as soon as the program has imported it.
+
+Importing PyTorch here would slow down helper processes, and precede the program's own environment variables.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import random
+import sys
+import traceback
+from collections.abc import Callable, Sequence
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+from lasgd.launcher.instrumentation.private_directory import copy_on_write
+from lasgd.launcher.instrumentation.settings import ProgramSettings
+
+
+def install() -> None:
+    """Gives the process the run's seed, so that all ranks build the same model and the same validation split."""
+    settings = ProgramSettings.from_environment()
+    if settings is None:
+        return
+
+    def instrument(torch: Any) -> None:
+        if _is_importing_lasgd():  # the program uses lasgd itself, whose modules are not complete yet
+            return
+        from lasgd.launcher.instrumentation.torch_patches import patch_torch
+
+        torch.manual_seed(settings.seed)
+        patch_torch(settings)
+
+    if settings.private_directory:
+        copy_on_write(settings.private_directory)
+    random.seed(settings.seed)
+    after_import("numpy.random", lambda module: module.seed(settings.seed))
+    after_import("torch", instrument)
+
+
+def _is_importing_lasgd() -> bool:
+    frames = (frame for frame, _ in traceback.walk_stack(None) if frame.f_code.co_name == "<module>")
+    return any(str(frame.f_globals.get("__name__")).startswith("lasgd.") for frame in frames)
+
+
+def after_import(name: str, callback: Callable[[Any], None]) -> None:
+    """Calls `callback` with the module `name` when that has been imported."""
+    if name in sys.modules:
+        callback(sys.modules[name])
+    else:
+        sys.meta_path.insert(0, _ImportWatcher(name, callback))
+
+
+class _ImportWatcher:
+    """A finder that lets the other finders locate one module, and calls back after its execution."""
+
+    def __init__(self, name: str, callback: Callable[[Any], None]):
+        self._name, self._callback = name, callback
+        self._is_searching = False
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name != self._name or self._is_searching:
+            return None
+        self._is_searching = True
+        try:
+            spec = importlib.util.find_spec(name)
+        finally:
+            self._is_searching = False
+        if spec is None or spec.loader is None:
+            return None
+        loader: Any = spec.loader
+        execute = loader.exec_module
+
+        def execute_and_call_back(module: ModuleType) -> None:
+            execute(module)
+            if module.__name__ == self._name and self in sys.meta_path:
+                sys.meta_path.remove(self)
+                self._callback(module)
+
+        loader.exec_module = execute_and_call_back
+        return spec

@@ -1,0 +1,59 @@
+"""Entry point of a rank that is any command: `python -m lasgd.launcher.processes.command_process COMMAND ARGUMENTS`.
+
+The process that trains may be a descendant of the command, as with a shell script, which would not pass signals on.
+This parent forwards them, and kills all processes of the command when the launcher is gone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+from lasgd.launcher.processes.rank_process import SUPERVISOR_PID_VARIABLE, die_with_parent, pid_file, record_error
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.common.rank_state_file import STATE_FILE
+
+SHELL_SIGNAL_OFFSET = 128
+"""A shell exits with this code plus the number of the signal that has killed its last command."""
+
+
+def main(command: list[str]) -> None:
+    """Runs `command`, and ends in the same way."""
+    signal.signal(signal.SIGUSR1, lambda *_: os.killpg(0, signal.SIGKILL))
+    die_with_parent(int(os.environ[SUPERVISOR_PID_VARIABLE]), signal.SIGUSR1)
+    signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # ranks run in the terminal's background, but may write to it
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(signum, _forward)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # the supervisor blocked SIGINT while Python started
+    try:
+        code = subprocess.call(command)
+    except OSError as error:
+        record_error(ConfigurationError(f"{command[0]} cannot be started: {error.strerror}"))
+        sys.exit(1)
+    if code - SHELL_SIGNAL_OFFSET in (signal.SIGKILL, signal.SIGTERM):
+        code = SHELL_SIGNAL_OFFSET - code
+    if code < 0:
+        _die(-code)
+    sys.exit(code)
+
+
+def _forward(signum: int, frame: object) -> None:
+    try:
+        os.kill(int(pid_file(Path(os.environ[STATE_FILE])).read_text()), signum)
+    except (OSError, ValueError):  # no process trains, so there is nothing to save
+        _die(signum)
+
+
+def _die(signum: int) -> None:
+    """Ends this process with a signal. The supervisor then kills the rest of the process group."""
+    with contextlib.suppress(OSError):  # SIGKILL has no handler to reset
+        signal.signal(signum, signal.SIG_DFL)
+    signal.raise_signal(signum)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

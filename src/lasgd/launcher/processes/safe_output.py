@@ -1,0 +1,85 @@
+"""Safe printing: escapes control characters, and keeps a run alive if stdout fails, as in `lasgd train | head`."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections.abc import Iterator
+from typing import Any, TextIO
+
+from lasgd.library.common.errors import LasgdError, escape_controls
+
+
+class FailSafeStream:
+    """Wraps a text stream and discards all output after the first OSError instead of raising it."""
+
+    def __init__(self, stream: TextIO):
+        self._stream = stream
+        self.lost: str | None = None
+        """The error message of the first failed write, or None if all writes have succeeded."""
+
+    def write(self, text: str) -> int:
+        """Writes `text`, or discards it if the underlying stream fails."""
+        try:
+            return self._stream.write(text)
+        except OSError as error:
+            self._discard_output(error)
+            return len(text)
+
+    def flush(self) -> None:
+        """Flushes buffered text, or discards it if the underlying stream fails."""
+        try:
+            self._stream.flush()
+        except OSError as error:
+            self._discard_output(error)
+
+    def _discard_output(self, error: OSError) -> None:
+        self.lost = self.lost or error.strerror or str(error)
+        # Python flushes the stream at exit. If that failed, the exit code would be 120.
+        with contextlib.suppress(OSError, ValueError):
+            devnull = os.open(os.devnull, os.O_WRONLY)
+            os.dup2(devnull, self._stream.fileno())
+            os.close(devnull)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+
+@contextlib.contextmanager
+def fail_safe_output() -> Iterator[FailSafeStream | None]:
+    """Suppresses write errors on `sys.stdout` and `sys.stderr` within the block.
+
+    Yields the wrapped `sys.stdout`, or None if the process has no standard output.
+    """
+    original = sys.stdout, sys.stderr
+    sys.stdout, sys.stderr = (_wrap(stream) for stream in original)
+    try:
+        yield sys.stdout
+    finally:
+        for stream in (sys.stdout, sys.stderr):
+            if stream is not None:
+                stream.flush()
+        sys.stdout, sys.stderr = original
+
+
+def _wrap(stream: TextIO | None) -> Any:
+    return stream if stream is None or isinstance(stream, FailSafeStream) else FailSafeStream(stream)
+
+
+def print_line(line: str) -> None:
+    """Prints and flushes a line, with control characters escaped.
+
+    Raises BrokenPipeError if the reader has closed the pipe, and LasgdError for other write errors.
+    """
+    try:
+        print(escape_controls(line), flush=True)
+    except BrokenPipeError:
+        raise
+    except OSError as error:
+        raise LasgdError(f"standard output cannot be written: {error.strerror or error}") from error
+
+
+def print_error(line: str) -> None:
+    """Prints a line to standard error, with control characters escaped."""
+    print(escape_controls(line), file=sys.stderr)

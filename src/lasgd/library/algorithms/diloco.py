@@ -1,0 +1,72 @@
+"""DiLoCo: local SGD whose average takes an outer step with Nesterov's momentum.
+
+Source: A. Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language Models" (2023), arXiv
+2311.08105, algorithm 1.
+
+    local step   x_i <- optimizer(x_i, g_i)                  H times, from x_i = theta
+    average      d   = theta - (1/n) sum_j x_j               all-reduce; every rank waits for it
+    outer step   v   <- mu v + d
+                 theta <- theta - alpha (d + mu v)           the same on every rank
+                 x_i <- theta
+
+alpha is `outer_lr`, mu `outer_momentum`, H `run_state.local_steps_between_rounds` (500 in the paper). With alpha 1 and
+mu 0 it is local SGD. Differences from the paper: the inner optimizer is the user's, not necessarily AdamW; buffers take
+the outer step too. A resumed run begins with the mean of its replicas and without v.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from lasgd.library.algorithms.common import local_steps
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.core.algorithm_requests import (
+    AllReduceMean,
+    AllReduceResult,
+    ComputeGradient,
+    Requests,
+    StepOptimizer,
+)
+from lasgd.library.core.replica import Replica
+from lasgd.library.core.run_state import SharedRunState
+
+
+@dataclass(frozen=True)
+class AlgorithmSettings:
+    """The settings of DiLoCo, with the paper's defaults."""
+
+    outer_lr: float = 0.7  # alpha, above 0
+    outer_momentum: float = 0.9  # mu, 0 to below 1
+
+    def __post_init__(self) -> None:
+        if not self.outer_lr > 0:
+            raise ConfigurationError(f"outer_lr should be above 0, got {self.outer_lr!r}")
+        if not 0 <= self.outer_momentum < 1:
+            raise ConfigurationError(f"outer_momentum should be from 0 to below 1, got {self.outer_momentum!r}")
+
+
+def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
+    """Alternates local steps with a blocking all-reduce and an outer Nesterov step on the averaged update."""
+    (fragment,) = replica.fragments
+    yield ComputeGradient()  # a checkpoint may be loaded until the first gradient, so read the model only after it
+    if run_state.round:
+        replica.adopt(fragment, (yield AllReduceMean(replica.snapshot(fragment))))
+        replica.apply_final_average()
+    theta = replica.snapshot(fragment).values.clone()
+    velocity = theta.clone().zero_()
+    yield StepOptimizer()
+    steps = run_state.local_steps_between_rounds - 1
+    while run_state.end is None:
+        yield from local_steps(steps)
+        outcome = yield AllReduceMean(sent := replica.snapshot(fragment))
+        run_state.agree(outcome)
+        if isinstance(outcome, AllReduceResult) and outcome.values is not None:
+            outer_gradient = theta.clone().sub_(outcome.values)
+            velocity.mul_(settings.outer_momentum).add_(outer_gradient)
+            outer_gradient.add_(velocity, alpha=settings.outer_momentum)
+            theta.sub_(outer_gradient, alpha=settings.outer_lr)
+            if sent.buffers:  # they have no gradient, and the first forward pass has made them differ in theta
+                theta[-sent.buffers :] = outcome.values[-sent.buffers :]
+            replica.adopt(fragment, AllReduceResult(theta))
+            replica.apply_final_average()
+        steps = run_state.local_steps_between_rounds

@@ -1,0 +1,93 @@
+"""EASGD, elastic averaging SGD: each worker and a central model are moved towards each other.
+
+Source: S. Zhang, A. Choromanska, Y. LeCun, "Deep learning with Elastic Averaging SGD" (2015), arXiv 1412.6651,
+algorithm 1 (asynchronous).
+
+    worker i     x_i <- optimizer(x_i, g_i)            H times
+                 sends x_i to the server and waits for c
+                 x_i <- x_i - alpha (x_i - c)
+    server       c   <- c + alpha (x_i - c)            in the order of arrival; replies with the previous c
+
+alpha is `pull`, by default 0.9 / n as in the paper. H is `run_state.local_steps_between_rounds`, 10 or more in the
+paper. The server is a thread of rank 0. Difference from the paper: the run ends with the exact average of the replicas,
+where the paper takes the center.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from lasgd.library.algorithms.common import final_average, local_steps
+from lasgd.library.algorithms.parameter_server import SERVER
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.core.algorithm_requests import (
+    AllReduceResult,
+    ComputeGradient,
+    MessageChannel,
+    Receive,
+    Requests,
+    Send,
+    StepOptimizer,
+    StopResponse,
+    WaitGossipEnd,
+)
+from lasgd.library.core.replica import Replica
+from lasgd.library.core.run_state import SharedRunState
+
+
+@dataclass(frozen=True)
+class AlgorithmSettings:
+    """The settings of EASGD."""
+
+    pull: float | None = None  # alpha, above 0 to 1; None: 0.9 / n
+
+    def __post_init__(self) -> None:
+        if self.pull is not None and not 0 < self.pull <= 1:
+            raise ConfigurationError(f"pull should be above 0 and at most 1, got {self.pull!r}")
+
+    def alpha(self, world_size: int) -> float:
+        """Returns the fraction of their distance by which a worker and the central model move towards each other."""
+        return 0.9 / world_size if self.pull is None else self.pull
+
+
+def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
+    """Runs an EASGD worker: takes local steps, then fetches the central model and moves towards it."""
+    (fragment,) = replica.fragments
+    alpha = settings.alpha(run_state.world_size)
+    yield ComputeGradient()  # a checkpoint may be loaded until the first gradient, so read the model only after it
+    if replica.counters.rank == SERVER:
+        yield Send(SERVER, MessageChannel.EXCHANGE, replica.snapshot(fragment).values)  # initializes the center
+    yield StepOptimizer()
+    steps = run_state.local_steps_between_rounds - 1
+    while run_state.end is None:
+        yield from local_steps(steps)
+        sent = replica.snapshot(fragment)
+        yield Send(SERVER, MessageChannel.EXCHANGE, sent.values, sent.weight)
+        message = yield Receive(SERVER, until_end=True)
+        if isinstance(message, StopResponse):
+            break
+        pulled = sent.values.clone().lerp_(message.values, alpha if sent.weight else 1.0)
+        replica.correct(fragment, sent, AllReduceResult(pulled))
+        replica.merge()
+        replica.counters.exchanges += 1
+        steps = run_state.local_steps_between_rounds
+    yield WaitGossipEnd()
+    yield from final_average(replica, run_state)
+
+
+def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
+    """Runs the EASGD server on rank 0: replies with the central model and moves it towards each worker's model."""
+    if replica.counters.rank != SERVER:
+        return
+    alpha = settings.alpha(run_state.world_size)
+    initial = yield Receive(SERVER, until_end=True)
+    if isinstance(initial, StopResponse):
+        return
+    center = initial.values
+    while True:
+        message = yield Receive(until_end=True)
+        if isinstance(message, StopResponse):
+            return
+        yield Send(message.source, MessageChannel.COMPUTE, center)
+        if message.weight:
+            center.lerp_(message.values, alpha)

@@ -1,0 +1,251 @@
+"""Looks up training algorithms by name and describes the capabilities of each."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass, replace
+from functools import partial
+from typing import Any, Literal
+
+from lasgd.library.algorithms import (
+    ad_psgd,
+    cocod_sgd,
+    common,
+    d_psgd,
+    diloco,
+    easgd,
+    independent,
+    lasgd,
+    local_sgd,
+    osgp,
+    overlap_local_sgd,
+    parameter_server,
+    post_local_sgd,
+    sgp,
+    sparseloco,
+    sync_sgd,
+)
+from lasgd.library.common.errors import ConfigurationError, unknown_name_error
+from lasgd.library.core.algorithm_requests import Requests
+from lasgd.library.core.outer_momentum import MAX_LOCAL_MOMENTUM, MIN_FRAGMENTS, BoostStrength
+
+CoroutineFactory = Callable[..., Requests]
+"""Creates one of an algorithm's coroutines from (replica, run_state). The algorithm's settings are already bound."""
+
+MAX_MOMENTUM_GAIN = 40.0
+"""The maximum factor by which local and outer momentum together may amplify a gradient. Momentum 0.9 gives 10; combined
+with outer momentum 0.8 it gives 50, which is almost certainly a mistake."""
+
+
+@dataclass(frozen=True)
+class Algorithm:
+    """A distributed training algorithm: the coroutines that each rank runs concurrently, and capability flags."""
+
+    name: str
+    compute: CoroutineFactory
+    communicate: CoroutineFactory | None = None
+    exchange: CoroutineFactory | None = None
+    """The coroutine that handles point-to-point messages in the background, if the algorithm has one."""
+    settings: Any = None
+    """The algorithm's own settings, a frozen dataclass; None if it has none."""
+    shares_run_state: bool = True
+    """True if ranks share progress through the round header and finish together. Otherwise each stops by itself."""
+    supports_fragments: bool = False
+    """True if the model can be averaged one fragment per round. Otherwise it is always averaged whole."""
+    supports_compression: bool = False
+    """True if rounds may use a compressed wire format, because the algorithm feeds the compression error back."""
+    supports_outer_momentum: bool = False
+    """True if some of the optimizer's momentum can be converted to outer momentum (core/outer_momentum.py)."""
+    supports_uneven_steps: bool = True
+    """True if a rank may take fewer local steps than the others and still finish the run with them."""
+    must_run_after_leaving: bool = True
+    """True if `compute` must keep running after this rank's training loop ends, because other ranks wait for it."""
+    supports_elastic: bool = False
+    """True if ranks may join and leave between rounds."""
+    averages_gradients: bool = False
+    """True if every step waits for the mean gradient, which DDP may compute during the backward pass."""
+    uses_p2p: bool = False
+    """True if ranks exchange updates point-to-point, and all-reduce only the header and the final average."""
+
+    def fragments(self, requested: int | Literal["auto"]) -> int | Literal["auto"]:
+        """Returns the `requested` number of model fragments, or 1 if the algorithm always averages the whole model."""
+        return requested if self.supports_fragments else 1
+
+    def initial_fragments(self, requested: int | Literal["auto"]) -> int:
+        """Returns the number of fragments (separately averaged model slices) that a run begins with."""
+        count = self.fragments(requested)
+        return self.min_fragments if count == "auto" else count
+
+    def wire(self, requested: str) -> str:
+        """Returns the `requested` wire format, resolving "auto" to "fp32" if the algorithm cannot quantize.
+
+        Raises ConfigurationError if a quantized format is requested but not supported.
+        """
+        if self.supports_compression:
+            return requested
+        if requested not in ("fp32", "auto"):
+            supported = ", ".join(
+                algorithm.name for algorithm in _ALGORITHMS.values() if algorithm.supports_compression
+            )
+            raise ConfigurationError(
+                f"wire format {requested}: {self.name} has no error feedback for quantization. The format is "
+                f"for {supported}; omit it, or in a comparison set it per entry, as in {supported}:wire={requested}"
+            )
+        return "fp32"
+
+    def check_momentum(self, momentum: float) -> None:
+        """Raises ConfigurationError if local `momentum` and outer momentum together amplify gradients too much.
+
+        A local momentum of up to MAX_LOCAL_MOMENTUM, which splitting the user's momentum produces, is always allowed.
+        """
+        outer = self.outer_momentum
+        if not MAX_LOCAL_MOMENTUM < momentum < 1 or outer == 0:
+            return
+        gain = 1 / ((1 - momentum) * (1 - outer))
+        if gain > MAX_MOMENTUM_GAIN:
+            raise ConfigurationError(
+                f"momentum {momentum:g} of the optimizer and outer momentum {outer:g} of the mean multiply: a gradient "
+                f"would move the mean {gain:.0f} times as far (limit {MAX_MOMENTUM_GAIN:g}). Use an optimizer "
+                "without momentum at the same learning rate, or lower one of the two"
+            )
+
+    @property
+    def keeps_mean(self) -> bool:
+        """True if replicas must store the latest mean, to apply momentum or an extra step (the boost) to it."""
+        return getattr(self.settings, "keeps_mean", False)
+
+    @property
+    def outer_momentum(self) -> float:
+        """The momentum that corrections apply to the mean of the replicas; 0 if replicas do not store that mean."""
+        return self.settings.outer_momentum if self.keeps_mean else 0.0
+
+    @property
+    def boost(self) -> BoostStrength:
+        """The configured strength of the boost (an extra whitened step of the mean); 0 if there is none."""
+        return getattr(self.settings, "boost", 0.0)
+
+    @property
+    def min_fragments(self) -> int:
+        """The number of model fragments that `fragments="auto"` begins with and never goes below."""
+        return MIN_FRAGMENTS if self.keeps_mean else 1
+
+    @property
+    def is_synchronous(self) -> bool:
+        """True if no update is applied asynchronously, so that results do not depend on the speed of ranks or links."""
+        return self.exchange is None and (self.communicate is None or self.uses_p2p)
+
+
+def _p2p_algorithm(module: Any) -> Algorithm:
+    """Builds the `Algorithm` description for the module of a point-to-point algorithm."""
+    exchange = getattr(module, "exchange", None)
+    return Algorithm(
+        module.__name__.rpartition(".")[2],
+        module.compute,
+        common.header_rounds,
+        exchange,
+        module.AlgorithmSettings(),
+        must_run_after_leaving=exchange is None,
+        uses_p2p=True,
+    )
+
+
+_ALGORITHMS = {
+    algorithm.name: algorithm
+    for algorithm in (
+        Algorithm(
+            "lasgd",
+            lasgd.compute,
+            lasgd.communicate,
+            settings=lasgd.AlgorithmSettings(),
+            supports_fragments=True,
+            supports_compression=True,
+            supports_outer_momentum=True,
+            supports_elastic=True,
+            must_run_after_leaving=False,
+        ),
+        Algorithm(
+            "plain_lasgd",  # as in the paper: the whole model in fp32, without outer momentum or the boost
+            lasgd.compute,
+            partial(lasgd.communicate, settings=lasgd.AlgorithmSettings()),
+            supports_elastic=True,
+            must_run_after_leaving=False,
+        ),
+        Algorithm("local_sgd", local_sgd.compute),
+        Algorithm("sync_sgd", sync_sgd.compute, supports_uneven_steps=False, averages_gradients=True),
+        Algorithm(
+            "post_local_sgd",
+            post_local_sgd.compute,
+            settings=post_local_sgd.AlgorithmSettings(),
+            supports_uneven_steps=False,
+        ),
+        Algorithm("diloco", diloco.compute, settings=diloco.AlgorithmSettings()),
+        Algorithm("sparseloco", sparseloco.compute, settings=sparseloco.AlgorithmSettings(), uses_p2p=True),
+        Algorithm("overlap_local_sgd", overlap_local_sgd.compute, settings=overlap_local_sgd.AlgorithmSettings()),
+        Algorithm("cocod_sgd", cocod_sgd.compute),
+        _p2p_algorithm(d_psgd),
+        _p2p_algorithm(sgp),
+        _p2p_algorithm(osgp),
+        _p2p_algorithm(ad_psgd),
+        _p2p_algorithm(parameter_server),
+        _p2p_algorithm(easgd),
+        Algorithm(
+            "independent",
+            independent.compute,
+            independent.communicate,
+            shares_run_state=False,
+            must_run_after_leaving=False,
+        ),
+    )
+}
+
+
+def add(algorithm: Algorithm) -> None:
+    """Registers a custom `algorithm` for `--algorithm` and `attach` in this process.
+
+    Raises ConfigurationError if its name is in use.
+    """
+    if algorithm.name in _ALGORITHMS:
+        raise ConfigurationError(f"there is an algorithm {algorithm.name!r} already; give yours another name")
+    _ALGORITHMS[algorithm.name] = algorithm
+
+
+def names() -> tuple[str, ...]:
+    """Returns the names of all registered algorithms."""
+    return tuple(_ALGORITHMS)
+
+
+def find(name: str, settings: Mapping[str, Any] | None = None) -> Algorithm:
+    """Returns the algorithm `name`, with `settings` in place of its defaults.
+
+    Raises ConfigurationError for unknown names, with the nearest known one, and for settings of other algorithms.
+    """
+    if not isinstance(name, str) or name not in _ALGORITHMS:
+        raise unknown_name_error("algorithm", name, _ALGORITHMS)
+    algorithm, overrides = _ALGORITHMS[name], dict(settings or {})
+    known = default_settings(name)
+    for setting in overrides:
+        if setting not in known:
+            supported = [other for other in _ALGORITHMS if setting in default_settings(other)]
+            if not supported:
+                all_settings = {key for other in _ALGORITHMS for key in default_settings(other)}
+                raise unknown_name_error(f"setting of {name}", setting, all_settings)
+            raise ConfigurationError(
+                f"{setting} is not a setting of {name}, but of {', '.join(supported)}; leave it out"
+            )
+    if algorithm.settings is None:
+        return algorithm
+    resolved = replace(algorithm.settings, **overrides)
+    factories = {name: getattr(algorithm, name) for name in ("compute", "communicate", "exchange")}
+    bound = {
+        name: partial(factory, settings=resolved)
+        for name, factory in factories.items()
+        if factory is not None and "settings" in inspect.signature(factory).parameters
+    }
+    return replace(algorithm, **bound, settings=resolved)
+
+
+def default_settings(name: str) -> dict[str, Any]:
+    """Returns the algorithm's own settings with their defaults."""
+    settings: Any = _ALGORITHMS[name].settings
+    return {} if settings is None else asdict(settings)

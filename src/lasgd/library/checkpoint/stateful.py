@@ -1,0 +1,107 @@
+"""The objects in a checkpoint, and the conversion of their state dicts to what can be saved safely."""
+
+from __future__ import annotations
+
+import copy
+import warnings
+from collections import Counter
+from collections.abc import Mapping, MutableMapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.runtime.averaging import Averaging
+from lasgd.library.runtime.data.random_state import get_random_state, set_random_state
+
+
+class RngState:
+    """Saves and restores the global random number generators, which determine dropout masks, for example."""
+
+    def __init__(self, device: torch.device, averaging: Averaging):
+        self._device, self._averaging = device, averaging
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the generator states. Returns none after the end of the run, when all ranks share one seed again."""
+        if not self._averaging.is_running:
+            return {}
+        state: dict[str, Any] = {"cpu": get_random_state()}
+        if self._device.type == "cuda":
+            state["cuda"] = torch.cuda.get_rng_state(self._device)
+        return state
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restores the random number generators that `state` contains. The others keep their per-rank seed."""
+        if "cpu" in state:
+            set_random_state(state["cpu"])
+        if "cuda" in state and self._device.type == "cuda":
+            torch.cuda.set_rng_state(state["cuda"], self._device)
+
+    def reshard_state_dict(self, states: list[dict[str, Any]], index: int) -> dict[str, Any]:
+        """Returns the saved generator states of rank `index`. An added rank gets none, so that no two ranks match."""
+        return states[index] if index < len(states) else {}
+
+
+class _DictState:
+    """Saves a dict of plain values, such as the best accuracy so far, and restores it in place."""
+
+    def __init__(self, values: MutableMapping[Any, Any]):
+        self._values = values
+
+    def state_dict(self) -> dict[Any, Any]:
+        return dict(self._values)
+
+    def load_state_dict(self, state: Mapping[Any, Any]) -> None:
+        self._values.update(state)
+
+
+def as_stateful(name: str, value: Any) -> Any:
+    """Returns an object with `state_dict` and `load_state_dict` for `value`. Raises ConfigurationError."""
+    if hasattr(value, "state_dict") and hasattr(value, "load_state_dict"):
+        return value
+    if isinstance(value, MutableMapping):
+        return _DictState(value)
+    raise ConfigurationError(
+        f"{name!r} needs the methods state_dict and load_state_dict to be part of a checkpoint. Put plain values into "
+        "a dict, and register that"
+    )
+
+
+def follows_steps(value: Any) -> bool:
+    """Returns whether `value` is a scheduler whose learning rates depend only on its arguments and its steps."""
+    return isinstance(value, LRScheduler) and not isinstance(value, ReduceLROnPlateau)
+
+
+def replay_scheduler(scheduler: Any, state: Mapping[str, Any]) -> None:
+    """Steps a new scheduler as often as the one that saved `state`, so that it keeps its own length."""
+    while "last_epoch" not in state:  # a ChainedScheduler has only the counts of its parts
+        state = state["_schedulers"][0]
+    for group, lr in zip(scheduler.optimizer.param_groups, scheduler.get_last_lr(), strict=False):
+        group["lr"] = lr  # most schedulers derive the next value from this one
+    with warnings.catch_warnings(action="ignore", category=UserWarning):  # that the optimizer has not stepped
+        for _ in range(state["last_epoch"]):
+            scheduler.step()
+
+
+def cpu_bytes(state: Any) -> int:
+    """Returns the size of the CPU tensors in a nested state dict."""
+    if isinstance(state, torch.Tensor):
+        return state.nbytes if state.device.type == "cpu" and not state.is_sparse else 0
+    if isinstance(state, Mapping | list | tuple):
+        return sum(map(cpu_bytes, state.values() if isinstance(state, Mapping) else state))
+    return 0
+
+
+def plain_state(state: Any, copies: bool) -> Any:
+    """Returns a nested state dict in plain containers. With `copies`, it shares no memory and is on the CPU."""
+    if isinstance(state, torch.Tensor):
+        return state.detach().to("cpu", copy=True) if copies else state.detach()
+    if isinstance(state, Counter):  # MultiStepLR keeps its milestones in one
+        return state.copy()
+    if isinstance(state, Mapping):
+        return {key: plain_state(value, copies) for key, value in state.items()}
+    if isinstance(state, list | tuple):
+        return (list if isinstance(state, list) else tuple)(plain_state(value, copies) for value in state)
+    return state.item() if isinstance(state, np.generic) else copy.deepcopy(state)  # weights_only rejects NumPy types

@@ -1,0 +1,1 @@
+"""What every layer uses: errors, validation of peer input, signals and the version."""

@@ -1,0 +1,35 @@
+"""Optional dependencies, and a check that names the pip extra to install when one is missing."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+
+from lasgd.library.common.errors import ConfigurationError
+
+_GOSSIP = ("psutil",)
+_RECORD = ("pydantic", "safetensors")
+_TRAIN = ("cyclopts", "kornia", "PIL", "rich", "simplejpeg", "sklearn", *_RECORD, *_GOSSIP)
+
+EXTRAS = {
+    "gossip": _GOSSIP,
+    "record": _RECORD,
+    "train": _TRAIN,
+    "compare": (*_TRAIN, "jinja2", "matplotlib"),
+    "tensorboard": ("tensorboard",),
+    "wandb": ("wandb",),
+    "ray": ("ray",),
+}
+"""The import names of the packages in each pip extra. The base install needs only torch, numpy and zmq."""
+
+
+def require(extra: str, feature: str) -> None:
+    """Raises ConfigurationError with an install command if a package of `extra`, needed by `feature`, is missing.
+
+    Packages are located but not imported, so a broken package raises its own error when it is imported later.
+    """
+    for package in EXTRAS[extra]:
+        if find_spec(package) is None:
+            raise ConfigurationError(
+                f"{feature} needs more than the core: pip install '.[{extra}]' in lasgd's source folder "
+                f"({package} is missing)"
+            )

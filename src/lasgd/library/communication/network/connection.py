@@ -1,0 +1,43 @@
+"""An encrypted outgoing ZeroMQ connection that is re-established whenever it breaks."""
+
+from __future__ import annotations
+
+import time
+
+import zmq
+
+from lasgd.library.communication.network import authentication
+from lasgd.library.communication.network.secret import Secret
+
+
+class ClientConnection:
+    """A DEALER `socket` that connects to `address` (`host:port`) in the background. One thread uses it at a time."""
+
+    def __init__(self, context: zmq.Context, address: str, secret: Secret, max_frame_bytes: int):
+        self.socket = context.socket(zmq.DEALER)
+        authentication.configure_client(self.socket, secret)
+        authentication.configure_socket(self.socket, max_frame_bytes)
+        for option, value in (
+            (zmq.IMMEDIATE, 1),  # the socket is writable only after the handshake
+            (zmq.RECONNECT_IVL, 20),
+            (zmq.RECONNECT_IVL_MAX, 500),
+            (zmq.CONNECT_TIMEOUT, 10_000),
+        ):
+            self.socket.setsockopt(option, value)
+        self.created_s = time.monotonic()
+        self._endpoint, self._retry_s = f"tcp://{address}", self.created_s + authentication.HANDSHAKE_TIMEOUT_S
+        self.socket.connect(self._endpoint)
+
+    def wait_connected(self, timeout_ms: int = 0) -> bool:
+        """Returns whether messages can be sent. Call it regularly.
+
+        ZeroMQ reconnects by itself, except after a protocol error such as modified bytes. This method covers that case.
+        """
+        if self.socket.poll(timeout_ms, zmq.POLLOUT) if timeout_ms else self.socket.get(zmq.EVENTS) & zmq.POLLOUT:
+            self._retry_s = 0.0
+            return True
+        if (now_s := time.monotonic()) > self._retry_s:
+            self._retry_s = now_s + authentication.HANDSHAKE_TIMEOUT_S
+            self.socket.disconnect(self._endpoint)
+            self.socket.connect(self._endpoint)
+        return False

@@ -1,0 +1,273 @@
+"""The client of the authenticated store server, and a `torch.distributed.Store` built on it."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import socket
+import threading
+import time
+import weakref
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any
+
+import torch.distributed as dist
+import zmq
+
+from lasgd.library.common.errors import PeerError
+from lasgd.library.common.protocol import decode, decode_text, require
+from lasgd.library.communication.network.connection import ClientConnection
+from lasgd.library.communication.network.key_value_service import INT64
+from lasgd.library.communication.network.relay import NO_NAME
+from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.sockets import parse_address
+from lasgd.library.communication.network.store_server import (
+    MAX_FRAME_BYTES,
+    MAX_VALUE_BYTES,
+    OK,
+    REQUEST_HEADER,
+    join_frames,
+    split_frames,
+)
+
+RESEND_INTERVAL_S = 1.0
+"""The time after which a request without a reply is sent again, in case its connection was lost. It then doubles."""
+
+HANDSHAKE_S = 1.5
+"""A new connection gets this long before a second one tests whether the server is listening."""
+
+POLL_INTERVAL_MS = 100
+"""Interval at which a waiting thread checks whether the client was closed."""
+
+
+class StoreRequestError(PeerError):
+    """Raised when the store server rejects a request, for example because a value is too large."""
+
+
+class StoreClient:
+    """A thread-safe client that sends requests to a `StoreServer`.
+
+    A connection carries one request at a time, so concurrent requests take separate connections from a pool. ZeroMQ
+    reconnects automatically after a server restart.
+    """
+
+    def __init__(self, address: str, secret: Secret, waits_for_restart: bool = True, name: str = ""):
+        """Creates a client for the server at `address` (`host:port`). It connects on the first request.
+
+        If `waits_for_restart` is False, a request fails early when the server is not listening. With the `name`
+        of a messenger, the server counts this client's traffic as a sign of life of that messenger's process.
+        """
+        self.address, self._name = address, bytes.fromhex(name) or NO_NAME
+        self._secret, self._waits_for_restart = secret, waits_for_restart
+        self._context = zmq.Context(io_threads=1)
+        self._idle: list[ClientConnection] = []
+        self._lock = threading.Lock()
+        self._is_closed = False
+        # Not at exit: a daemon thread may still be using its connection.
+        weakref.finalize(self, _destroy_context, self._context, self._idle).atexit = False
+
+    def request(self, operation: str, *arguments: bytes, timeout_s: float) -> list[bytes]:
+        """Sends a request to the store server, waits for the reply and returns its results.
+
+        Raises TimeoutError if there is no reply in time, ConnectionError if the server is down and `waits_for_restart`
+        is False, and StoreRequestError if the server rejects the request.
+        """
+        if (longest := max(map(len, arguments), default=0)) > MAX_VALUE_BYTES:
+            raise StoreRequestError(
+                f"{operation}: a value has {longest:,} bytes; the store's limit is {MAX_VALUE_BYTES:,}"
+            )
+        connection = self._acquire_connection()
+        try:
+            fields = self._wait_reply(connection, operation, arguments, timeout_s)
+        finally:
+            self._release_connection(connection)
+        if fields[:1] != [OK]:
+            reason = decode_text(b"".join(fields[1:2]))
+            raise StoreRequestError(f"the store at {self.address} rejected {operation!r}: {reason}")
+        return fields[1:]
+
+    def request_values(self, count: int, operation: str, *arguments: bytes, timeout_s: float) -> list[bytes]:
+        """Like `request`, but raises MalformedMessageError unless there are `count` results."""
+        results = self.request(operation, *arguments, timeout_s=timeout_s)
+        problem = f"it has {len(results)} values instead of {count}"
+        require(len(results) == count, f"the server at {self.address}", operation, problem)
+        return results
+
+    def request_json(self, operation: str, *arguments: bytes, timeout_s: float, schema: Any) -> Any:
+        """Like `request`, but decodes a single JSON result of the type `schema`. Raises MalformedMessageError."""
+        [payload] = self.request_values(1, operation, *arguments, timeout_s=timeout_s)
+        return decode(payload, f"the server at {self.address}", operation, schema=schema)
+
+    def close(self) -> None:
+        """Closes all connections. Requests in flight raise TimeoutError. Calling it again has no effect."""
+        with self._lock:
+            self._is_closed = True
+            _close_all(self._idle)
+
+    def _wait_reply(
+        self, connection: ClientConnection, operation: str, arguments: Sequence[bytes], timeout_s: float
+    ) -> list[bytes]:
+        deadline_s = time.monotonic() + timeout_s
+        request_id, resend_s = self._name + os.urandom(8), RESEND_INTERVAL_S
+        was_connected, probe_at_s = False, math.inf if self._waits_for_restart else connection.created_s + HANDSHAKE_S
+        while (remaining_s := deadline_s - time.monotonic()) > 0 and not self._is_closed:
+            if not connection.wait_connected(_poll_timeout_ms(remaining_s)):
+                if time.monotonic() > probe_at_s:  # not too often, because a handshake takes several round trips
+                    if "timed out" not in (problem := self._probe_server()) and problem:
+                        raise ConnectionError(f"{operation}: {problem}")
+                    probe_at_s = time.monotonic() + RESEND_INTERVAL_S
+                continue
+            was_connected = True
+            header = REQUEST_HEADER.pack(request_id, min(int(1000 * remaining_s), 2**32 - 1))
+            with contextlib.suppress(zmq.Again):
+                connection.socket.send_multipart(split_frames([header, operation.encode(), *arguments]), zmq.NOBLOCK)
+            resend_at_s, resend_s = time.monotonic() + resend_s, min(2 * resend_s, 8 * RESEND_INTERVAL_S)
+            while (remaining_s := min(deadline_s, resend_at_s) - time.monotonic()) > 0 and not self._is_closed:
+                if connection.socket.poll(_poll_timeout_ms(remaining_s)):
+                    reply_id, *frames = connection.socket.recv_multipart()
+                    if reply_id == request_id and frames:  # skips late replies to earlier requests
+                        return join_frames(frames)
+                elif not connection.wait_connected():
+                    break  # the connection is lost
+        raise TimeoutError(f"{operation}: {self._explain_timeout(was_connected)} within {timeout_s:g} s")
+
+    def _explain_timeout(self, was_connected: bool) -> str:
+        if self._is_closed:
+            return f"the connection to the store at {self.address} was closed; no answer"
+        if was_connected:
+            return f"the store at {self.address} did not answer"
+        return self._probe_server() or (
+            f"the server at {self.address} does not have this run's secret, or is not a lasgd store "
+            "(LASGD_SECRET should be the same for all ranks); no connection"
+        )
+
+    def _probe_server(self) -> str:
+        """Tries a plain TCP connection to the server. Returns an error message, or "" if the connection succeeds."""
+        try:
+            socket.create_connection(parse_address(self.address), timeout=1.0).close()
+            return ""
+        except OSError as error:
+            return f"no store can be reached at {self.address} ({error.strerror or error})"
+
+    def _acquire_connection(self) -> ClientConnection:
+        with self._lock:
+            if self._is_closed:
+                raise TimeoutError(f"the connection to the store at {self.address} was closed")
+            if self._idle:
+                return self._idle.pop()
+            return ClientConnection(self._context, self.address, self._secret, MAX_FRAME_BYTES)
+
+    def _release_connection(self, connection: ClientConnection) -> None:
+        """Keeps the connection even after a timeout: its handshake may be slow, or the server may block new ones."""
+        with self._lock:
+            self._idle.append(connection)
+            if self._is_closed:
+                _close_all(self._idle)
+
+
+class SharedStore(dist.Store):
+    """A `torch.distributed.Store` whose connections are encrypted and authenticated with the run's secret.
+
+    Keep a Python reference to the store for as long as C++ code may use it. Otherwise torch raises "Not implemented".
+    """
+
+    timeout: timedelta
+    """The default timeout of a store operation, held by the base class."""
+
+    def __init__(self, client: StoreClient, timeout_s: float = 300.0):
+        """Wraps `client`. `timeout_s` is the default timeout of every store operation."""
+        super().__init__()
+        self.client = client
+        self.set_timeout(timedelta(seconds=timeout_s))
+
+    def set(self, key: str, value: str | bytes) -> None:
+        """Sets the key's value."""
+        self._request("set", key.encode(), _to_bytes(value))
+
+    def get(self, key: str) -> bytes:
+        """Waits until `key` exists and returns its value."""
+        return self.multi_get([key])[0]
+
+    def multi_get(self, keys: list[str]) -> list[bytes]:
+        """Waits until all `keys` exist and returns their values."""
+        unique = list(dict.fromkeys(keys))
+        values = self._wait_for_keys("get", unique, self.timeout.total_seconds(), count=len(unique))
+        by_key = dict(zip(unique, values, strict=True))
+        return [by_key[key] for key in keys]
+
+    def multi_set(self, keys: list[str], values: Sequence[str | bytes]) -> None:
+        """Sets the values of several keys in one request."""
+        pairs = zip(keys, values, strict=True)
+        self._request("set", *(field for key, value in pairs for field in (key.encode(), _to_bytes(value))))
+
+    def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
+        """Returns as soon as all keys exist. Raises TimeoutError."""
+        self._wait_for_keys("wait", keys, (self.timeout if timeout is None else timeout).total_seconds(), count=0)
+
+    def check(self, keys: list[str]) -> bool:
+        """Returns whether all `keys` exist, without waiting for them."""
+        return self._request("check", *map(str.encode, keys)) == [b"1"]
+
+    def add(self, key: str, value: int) -> int:
+        """Adds `value` to the counter at `key`, which starts at zero, and returns the sum."""
+        return self._request_integer("add", key.encode(), INT64.pack(value))
+
+    def append(self, key: str, value: str | bytes) -> None:
+        """Adds bytes to the end of the key's value."""
+        self._request("append", key.encode(), _to_bytes(value))
+
+    def compare_set(self, key: str, expected_value: str | bytes, desired_value: str | bytes) -> bytes:
+        """Atomically sets `key` to `desired_value` if it holds `expected_value`, and returns the resulting value.
+
+        An empty `expected_value` also matches a missing key.
+        """
+        arguments = key.encode(), _to_bytes(expected_value), _to_bytes(desired_value)
+        return self.client.request_values(1, "compare_set", *arguments, timeout_s=self.timeout.total_seconds())[0]
+
+    def delete_key(self, key: str) -> bool:
+        """Deletes `key` and returns whether it existed."""
+        return self._request("delete", key.encode()) == [b"1"]
+
+    def num_keys(self) -> int:
+        """Returns the number of keys in the store."""
+        return self._request_integer("count")
+
+    def clone(self) -> SharedStore:
+        """Returns this store itself. It is thread-safe, so no copy is needed."""
+        return self
+
+    def has_extended_api(self) -> bool:
+        """Returns True, so that Gloo uses `multi_get` and `multi_set`."""
+        return True
+
+    deleteKey, getNumKeys = delete_key, num_keys  # the names by which C++ calls them
+
+    def _request(self, operation: str, *arguments: bytes) -> list[bytes]:
+        return self.client.request(operation, *arguments, timeout_s=self.timeout.total_seconds())
+
+    def _request_integer(self, operation: str, *arguments: bytes) -> int:
+        return self.client.request_json(operation, *arguments, timeout_s=self.timeout.total_seconds(), schema=int)
+
+    def _wait_for_keys(self, operation: str, keys: list[str], timeout_s: float, count: int) -> list[bytes]:
+        timeout_ms = b"%d" % int(1000 * timeout_s)
+        return self.client.request_values(count, operation, timeout_ms, *map(str.encode, keys), timeout_s=timeout_s)
+
+
+def _destroy_context(context: Any, idle: list[Any]) -> None:
+    _close_all(idle)  # otherwise the context waits for sockets that are garbage-collected together with it
+    context.destroy(0)
+
+
+def _close_all(idle: list[Any]) -> None:
+    while idle:
+        idle.pop().socket.close(0)
+
+
+def _poll_timeout_ms(remaining_s: float) -> int:
+    return max(1, min(POLL_INTERVAL_MS, int(1000 * remaining_s)))
+
+
+def _to_bytes(value: str | bytes) -> bytes:
+    return value.encode() if isinstance(value, str) else bytes(value)

@@ -1,0 +1,85 @@
+"""The rendezvous interface, which decides which ranks take part in a run at any time, and its static implementation."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+
+from lasgd.library.common.errors import PeerError
+from lasgd.library.communication.network.messenger import Contact, Messenger
+from lasgd.library.communication.transport.base import Transport
+
+
+class Rendezvous(ABC):
+    """Determines which ranks form each generation, a period with fixed members, and connects this rank to them."""
+
+    def __init__(self, rank: int, members: Sequence[int]):
+        self.rank, self.members = rank, tuple(members)
+        self.generation = ""
+        """The ID of the generation that this rank connected to most recently. It is empty before the first one."""
+        self.is_joining = False
+        """Whether this rank was started after training had begun."""
+        self.is_change_requested = False
+        """Whether another rank is waiting for the next generation."""
+        self.has_model = False
+        """Whether this rank's model is synchronized with the run. The runtime sets it."""
+        self.is_complete = False
+        """Whether all members are known to have the final average."""
+        self.has_other_leader = False
+        """Whether `claim_leadership` has found that a rank of another generation was first."""
+        self.was_last_to_leave = False
+        """Whether this rank has left an unfinished run after all other ranks that had the model."""
+        self.messenger: Messenger | None = None
+        """In an elastic run, this process's connections to the others, which outlive a generation."""
+        self.contacts: dict[int, Contact] = {}
+        """The messengers of the members by rank. Until a joining rank is admitted, those that have the model."""
+        self.is_leaving: Callable[[], bool] = bool
+        """Returns whether this rank wants to leave, and so should not wait for a server that is down."""
+        self.on_peer_lost: Callable[[], None] = lambda: None
+        """Called from a background thread when the current generation has lost a member."""
+
+    @abstractmethod
+    def wait_initial(self, deadline_s: float) -> Transport | None:
+        """Connects to the initial members. Returns None if training has begun without this rank. Raises PeerError."""
+
+    def wait_next(self, has_failed: bool) -> Transport:
+        """Connects to the next generation (the ranks after a membership change). Raises PeerError if there is none."""
+        raise PeerError("the members of this run cannot change")
+
+    def is_member(self, is_connected: bool) -> bool:
+        """Returns False if the other ranks may have continued without this one. Thread-safe."""
+        return True
+
+    def share_startup_value(self, topic: str, value: bytes) -> bytes | None:
+        """Stores a value all-gathered at startup for ranks that join later. On such a rank, returns that value."""
+        return None
+
+    def reserve_rank(self, requested: int) -> int:
+        """Returns a rank that is unique in the run for a follower of this rank, which is no member itself."""
+        return requested
+
+    def announce_end(self) -> None:
+        """Stops admitting ranks, because training has finished."""
+        return None
+
+    def claim_leadership(self) -> None:
+        """Asks to be the final leader, once the run `is_complete`. If nobody answers, the claim stands."""
+        return None
+
+    def close(self) -> None:
+        """Deregisters this rank and releases the resources of the rendezvous."""
+        return None
+
+
+class StaticRendezvous(Rendezvous):
+    """A rendezvous for a fixed set of ranks, which the launcher has chosen."""
+
+    def __init__(self, transport: Transport, members: Sequence[int] | None = None):
+        """Takes ownership of `transport`. For a subgroup, `members` lists the global rank of each of its ranks."""
+        members = members or range(transport.world_size)
+        super().__init__(members[transport.rank], members)
+        self.generation, self._transport = "static", transport
+
+    def wait_initial(self, deadline_s: float) -> Transport:
+        """Returns the transport, which is connected already."""
+        return self._transport

@@ -1,0 +1,100 @@
+"""The requests that ranks send to the lighthouse's membership service, and its replies. Defaults are not sent."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Annotated
+
+from msgspec import Meta
+
+from lasgd.library.common.protocol import PROTOCOL_VERSION, Count, Label, OptionalRank, RandomId, Rank
+from lasgd.library.communication.network.messenger import Contact
+from lasgd.library.communication.rendezvous.eviction_timeout import MAX_EVICTION_S
+
+MAX_RANKS = 10_000
+
+Ranks = Annotated[list[Rank], Meta(max_length=MAX_RANKS)]
+Timeout = Annotated[float, Meta(ge=0, le=MAX_EVICTION_S)]
+ContactList = list[tuple[OptionalRank, Contact]]
+"""The reply to `contacts`."""
+
+
+@dataclass
+class Versioned:
+    """The field that every version of the protocol has. It is read first, because all others may differ."""
+
+    protocol: Count = PROTOCOL_VERSION
+
+
+@dataclass
+class RankStatus:
+    """The argument of a rank's requests, from which a restarted lighthouse rebuilds its state."""
+
+    name: RandomId  # of its messenger
+    rank: OptionalRank
+    generation: Label
+    max_rank: OptionalRank = -1  # the highest rank that it knows to be taken
+    machine: Annotated[str, Meta(pattern=r"\A([^/]{1,64}/[0-9]{1,4})?\Z")] = ""  # "ID/NUMBER OF RANKS" of its launcher
+    timeout_s: Timeout = 0.0  # after which it may be evicted
+    usual_timeout_s: Timeout = 0.0  # the same without the delay of its latest heartbeat
+    resumes: bool = False
+    has_model: bool = False
+    is_ending: bool = False
+    is_complete: bool = False
+    heard: Ranks = field(default_factory=list)  # in a heartbeat: the ranks whose traffic it has received
+    ranks: Ranks = field(default_factory=list)  # in `unreachable`: the ranks that it cannot connect to
+
+    # Only in `next_generation`:
+    contact: Contact | None = None
+    is_starting: bool = False
+    assigned: Label | None = None  # the latest generation that it was assigned to
+    failed: Label = ""  # the generation that has failed, if any
+
+
+@dataclass
+class RankAllocation:
+    """The reply to `allocate_rank`."""
+
+    has_ended: bool
+    rank: Rank
+    protocol: Count = 0  # absent before the protocol had versions
+
+
+@dataclass
+class MembershipReply:
+    """The reply to a request with a `RankStatus`."""
+
+    # To a heartbeat:
+    is_unknown: bool = False
+    is_change_requested: bool = False
+    has_failed: bool = False
+    is_excluded: bool = False  # the current generation was formed without the rank; to `end`: another rank leads
+
+    # To `leave`:
+    was_last: bool = False  # the run is unfinished, and no other rank has the model
+
+    # To `next_generation`, if the rank cannot be in the next one:
+    protocol: Count = PROTOCOL_VERSION
+    has_ended: bool = False
+    is_complete: bool = False
+    is_partitioned: bool = False
+    is_early: bool = False
+    is_lost: bool = False
+
+    # Otherwise, the new generation or, if training `is_running` without the rank, the members that have the model:
+    is_running: bool = False
+    generation: Label = ""
+    rank: OptionalRank = -1
+    members: Ranks = field(default_factory=list)
+    contacts: list[Contact] = field(default_factory=list)
+
+    def find_defect(self, name: str) -> str | None:
+        """Returns why this is not a valid list of members for the process `name`, or None."""
+        names = [contact.name for contact in self.contacts]
+        if self.rank < 0 or not self.members or self.members != sorted(set(self.members)):
+            return "the ranks are missing or not ascending"
+        if not len(set(names)) == len(names) == len(self.members):
+            return "not every member has a contact of its own"
+        if not self.is_running and (self.rank, name) not in zip(self.members, names, strict=True):
+            return "this process is not a member"
+        return None

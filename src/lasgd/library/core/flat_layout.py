@@ -1,0 +1,425 @@
+"""Maps a model's averaged tensors to one flat vector, and partitions that vector into fragments.
+
+The vector holds, in this order, the trainable parameters of its own dtype, those of a lower precision (bf16 in a
+float32 vector), and the floating-point buffers. Buffers that contain infinity, such as attention masks, are excluded.
+Offsets follow each tensor's logical order rather than its memory format, so they are equal on all ranks. Fragment
+boundaries fall between rows (indices of the first dimension), because a range of rows is a view for any strides. A
+complex tensor takes two elements per number, as in `torch.view_as_real`.
+"""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import itertools
+import json
+from collections.abc import Container, Hashable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from enum import IntEnum
+from functools import cached_property
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from lasgd.library.common.errors import ConfigurationError
+
+MAX_FINITE = 1e30
+"""Larger magnitudes count as infinite, because masks often hold `torch.finfo(dtype).min` instead of -inf."""
+
+
+class TensorCategory(IntEnum):
+    """The three kinds of tensor in the flat vector, in storage order."""
+
+    EXACT = 0  # parameters of the vector's precision
+    LOW_PRECISION = 1  # parameters of a lower precision: the residual keeps their rounding error
+    BUFFER = 2  # floating-point buffers: they get no outer momentum and are never sent in the sparse format
+
+
+@dataclass(frozen=True, eq=False)
+class FlatTensorEntry:
+    """One parameter or buffer of the model and its range of offsets in the flat vector."""
+
+    name: str
+    owner: nn.Module
+    key: str
+    section: TensorCategory
+    begin: int
+    end: int
+    shape: torch.Size  # of `values` when the layout was made. The communicator must not ask the model for it.
+    dtype: torch.dtype
+    device: torch.device
+    is_contiguous: bool
+    excluded: set[str]  # the layout's, which the training thread extends
+    is_optimized: bool = True  # False for a parameter that the script updates itself, such as an EMA
+
+    def tensor(self) -> Tensor:
+        """Returns the parameter or buffer, looked up on each call because the module may have reassigned it.
+
+        Raises ConfigurationError if it has been removed.
+        """
+        for tensors in (self.owner._parameters, self.owner._buffers):
+            if (tensor := tensors.get(self.key)) is not None:
+                return tensor
+        raise ConfigurationError(
+            f"{self.name!r} has been renamed or removed since lasgd.attach was called (pruning and other "
+            "reparametrizations do that), and cannot be averaged any more. Attach after changing the model"
+        )
+
+    def values(self) -> Tensor:
+        """Returns the real-valued view of `tensor` that is averaged. Only the training thread may access it.
+
+        For a buffer that `is_local`, it returns a placeholder. Raises ConfigurationError for a resized parameter.
+        """
+        values = real_view(self.tensor())
+        if values.shape == self.shape and self.name not in self.excluded:
+            return values
+        if self.section is TensorCategory.BUFFER:
+            return self._placeholder
+        raise ConfigurationError(
+            f"{self.name!r} has changed its shape since lasgd.attach was called, from {tuple(self.shape)} to "
+            f"{tuple(values.shape)}, and cannot be averaged any more. Attach after changing the model"
+        )
+
+    def view_in(self, vector: Tensor) -> Tensor:
+        """Returns this tensor's part of a flat `vector`, shaped like the model's. A complex one is a copy."""
+        values = vector[self.begin : self.end].view(self.shape)
+        return torch.complex(*values.unbind(-1)) if self.tensor().is_complex() else values
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the tensor is no longer averaged, because it was excluded or resized, as quantization scales are."""
+        return self.name in self.excluded or real_view(self.tensor()).shape != self.shape
+
+    @property
+    def row_size(self) -> int:
+        """The number of elements per index of the first dimension."""
+        return self.shape[1:].numel()
+
+    @cached_property
+    def _placeholder(self) -> Tensor:
+        return torch.zeros(self.shape, dtype=self.dtype, device=self.device)
+
+
+@dataclass(frozen=True, eq=False)
+class TensorRowRange:
+    """The slice of one tensor, along its first dimension, that belongs to a fragment."""
+
+    slot: FlatTensorEntry
+    first_row: int
+    n_rows: int
+    is_whole: bool
+    begin: int  # offsets in the whole vector
+    end: int
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """The shape of this row range."""
+        return tuple(self.slot.shape) if self.is_whole else (self.n_rows, *self.slot.shape[1:])
+
+    def live(self) -> Tensor:
+        """Returns a view of this row range in the model's current tensor."""
+        return self.view(self.slot.values())
+
+    def view(self, tensor: Tensor) -> Tensor:
+        """Returns a view of this row range in `tensor`, which has the shape of the model's tensor."""
+        return tensor if self.is_whole else tensor.narrow(0, self.first_row, self.n_rows)
+
+
+@dataclass(frozen=True, eq=False)
+class ModelFragment:
+    """A contiguous range of the flattened model, elements `begin` to `end`, that is averaged in one round."""
+
+    index: int
+    begin: int
+    end: int
+    rows: tuple[TensorRowRange, ...]
+
+    @property
+    def size(self) -> int:
+        """The number of elements in the fragment."""
+        return self.end - self.begin
+
+    def overlaps(self, other: ModelFragment) -> bool:
+        """Returns whether this fragment shares elements with `other`, a fragment of a different partition."""
+        return self.begin < other.end and other.begin < self.end
+
+
+class FlatLayout:
+    """The position of each averaged parameter and buffer of `model` in one flat vector."""
+
+    def __init__(self, model: nn.Module, optimized: Iterable[Tensor] | None = None, broadcast_buffers: bool = True):
+        """Places the buffers and the trainable parameters, of which only the `optimized` ones count if given."""
+        self.local = local_names(model, broadcast_buffers)
+        """The names of the tensors of which every rank keeps its own values."""
+        self._parameters, self._buffers = _model_tensors(model, self.local)
+        keys = None if optimized is None else set(map(memory_key, optimized))
+        parameters = [p for p in self._parameters if keys is None or memory_key(p[3]) in keys]
+        # Some loops freeze everything, and set requires_grad only for the duration of each backward pass.
+        parameters = [p for p in parameters if p[3].requires_grad] or (parameters if keys else [])
+        if not parameters:
+            raise ConfigurationError("the model has no trainable floating-point parameter; there is nothing to average")
+        has_double = any(p[3].dtype in (torch.float64, torch.complex128) for p in parameters)
+        self.dtype = torch.float64 if has_double else torch.float32
+        self.excluded: set[str] = set()
+        """The buffers that keep their place in the flat vector, but whose mean would be meaningless."""
+        self._initial_shapes: dict[str, torch.Size] = {}
+        self._initial_names = {p[0] for p in parameters}
+        self._previous: FlatLayout | None = None
+        self._place({})
+
+    def _place(self, added: Mapping[str, bool]) -> None:
+        self.added = dict(added)
+        """The parameters that were not averaged from the start, by name, and whether an optimizer trains each."""
+        names = self._initial_names | added.keys()
+        parameters = [(*p[:3], p[1]._parameters.get(p[2], p[3])) for p in self._parameters if p[0] in names]
+        _check_parameters(parameters)
+        _check_no_overlap(parameters + self._buffers)
+        self.device = _common_device(parameters + self._buffers)
+        if self.device.type not in ("cpu", "cuda"):
+            raise ConfigurationError(f"the model is on device {self.device}; lasgd averages models on cpu or cuda")
+        self.frozen: dict[str, Tensor] = {p[0]: p[3] for p in self._parameters if p[0] not in names}
+        """The parameters that are not averaged, by name."""
+        slots, offset = [], 0
+        for section, members in (
+            (TensorCategory.EXACT, [p for p in parameters if p[3].dtype.to_real() == self.dtype]),
+            (TensorCategory.LOW_PRECISION, [p for p in parameters if p[3].dtype.to_real() != self.dtype]),
+            (TensorCategory.BUFFER, self._buffers),
+        ):
+            for name, owner, key, tensor in members:
+                values = real_view(tensor)
+                # A buffer keeps its place in a later layout, even if it has been resized since.
+                shape = self._initial_shapes.setdefault(name, values.shape)
+                end = offset + shape.numel()
+                properties = shape, values.dtype, values.device, values.is_contiguous(), self.excluded
+                slots.append(
+                    FlatTensorEntry(name, owner, key, section, offset, end, *properties, added.get(name, True))
+                )
+                offset = end
+        self.slots: tuple[FlatTensorEntry, ...] = tuple(slots)
+        self.slot_names = [slot.name for slot in slots]
+        self.size = offset
+        """The number of elements in the flat vector, written D in shapes."""
+
+    def with_added(self, added: Mapping[str, bool]) -> FlatLayout:
+        """Returns the layout that has the parameters `added` besides those that were averaged from the start."""
+        layout = copy.copy(self)
+        layout._previous = self
+        layout._place(added)
+        return layout
+
+    def of(self, vector: Tensor) -> FlatLayout:
+        """Returns the layout of a flat `vector`: this one, or one from which it was derived by `with_added`."""
+        if vector.numel() == self.size:
+            return self
+        assert self._previous is not None, "the vector holds other parameters than this layout"
+        return self._previous.of(vector)
+
+    @torch.no_grad()
+    def convert(self, vector: Tensor, source: FlatLayout, out: Tensor, from_model: bool = True) -> Tensor:
+        """Copies `vector` of the layout `source` into `out` of this one. Tensors that it lacks come `from_model`."""
+        places = {slot.name: slot for slot in source.slots}
+        for slot in self.slots:
+            if (old := places.get(slot.name)) is not None:
+                out[slot.begin : slot.end].copy_(vector[old.begin : old.end])
+            elif from_model:
+                out[slot.begin : slot.end].view(slot.shape).copy_(slot.values())
+        return out
+
+    def cut(self, fragments: int) -> list[ModelFragment]:
+        """Partitions the flat vector into `fragments` ranges of similar size, or fewer if rows are too long."""
+        if fragments < 1:
+            raise ConfigurationError(f"fragments must be at least 1, got {fragments}")
+        boundaries = [0]
+        for k in range(1, fragments):
+            offset = self._nearest_row(round(k * self.size / fragments))
+            if boundaries[-1] < offset < self.size:
+                boundaries.append(offset)
+        boundaries.append(self.size)
+        return [
+            ModelFragment(index, begin, end, rows=tuple(self.rows_within(begin, end)))
+            for index, (begin, end) in enumerate(itertools.pairwise(boundaries))
+        ]
+
+    def _nearest_row(self, offset: int) -> int:
+        slot = next((slot for slot in self.slots if offset < slot.end), self.slots[-1])
+        row = slot.row_size
+        return slot.begin + round((offset - slot.begin) / row) * row
+
+    def rows_within(self, begin: int, end: int) -> Iterator[TensorRowRange]:
+        """Yields each tensor's row range between two offsets of the flat vector, which must be row boundaries."""
+        for slot in self.slots:
+            first, last = max(begin, slot.begin), min(end, slot.end)
+            if first >= last:
+                continue
+            row = slot.row_size
+            yield TensorRowRange(
+                slot,
+                first_row=(first - slot.begin) // row,
+                n_rows=(last - first) // row,
+                is_whole=(first, last) == (slot.begin, slot.end),
+                begin=first,
+                end=last,
+            )
+
+    def state_dict(self, model: nn.Module, vector: Tensor | None, copies_frozen: bool = False) -> dict[str, Tensor]:
+        """Returns a copy of the model's state dict, with the averaged tensors taken from the flat `vector` if given.
+
+        Frozen parameters, which may be large, are copied only with `copies_frozen`. Otherwise they alias the model's
+        and must not be modified.
+        """
+        averaged = {memory_key(slot.tensor()): slot for slot in (self if vector is None else self.of(vector)).slots}
+        aliased = set() if copies_frozen else set(map(memory_key, self.frozen.values())) - averaged.keys()
+        copies: dict[Hashable, Tensor] = {}  # tied tensors stay tied
+        state = {}
+        for name, tensor in model.state_dict(keep_vars=True).items():
+            if not isinstance(tensor, Tensor):
+                continue
+            key = memory_key(tensor)
+            if key not in copies:
+                values, slot = tensor.detach() if key in aliased else tensor.detach().clone(), averaged.get(key)
+                if vector is not None and slot is not None and not slot.is_local:
+                    local_tensor(values).copy_(slot.view_in(vector))
+                copies[key] = values
+            state[name] = copies[key]
+        return state
+
+    def names(self, model: nn.Module) -> dict[str, FlatTensorEntry]:
+        """Returns each averaged tensor's place in the flat vector by state dict key. Tied ones have several keys."""
+        averaged = {memory_key(slot.tensor()): slot for slot in self.slots}
+        tensors = model.state_dict(keep_vars=True).items()
+        keys = {name: memory_key(tensor) for name, tensor in tensors if isinstance(tensor, Tensor)}
+        return {name: averaged[key] for name, key in keys.items() if key in averaged}
+
+    def describe(self) -> list[tuple[str, list[int], str]]:
+        """Returns the name, shape and dtype of every averaged tensor, in order. It must be equal on all ranks."""
+        return [(slot.name, list(slot.shape), str(slot.dtype).removeprefix("torch.")) for slot in self.slots]
+
+    def digest(self) -> str:
+        """Returns the SHA-256 of the names, shapes and dtypes of the averaged tensors."""
+        return hashlib.sha256(json.dumps(self.describe()).encode()).hexdigest()
+
+    def content_digest(self) -> str:
+        """Returns the SHA-256 of the averaged values, each tensor in its own dtype and logical order."""
+        sha = hashlib.sha256()
+        for slot in self.slots:
+            # A copy, because `numpy` would make the tensor's storage unresizable.
+            values = slot.tensor().detach().to("cpu", memory_format=torch.contiguous_format, copy=True)
+            sha.update(values.view(-1).view(torch.uint8).numpy().data)
+        return sha.hexdigest()
+
+
+def local_names(model: nn.Module, broadcast_buffers: bool = True) -> set[str]:
+    """Returns the names of the tensors that DistributedDataParallel would not synchronize, not even at the start."""
+    names = set() if broadcast_buffers else {name for name, _ in model.named_buffers(remove_duplicate=False)}
+    for prefix, module in model.named_modules():
+        names.update(
+            f"{prefix}.{name}".lstrip(".") for name in getattr(module, "_ddp_params_and_buffers_to_ignore", ())
+        )
+    return names
+
+
+def check_not_lazy(model: nn.Module) -> None:
+    """Raises ConfigurationError if a lazy module has not created its tensors yet."""
+    for name, tensor in itertools.chain(model.named_parameters(), model.named_buffers()):
+        if is_lazy(tensor):
+            raise ConfigurationError(f"{name!r} is lazy; run one forward pass before attach")
+
+
+def _model_tensors(model: nn.Module, local: Container[str]):
+    """Returns the parameters and the persistent floating-point buffers to average, without the `local` ones.
+
+    Both are lists of (name, owner, key, tensor), in which tied tensors come once.
+    """
+    check_not_lazy(model)
+    parameters, buffers, seen = [], [], set()
+    for prefix, owner in model.named_modules():
+        persistent = {key: b for key, b in owner._buffers.items() if key not in owner._non_persistent_buffers_set}
+        for key, tensor in [*owner._parameters.items(), *persistent.items()]:
+            name = f"{prefix}.{key}" if prefix else key
+            if tensor is None:
+                continue
+            if memory_key(tensor) in seen or name in local or not tensor.numel():
+                continue
+            seen.add(memory_key(tensor))
+            if key not in persistent:
+                parameters.append((name, owner, key, tensor))
+            elif tensor.is_floating_point() and not _has_infinity(tensor):
+                buffers.append((name, owner, key, tensor))
+    return parameters, buffers
+
+
+def _check_parameters(parameters) -> None:
+    for name, _, _, tensor in parameters:
+        if not (tensor.is_floating_point() or tensor.is_complex()):
+            raise ConfigurationError(
+                f"parameter {name!r} is {tensor.dtype}; only floating-point and complex parameters are averaged"
+            )
+        if type(tensor.data) is not Tensor:
+            raise ConfigurationError(
+                f"parameter {name!r} is a {type(tensor.data).__name__}, but lasgd averages plain tensors. Every rank "
+                "must hold the whole model, or fully_shard must shard it over the ranks of one node "
+                "(docs/how-to/multi-gpu.md)"
+            )
+
+
+def describe_tensor(name: str, tensor: Tensor) -> tuple[str, list[int], str]:
+    """Returns the name, shape and dtype of a tensor, for comparison across ranks."""
+    return name, list(tensor.shape), str(tensor.dtype).removeprefix("torch.")
+
+
+def local_tensor(tensor: Tensor) -> Tensor:
+    """Returns the local shard of a DTensor, or a plain tensor unchanged."""
+    return getattr(tensor, "_local_tensor", tensor)
+
+
+def real_view(tensor: Tensor) -> Tensor:
+    """Returns a real tensor unchanged, and a view of a complex one with a last dimension of size 2."""
+    return torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor
+
+
+def memory_key(tensor: Tensor) -> Hashable:
+    """Returns a key that is equal for tied tensors: different objects with the same elements in memory."""
+    tensor = local_tensor(tensor)
+    if type(tensor.data) is not Tensor or tensor.data_ptr() == 0:
+        return id(tensor)
+    return tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype
+
+
+def check_not_expanded(name: str, tensor: Tensor) -> None:
+    """Raises ConfigurationError for an expanded tensor, several elements of which are the same memory."""
+    if any(size > 1 and stride == 0 for size, stride in zip(tensor.shape, tensor.stride(), strict=True)):
+        raise ConfigurationError(
+            f"{name!r} {tuple(tensor.shape)} is expanded: several of its elements are the same memory, and cannot be "
+            "averaged one by one. Store a copy (.clone()), or register it with persistent=False"
+        )
+
+
+def _check_no_overlap(tensors) -> None:
+    """Raises ConfigurationError for tensors that overlap in memory, because the overlap would be corrected twice."""
+    end, previous_name = 0, ""
+    for name, _, _, tensor in sorted(tensors, key=lambda averaged: averaged[3].data_ptr()):
+        check_not_expanded(name, tensor)
+        begin = tensor.data_ptr()
+        if begin < end:
+            raise ConfigurationError(
+                f"{previous_name!r} and {name!r} share a part of their memory, which would be averaged twice. "
+                "Tie whole tensors, or give each its own memory"
+            )
+        last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+        if begin:
+            end, previous_name = begin + (last + 1) * tensor.element_size(), name
+
+
+def _common_device(tensors) -> torch.device:
+    devices = {tensor.device for _, _, _, tensor in tensors}
+    if len(devices) > 1:
+        raise ConfigurationError(
+            f"the model's tensors are on {len(devices)} devices ({', '.join(sorted(map(str, devices)))}); "
+            "lasgd needs one device per rank"
+        )
+    return devices.pop()
+
+
+def _has_infinity(buffer: Tensor) -> bool:
+    return not buffer.is_meta and bool((buffer.detach().abs() > MAX_FINITE).any())

@@ -1,0 +1,236 @@
+"""The state machine and the arithmetic of one fragment's residual (averaging corrections not yet applied).
+
+                 correct                 apply
+    empty     ────────────> correction ─────────> empty, or remainder if low-precision parameters cannot absorb all of r
+    remainder ────────────> correction
+    any       ──replace───> replacement ─apply──> empty
+
+x is the rank's parameters, r the residual, z the value that the rank contributes to a mean, s a snapshot of z, and m
+the mean. The communicator thread corrects and replaces, and the training thread applies, each under the replica's lock.
+
+The training thread also hands over a copy of x, from which the communicator takes its snapshot. While r is empty, its
+memory is free and holds that copy, so the copy costs no memory. The next correction then overwrites it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+
+import torch
+from torch import Tensor
+
+from lasgd.library.common.errors import InternalError
+from lasgd.library.core.flat_layout import ModelFragment
+from lasgd.library.core.fragment_views import FragmentViews, add_to_buffers
+from lasgd.library.core.write_constraint import WriteConstraint
+
+
+class WeightMergeMode(Enum):
+    """What a fragment's residual (unapplied update) holds: nothing, a correction, rounding error or new weights."""
+
+    EMPTY = "r counts as 0, whatever its memory contains"
+    CORRECTION = "z = x + r, and the latest correction has not been applied to x yet"
+    REMAINDER = "z = x + r, and r is what x could not take: rounding error, or the corrections of tensors in use"
+    REPLACEMENT = "z = r, and x will become r"
+
+
+MOVES: dict[tuple[WeightMergeMode, str], WeightMergeMode] = {
+    (WeightMergeMode.EMPTY, "correct"): WeightMergeMode.CORRECTION,
+    (WeightMergeMode.CORRECTION, "correct"): WeightMergeMode.CORRECTION,
+    (WeightMergeMode.REMAINDER, "correct"): WeightMergeMode.CORRECTION,
+    (WeightMergeMode.REPLACEMENT, "correct"): WeightMergeMode.REPLACEMENT,
+    **{(state, "replace"): WeightMergeMode.REPLACEMENT for state in WeightMergeMode},
+    (WeightMergeMode.CORRECTION, "apply"): WeightMergeMode.EMPTY,
+    (WeightMergeMode.CORRECTION, "apply partially"): WeightMergeMode.REMAINDER,
+    (WeightMergeMode.REPLACEMENT, "apply"): WeightMergeMode.EMPTY,
+    (WeightMergeMode.EMPTY, "load"): WeightMergeMode.REMAINDER,
+    (WeightMergeMode.REMAINDER, "load"): WeightMergeMode.REMAINDER,
+}
+"""The legal transitions of a residual: (state, event) -> next state."""
+
+_PENDING = (WeightMergeMode.CORRECTION, WeightMergeMode.REPLACEMENT)
+
+
+@dataclass(slots=True)
+class FragmentState:
+    """One fragment of a model: its residual, its latest copy, and the operations on them."""
+
+    views: FragmentViews
+    copies: Mapping[str, Tensor] | None = None
+    """The tensors that hold the copy of x by name, or None if the memory of the residual holds it."""
+    state: WeightMergeMode = WeightMergeMode.EMPTY
+    copied_step: int | None = None
+    """The local step count at which x was copied, or None if there is no valid copy."""
+    sent_step: int = 0
+    """The local step count of the weights in the latest snapshot."""
+    pending_since_step: int = 0
+    """The local step count at the snapshot of the oldest correction that has not been applied yet."""
+    awaits_mean: bool = False
+    """True while the rank is recovering and has not yet received the other ranks' mean of this fragment."""
+    lacks_mean: bool = False
+    """True from an extension of the layout to the next mean, while ranks have no common reference for quantization."""
+    constraints: list[tuple[WriteConstraint, Tensor]] = field(default_factory=list)
+    """After `absorb_model`, the constraints that corrections must keep, each with its view of the residual."""
+
+    @property
+    def is_pending(self) -> bool:
+        """True if averaging has produced an update that can be applied to the model after the next optimizer step."""
+        return self.state in _PENDING
+
+    @property
+    def is_readable(self) -> bool:
+        """True if z can be computed without the model."""
+        return self.copied_step is not None or self.state is WeightMergeMode.REPLACEMENT
+
+    def move(self, event: str) -> None:
+        """Makes the state transition for `event`. An illegal one raises InternalError and changes nothing."""
+        next_state = MOVES.get((self.state, event))
+        if next_state is None:
+            index = self.views.fragment.index
+            raise InternalError(f"fragment {index}: {event!r} cannot happen when its residual is {self.state.name}")
+        if next_state in _PENDING and not self.is_pending:
+            self.pending_since_step = self.sent_step
+        # A copy in its own memory stays valid as long as z = copy + r.
+        if self.copies is None or event != "correct":
+            self.copied_step = None
+        self.state = next_state
+
+    # Training thread
+
+    def copy_model(self, step: int) -> None:
+        """Copies x after `step` local steps, unless the residual occupies the memory or z does not depend on x."""
+        is_occupied = self.copies is None and self.state is not WeightMergeMode.EMPTY
+        if is_occupied or self.state is WeightMergeMode.REPLACEMENT:
+            return
+        for group in self.views.groups:
+            targets = group.residual if self.copies is None else group.views_in(self.copies)
+            torch._foreach_copy_(targets, group.tensors(), non_blocking=True)
+        self.copied_step = step
+
+    def read_model(self, step: int) -> None:
+        """Writes z into the send buffer after `step` local steps, reading x from the model."""
+        if self.state is not WeightMergeMode.REPLACEMENT:
+            self.views.read_model(self.views.groups)
+        self._add_residual()
+        self.sent_step = step
+
+    def absorb_model(self, constrained: Container[str]) -> None:
+        """Stores z in the residual, so that x is no longer needed. The send buffer may be in use and is left alone.
+
+        The parameters that are named in `constrained` keep their zeros and their bounds from now on.
+        """
+        if self.state is WeightMergeMode.REPLACEMENT:
+            return
+        for group in self.views.groups:
+            for index, (rows, residual) in enumerate(zip(group.rows, group.residual, strict=True)):
+                values = rows.live().to(residual, copy=True)
+                if rows.slot.name in constrained and not group.floors:
+                    self.constraints.append((WriteConstraint(rows.slot.values(), values), residual))
+                if self.state is not WeightMergeMode.EMPTY and not group.floors:
+                    values.add_(residual)
+                elif self.state is WeightMergeMode.CORRECTION:
+                    add_to_buffers([values], [residual], [group.floors[index].to(residual)])
+                residual.copy_(values)
+        self._apply_constraints()
+        self.move("replace")
+
+    def _apply_constraints(self) -> None:
+        for constraint, residual in self.constraints:
+            constraint.apply(residual)
+
+    @torch.no_grad()
+    def apply(self, skips: Callable[[Tensor], bool] | None = None) -> None:
+        """Applies the pending correction or replacement in place. A correction omits tensors that `skips` selects."""
+        replace = self.state is WeightMergeMode.REPLACEMENT
+        has_remainder = self.views.write_model(replace=replace, skips=None if replace else skips)
+        self.move("apply partially" if has_remainder else "apply")
+
+    # Communicator thread
+
+    def read_copy(self) -> None:
+        """Writes z into the send buffer, reading x from its copy. The fragment must be `is_readable`."""
+        views = self.views
+        if self.copied_step is not None:
+            self.sent_step = self.copied_step
+            if self.copies is None:
+                views.sent.copy_(views.residual)
+            else:
+                for group in views.groups:
+                    torch._foreach_copy_(group.sent, group.views_in(self.copies))
+        self._add_residual()
+
+    def _add_residual(self) -> None:
+        """Turns x in the send buffer into z."""
+        views = self.views
+        if self.state is WeightMergeMode.REPLACEMENT:
+            views.sent.copy_(views.residual)
+        elif self.state is not WeightMergeMode.EMPTY:
+            views.sent_parameters.add_(views.residual_parameters)
+        if self.state is WeightMergeMode.CORRECTION and views.buffer_groups:
+            floors = views.scratch_floors.copy_(views.floors)
+            add_to_buffers([views.sent_buffers], [views.residual_buffers], [floors])
+
+    def add_correction(self, mean: Tensor, has_buffers: bool = True) -> None:
+        """Adds `mean` minus the sent values to the pending corrections. Without `has_buffers`, buffers get none."""
+        views = self.views
+        if not has_buffers and not self.is_pending:
+            views.residual_buffers.zero_()
+        end = len(mean) if has_buffers else views.parameter_end
+        residual, sent = views.residual[:end], views.sent[:end]
+        if self.state is WeightMergeMode.EMPTY:
+            torch.sub(mean[:end], sent, out=residual)
+        elif self.state is WeightMergeMode.REPLACEMENT:
+            residual.sub_(sent.sub_(mean[:end]))  # in this order, a rank that is alone gets no rounding error
+            self._apply_constraints()
+        else:
+            residual.add_(mean[:end]).sub_(sent)
+        if has_buffers and views.buffer_groups:
+            views.set_floors(mean[views.parameter_end :])
+        self.move("correct")
+
+    def replace(self, mean: Tensor) -> None:
+        """Stores `mean` in the residual (the pending update), to overwrite the model's values when applied."""
+        self.constraints.clear()  # which were those of the values that it replaces
+        self.views.residual.copy_(mean)
+        self.move("replace")
+
+    def catch_up(self, mean: Tensor, previous_mean: Tensor, fraction: float) -> None:
+        """Moves a returning rank to the current `mean`, plus a `fraction` of its progress since `previous_mean`.
+
+        The weights z, with pending corrections, become mean + fraction (z - previous_mean). Outer momentum beta
+        amplifies every change of the mean by 1 / (1 - beta), so a fraction of 1 - beta makes the progress made while
+        disconnected count exactly once (docs/experiments.md). Steps that have not been handed over are kept whole.
+        """
+        views = self.views
+        if self.is_readable:
+            self.read_copy()
+            views.sent_parameters.lerp_(previous_mean, fraction)
+        else:
+            views.sent_parameters.copy_(previous_mean)
+        self.add_correction(mean, has_buffers=self.is_readable)
+
+    def continue_from(self, previous: Sequence[FragmentState]) -> None:
+        """Inherits the state of the fragments that covered these elements before a repartition."""
+        states = {old.state for old in previous}
+        # If only some fragments hold a replacement, the rank is recovering and will receive the mean of every new
+        # fragment anyway.
+        order = (
+            WeightMergeMode.REPLACEMENT,
+            WeightMergeMode.CORRECTION,
+            WeightMergeMode.REMAINDER,
+            WeightMergeMode.EMPTY,
+        )
+        self.state = next(state for state in order if state in states)
+        self.lacks_mean = any(old.lacks_mean for old in previous)
+        self.pending_since_step = min((old.pending_since_step for old in previous if old.is_pending), default=0)
+        self.sent_step = min(old.sent_step for old in previous)
+        steps = [old.copied_step for old in previous if old.copied_step is not None and old.copies is self.copies]
+        self.copied_step = min(steps) if len(steps) == len(previous) else None
+
+    def clear_unused(self, within: ModelFragment) -> None:
+        """Zeroes the memory of an empty residual where it overlaps with a fragment of another partition."""
+        own = self.views.fragment
+        if self.state is WeightMergeMode.EMPTY:
+            self.views.residual[max(0, within.begin - own.begin) : within.end - own.begin].zero_()

@@ -1,0 +1,128 @@
+"""One rank's progress through the samples that the shared `SampleSchedule` assigns to it.
+
+The training thread draws samples and marks them as trained, and the communicator reports that. They need no lock:
+ 1. Each thread replaces the immutable values that it owns, and only reads those of the other.
+ 2. The cursor remembers positions, not offsets into a queue, so it stays correct when a round changes the queue.
+ 3. A report that misses the latest step only delays its effect until the next round.
+
+A reservation is an estimate, and `draw` does not stop at its end. To make it binding, a rank would have to wait for a
+late round (docs/design/0023-sample-schedule.md).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from lasgd.library.core.ranges import Ranges, count, covered_prefix, split, subtract, union
+from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.sample_schedule import SamplerReport, SampleSchedule
+
+RESERVED_ROUNDS = 2.0
+"""A rank reserves the samples that it needs for this multiple of the longest recent time between two rounds."""
+
+ROUND_TIME_DECAY = 0.9
+"""The factor by which that longest time decays in each round."""
+
+
+class SampleCursor:
+    """Draws a rank's sample positions without waiting for rounds, and tracks which of them have been trained on."""
+
+    def __init__(self, counters: RankCounters, schedule: Callable[[], SampleSchedule]):
+        """`schedule` returns the schedule of the latest round."""
+        self._counters, self._rank, self._latest = counters, counters.rank, schedule
+        self.trained: Ranges = ()
+        """Positions that this rank has trained on, sorted. It contains all that no round has confirmed yet."""
+        self.agree: Callable[[Ranges], Ranges] = lambda ranges: ranges
+        """Replaces the next positions with those of the leader, on the ranks of a multi-GPU node."""
+        self._drawn: Ranges = ()  # sorted, including the trained ones
+        self._untrained: Ranges = ()  # in the order drawn
+        self._available: Ranges = ()  # in training order
+        self._shared: SampleSchedule | None = None
+        self._extended: SampleSchedule | None = None  # with the future epochs that this rank has needed
+        self._reported_s, self._round_s = math.inf, 0.0
+        self._max_step_samples = self._max_untrained = 0
+
+    # Training thread
+
+    @property
+    def untrained(self) -> int:
+        """The number of positions that were drawn and are not marked as trained yet."""
+        return count(self._untrained)
+
+    def untrained_after(self, positions: int) -> Ranges:
+        """Returns the positions that were drawn and are not marked as trained, except the oldest `positions`."""
+        return split(self._untrained, positions)[1]
+
+    def next_position(self) -> int | None:
+        """Returns the position that `draw` would return first, or None if no sample is left for this rank."""
+        return first[0][0] if (first := self.peek(1)) else None
+
+    def peek(self, samples: int, end: float = math.inf) -> Ranges:
+        """Returns the next `samples` positions of this rank, up to the first one that is not below `end`."""
+        self._refill(samples)
+        ranges = split(self._available, samples)[0]
+        return self.agree(ranges if end == math.inf else split(ranges, covered_prefix(ranges, ((0, int(end)),)))[0])
+
+    def draw(self, samples: int, end: float = math.inf) -> Ranges:
+        """Returns the same positions as `peek`, and takes them from the queue."""
+        drawn = self.peek(samples, end)
+        self._available = split(self._available, count(drawn))[1]
+        self._drawn, self._untrained = union(self._drawn + drawn), self._untrained + drawn
+        self._max_untrained = max(self._max_untrained, self.untrained)
+        return drawn
+
+    def expect_step(self, samples: int) -> None:
+        """Makes reservations allow for optimizer steps of `samples` positions, if that exceeds the batch size."""
+        self._max_step_samples = max(self._max_step_samples, samples)
+
+    def mark_trained(self, samples: int) -> None:
+        """Marks the oldest `samples` positions that were drawn and not yet marked as trained."""
+        trained, self._untrained = split(self._untrained, samples)
+        self.trained = union(self.trained + trained)
+
+    def rewind(self, keep: int) -> None:
+        """Returns all untrained positions except the oldest `keep` to the queue, as their batches were discarded."""
+        self._untrained, returned = split(self._untrained, keep)
+        self._drawn, self._available = subtract(self._drawn, union(returned)), returned + self._available
+
+    def _refill(self, samples: int) -> None:
+        # A rank that was dropped from the run continues with its old schedule until a round includes it again.
+        latest = self._latest()
+        if self._extended is None or (latest is not self._shared and self._rank in latest.speeds):
+            self._shared = self._extended = latest
+            self.trained = subtract(self.trained, latest.trained)
+            self._drawn = union(self.trained + self._untrained)
+            self._available = subtract(latest.queue(self._rank), self._drawn)
+        schedule = self._extended
+        while (missing := samples - count(self._available)) > 0 and self._rank in schedule.speeds:
+            if schedule.is_exhausted:
+                break
+            known = schedule.queue(self._rank)
+            schedule = self._extended = schedule.extended(self._rank, count(known) + missing)
+            self._available += subtract(schedule.queue(self._rank)[len(known) :], self._drawn)
+
+    # Communicator thread
+
+    def report(self, now_s: float) -> SamplerReport:
+        """Returns this rank's report for a round that begins at `now_s`."""
+        counters, rank, schedule = self._counters, self._rank, self._latest()
+        trained, drawn, size, step_s = self.trained, self._drawn, counters.batch_size, counters.step_s
+        is_first = self._reported_s == math.inf
+        self._round_s, self._reported_s = max(now_s - self._reported_s, ROUND_TIME_DECAY * self._round_s), now_s
+        while drawn and schedule.frontier < drawn[-1][1] and rank in schedule.speeds:
+            schedule = schedule.extended(rank, count(schedule.queue(rank)) + 1)
+        queue = schedule.queue(rank)
+        num_trained, reserved = covered_prefix(queue, trained), covered_prefix(queue, drawn)
+        if counters.has_left:
+            return SamplerReport(num_trained, num_trained)
+        if is_first:  # nothing tells how long this round takes, so it must not reassign anything
+            return SamplerReport(num_trained, count(queue), size)
+        # A loader that prefetches draws many batches at once when an epoch begins.
+        reserved = max(reserved, num_trained + self._max_untrained)
+        is_idle = schedule.is_exhausted and num_trained == count(queue)
+        paused_s = max(0.0, now_s - counters.boundary_s - 2 * step_s) if step_s and not is_idle else 0.0
+        steps_per_round = self._round_s / step_s if step_s else 1.0  # an unfinished first step has lasted a round
+        steps = math.ceil(RESERVED_ROUNDS * steps_per_round)
+        reserved += max(1, steps) * max(size, self._max_step_samples)
+        return SamplerReport(num_trained, reserved, size, step_s, paused_s)

@@ -1,0 +1,173 @@
+"""The columns of the header: a table with one row of status values per rank, all-reduced in every round."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from enum import IntEnum, IntFlag
+from typing import NamedTuple
+
+import numpy as np
+
+from lasgd.library.common.protocol import MAX_SECONDS, malformed
+from lasgd.library.core.communication_controller import FRAGMENT_LIMIT
+from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.replica_health import Health
+from lasgd.library.core.sample_schedule import SamplerReport
+
+
+class RankStatusField(IntEnum):
+    """The columns of the per-rank status header, from which all ranks derive the run's progress and schedule."""
+
+    SAMPLES = 0  # samples processed since the start of the run
+    LOCAL_STEPS = 1  # local steps taken since the start of the run
+    STEP_S = 2  # seconds per local step; 0: not known yet
+    ROUND_S = 3  # seconds of the latest round, from when it was due (else from joining) to its end; 0: not known yet
+    FRAGMENTS = 4  # number of fragments in that latest round
+    WEIGHT = 5  # weight of this rank's contribution to this round
+    UNHEALTHY = 6  # a Health: the reason why this rank is recovering; 0 if it is healthy
+    LEFT = 7  # 1: this rank takes no more local steps
+    REQUESTS = 8  # a combination of RankRequestFlags flags
+    SAVED = 9  # number of the newest checkpoint that this rank has on disk, free of NaN and Inf
+    ELAPSED_S = 10  # seconds from the start of the run to this rank's latest step boundary
+
+
+class RankRequestFlags(IntFlag):
+    """Bit flags with which one rank requests an action from all ranks through the status header of a round."""
+
+    END = 1  # stop the run early
+    CHANGE = 2  # reconfigure the group after this round, because a rank wants to join or leave
+    NO_PAUSE = 4  # run rounds back to back, because this rank is about to leave
+    ABORT = 8  # stop the run early because of an error in the script, but with a final average
+    FINISH = 16  # end the run as if its budget were used
+    WEIGHT_BY_SHARD = 32  # switch weighting by shard on, because the ranks' data differs
+    EXTEND = 64  # add parameters to the flat vector after this round, because this rank has unfrozen them
+    FULL_PRECISION = 128  # do not quantize, because the latest mean lacks such parameters
+    NO_UPDATE = 256  # let the other ranks carry the outer momentum, because this rank sends the latest mean
+    SURVEY = 512  # agree on the scales at which the updates of each tensor are compressed
+    CORRECT_DRIFT = 1024  # correct gradients for drift. It takes effect only if all ranks set it
+    WRITES = 2048  # pause averaging, because the script has written to this rank's weights
+    RESET = 4096  # average the written tensors now. It takes effect only if all ranks set it
+
+
+class RankMetricField(IntEnum):
+    """Monitoring columns of the per-rank status header. They never affect training; simulated ranks omit them."""
+
+    STALENESS_STEPS = len(RankStatusField)  # local steps between snapshot and merge, average of the latest merges
+    WAITED_S = len(RankStatusField) + 1  # seconds for which its training thread has waited since the start of the run
+    LOSS = len(RankStatusField) + 2  # mean of the losses that it has logged recently; NaN: none
+    FIRST_BATCH = len(RankStatusField) + 3  # hash of the rank's first batch; 0: unknown
+    CHECKSUM = len(RankStatusField) + 4  # checksum of the average received in the previous round; 0: none
+    SCALAR_KEY = len(RankStatusField) + 5  # hash of the name of one scalar of `averaging.all_reduce`; 0: none
+    SCALAR_VALUE = len(RankStatusField) + 6  # the rank's latest value of that scalar
+
+
+SAMPLER_COLUMN = len(RankStatusField) + len(RankMetricField)
+"""The first of the columns with the rank's `SampleSchedule.dataset` and its `SamplerReport`."""
+
+NO_SAMPLER = (0, 0, *SamplerReport())
+
+UPLOAD_COLUMN = SAMPLER_COLUMN + len(NO_SAMPLER)
+"""The seconds in which a real rank could send an equal share of the quantized model, or 0 if that is unknown."""
+
+HEADER_COLUMNS = UPLOAD_COLUMN + 1
+"""The number of header columns that real ranks send, including the monitoring columns."""
+
+
+class _Range(NamedTuple):
+    lowest: float
+    highest: float
+    smallest: float = 0.0  # the smallest positive value, because some columns are divisors
+
+
+_COUNT, _SIGNED_COUNT = _Range(0, 2**53, smallest=1), _Range(-(2**53), 2**53)
+_SECONDS, _STEP_SECONDS = _Range(-MAX_SECONDS, MAX_SECONDS), _Range(0, MAX_SECONDS, smallest=1e-12)
+_ANY = _Range(-math.inf, math.inf)  # which includes NaN
+_RANGES = {
+    "SAMPLES": _SIGNED_COUNT,  # it may be negative while a first step is being corrected for a short batch
+    "LOCAL_STEPS": _COUNT,
+    "STEP_S": _STEP_SECONDS,
+    "ROUND_S": _SECONDS,  # it is negative if a round ends before it was due
+    "FRAGMENTS": _Range(0, FRAGMENT_LIMIT),
+    "WEIGHT": _Range(0, 2**53),
+    "UNHEALTHY": _Range(min(Health), max(Health), smallest=1),
+    "LEFT": _Range(0, 1),
+    "REQUESTS": _COUNT,
+    "SAVED": _COUNT,
+    "ELAPSED_S": _SECONDS,
+    "STALENESS_STEPS": _SIGNED_COUNT,
+    "WAITED_S": _SECONDS,
+    "LOSS": _ANY,
+    "FIRST_BATCH": _COUNT,
+    "CHECKSUM": _COUNT,
+    "SCALAR_KEY": _SIGNED_COUNT,
+    "SCALAR_VALUE": _ANY,
+    "DATASET_SIZE": _COUNT,
+    "DATASET_HASH": _COUNT,
+    **dict.fromkeys(SamplerReport._fields, _COUNT) | {"step_s": _STEP_SECONDS, "paused_s": _Range(0, MAX_SECONDS)},
+    "UPLOAD_S": _Range(0, 1e40),
+}
+"""The valid values of each column, in their order."""
+_LOWEST, _HIGHEST, _SMALLEST = np.array(list(_RANGES.values()), dtype=np.float64).T
+_IS_UNCHECKED = np.isinf(_HIGHEST)
+
+
+def check_header(table: np.ndarray, members: Sequence[int]) -> None:
+    """Raises MalformedMessageError, which names the rank, if the summed `table` (members, columns) is out of range."""
+    is_in_range = (table >= _LOWEST) & (table <= _HIGHEST)
+    is_too_small = (table > 0) & (table < _SMALLEST)
+    is_valid = (is_in_range & ~is_too_small) | _IS_UNCHECKED
+    if not is_valid.all():
+        row, column = np.argwhere(~is_valid)[0].tolist()
+        raise malformed(f"rank {members[row]}", "its status header", f"{list(_RANGES)[column]} is {table[row, column]}")
+
+
+def flags_by_rank(table: np.ndarray, flag: RankRequestFlags) -> np.ndarray:
+    """Returns for each row of the status `table` whether its rank has set `flag`."""
+    return table[:, RankStatusField.REQUESTS].astype(np.int64) & int(flag) != 0
+
+
+def header_row(
+    counters: RankCounters, weight: float, health: Health, round_s: float, num_fragments: int
+) -> tuple[float, ...]:
+    """Returns one rank's row of the status header that each round all-reduces, in the order of `RankStatusField`."""
+    return (
+        counters.samples,
+        counters.local_steps,
+        counters.step_s,
+        round_s,
+        num_fragments,
+        weight,
+        health,
+        counters.has_left,
+        RankRequestFlags.END * counters.wants_stop
+        + RankRequestFlags.FINISH * counters.wants_finish
+        + RankRequestFlags.CHANGE * counters.wants_change
+        + RankRequestFlags.EXTEND * counters.wants_extension
+        + RankRequestFlags.FULL_PRECISION * counters.lacks_mean
+        + RankRequestFlags.WEIGHT_BY_SHARD * counters.wants_weighting
+        + RankRequestFlags.CORRECT_DRIFT * counters.can_correct_drift
+        + RankRequestFlags.NO_UPDATE * (not counters.has_update)
+        + RankRequestFlags.SURVEY * counters.wants_survey
+        + RankRequestFlags.WRITES * counters.has_writes
+        + RankRequestFlags.RESET * counters.is_ready_for_reset
+        + RankRequestFlags.NO_PAUSE * counters.is_leaving
+        + RankRequestFlags.ABORT * counters.wants_abort,
+        counters.saved_checkpoint,
+        counters.elapsed_s,
+    )
+
+
+def full_row(
+    counters: RankCounters, weight: float, health: Health, round_s: float, num_fragments: int
+) -> tuple[float, ...]:
+    """Returns one rank's row of the all-reduced status header, followed by the monitoring columns."""
+    sampler = counters.sampler_report or NO_SAMPLER
+    stats = (counters.staleness.recent_steps, counters.waited_s, counters.loss, counters.first_batch, counters.checksum)
+    return (
+        *header_row(counters, weight, health, round_s, num_fragments),
+        *stats,
+        *counters.scalar,
+        *sampler,
+        counters.upload_s,
+    )

@@ -1,0 +1,73 @@
+"""The communicator's view of a rank's external writes: which are pending, and which tensors are written repeatedly."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Collection
+
+from torch import Tensor
+
+from lasgd.library.core.flat_layout import FlatTensorEntry, TensorCategory
+from lasgd.library.core.tensor_survey import TensorReport
+from lasgd.library.core.write_detector import WriteDetector
+
+REPEAT_STEPS = 10
+"""A tensor is written repeatedly if a write follows within this many steps after the previous one was averaged."""
+
+REPEAT_COUNT = 3
+"""A tensor is also written repeatedly if this many writes to it are pending."""
+
+MAX_WAITED_STEPS = 50
+"""The other ranks wait for a rank to make the same write until it has taken this many local steps without it."""
+
+
+class WriteReporter:
+    """Tracks a rank's external writes until the ranks have averaged them. Call its methods under the replica's lock."""
+
+    def __init__(self) -> None:
+        self.first_seen: dict[str, int] = {}
+        """The tensors with pending writes, each with the local step at which the communicator has learned of that."""
+        self._frequent: list[FlatTensorEntry] = []  # those with at least REPEAT_COUNT pending writes
+        self._initialized: list[str] = []
+        self._digest = 0
+        self._averaged_steps: dict[str, int] = {}
+        self._in_survey: tuple[WriteDetector, Tensor] | None = None  # the counts of the writes that are being averaged
+
+    @property
+    def has_writes(self) -> bool:
+        """Whether the rank's weights contain writes that the other ranks may lack."""
+        return bool(self.first_seen or self._initialized)
+
+    def add_initialized(self, slots: Collection[FlatTensorEntry], mean: Tensor) -> None:
+        """Records that the script has written `slots` before its first step, and that the flat `mean` holds them."""
+        for slot in slots:
+            self._initialized.append(slot.name)
+            self._digest = zlib.crc32(mean[slot.begin : slot.end].cpu().numpy().data, self._digest)
+
+    def update(self, detector: WriteDetector, step: int) -> None:
+        """Reads the writes that the training thread has reported."""
+        counts = detector.reported.tolist()
+        names = [slot.name for slot, count in zip(detector.slots, counts, strict=True) if count > 0]
+        self.first_seen = {name: self.first_seen.get(name, step) for name in names}
+        self._frequent = [slot for slot, count in zip(detector.slots, counts, strict=True) if count >= REPEAT_COUNT]
+        # Buffers are never amplified, so a rank can stop reporting them without the agreement of the others.
+        detector.repeated |= {slot.name for slot in self._frequent if slot.section is TensorCategory.BUFFER}
+
+    def begin_survey(self, detector: WriteDetector) -> TensorReport:
+        """Returns the report of the pending writes. They stay pending until `finish_survey`."""
+        self._in_survey = detector, detector.reported.clone()
+        repeated = [
+            name
+            for name, step in self.first_seen.items()
+            if name in self._averaged_steps and step - self._averaged_steps[name] < REPEAT_STEPS
+        ]
+        repeated += [slot.name for slot in self._frequent]
+        return TensorReport(set(self.first_seen), repeated, set(self._initialized), self._digest)
+
+    def finish_survey(self, averaged: Collection[str], step: int) -> None:
+        """Records that the writes in the latest report are now in the mean. Later ones stay pending."""
+        if self._in_survey is not None:
+            detector, counts = self._in_survey
+            detector.reported.sub_(counts).clamp_min_(0)
+        self._averaged_steps.update(dict.fromkeys(averaged, step))
+        self.first_seen, self._initialized, self._digest, self._in_survey = {}, [], 0, None

@@ -1,0 +1,64 @@
+"""Reopens the folder of a finished run for more training, and keeps its results in a subfolder."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from pathlib import Path
+
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.run_folder.file_utils import atomic_write
+from lasgd.library.run_folder.progress import drop_current_state
+from lasgd.library.run_folder.records import has_checkpoint, read_run
+
+
+def reopen_finished(out: Path) -> Path | None:
+    """Makes a finished run resumable. Returns the subfolder with its model and results, or None if it is unfinished.
+
+    The subfolder is a run folder of its own for `lasgd predict`. The model also stays in `out`, until the longer run
+    replaces it. Several ranks may call this at once: each adds the files that are missing, and moves run.json last.
+    Raises LasgdError.
+    """
+    try:
+        record = read_run(out)
+    except ConfigurationError:  # there is no run.json, or another rank has just moved it
+        return None
+    if record.status != "finished":
+        return None
+    target = out / f"finished-at-{record.samples}"
+    try:
+        target.mkdir(exist_ok=True)
+        for path in (*out.glob("*.safetensors"), *out.glob("*.json")):
+            if path.name not in ("run.json", "settings.json"):
+                _link_or_copy(path, target / path.name)
+        with contextlib.suppress(FileNotFoundError):  # another rank was faster
+            (out / "run.json").replace(target / "run.json")
+            drop_current_state(out)
+    except OSError as error:
+        raise ConfigurationError(f"{out}: the finished model cannot be kept in {target}: {error.strerror}.") from error
+    return target
+
+
+def has_smaller_budget(out: Path, samples: int | None, seconds: float | None) -> bool:
+    """Returns whether `out` holds the checkpoints of a run of `attach` whose budget was less than the given one."""
+    if (out / "settings.json").exists() or not has_checkpoint(out):  # `lasgd train` writes that file
+        return False
+    try:
+        settings = read_run(out).settings
+    except ConfigurationError:
+        return False
+    name, budget = ("seconds", seconds) if samples is None else ("samples", samples)
+    earlier = settings.get(name)
+    return isinstance(earlier, int | float) and budget is not None and earlier < budget
+
+
+def _link_or_copy(source: Path, target: Path) -> None:
+    """A hard link takes no space, and keeps its contents because results are replaced instead of overwritten."""
+    try:
+        os.link(source, target)
+    except FileExistsError:
+        return
+    except OSError:  # the file system has no hard links
+        with atomic_write(target) as temporary:
+            shutil.copyfile(source, temporary)

@@ -1,0 +1,37 @@
+"""Saves a model's state dict in a run folder, in the safetensors format."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import safetensors.torch
+from torch import Tensor
+
+from lasgd.library.run_folder.file_utils import atomic_write
+
+
+def save_model(out: Path, state: Mapping[str, Any], name: str = "model.safetensors") -> None:
+    """Writes the tensors of a model's state dict into the run folder `out`. Raises LasgdError."""
+    with atomic_write(out / name) as temporary:
+        temporary.touch()
+        mode = temporary.stat().st_mode  # save_file ignores the umask and makes the file readable only by its owner
+        try:
+            safetensors.torch.save_file(_untie(state), temporary, metadata={"format": "pt"})
+        except safetensors.SafetensorError as error:
+            raise OSError(str(error)) from error
+        temporary.chmod(mode)
+
+
+def _untie(state: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Returns the tensors of a state dict, with tied tensors cloned because safetensors rejects shared memory."""
+    addresses: set[int] = set()
+    tensors = {}
+    for name, tensor in state.items():
+        if not isinstance(tensor, Tensor):  # the result of a module's get_extra_state
+            continue
+        contiguous = tensor.contiguous()
+        tensors[name] = contiguous.clone() if contiguous.data_ptr() in addresses else contiguous
+        addresses.add(contiguous.data_ptr())
+    return tensors

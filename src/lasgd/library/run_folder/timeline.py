@@ -1,0 +1,158 @@
+"""Records when each rank computes and communicates, as a trace for Perfetto or chrome://tracing.
+
+At the end of a run the leader gathers the `Timeline` of every rank and writes timeline.json.gz, which has one process
+per rank and one row per thread.
+"""
+
+from __future__ import annotations
+
+import gzip
+import json
+import zlib
+from collections.abc import Iterable
+from itertools import accumulate, pairwise
+from pathlib import Path
+from typing import Annotated, Any, TypedDict
+
+from msgspec import Meta
+
+from lasgd.library.common.errors import DataError
+from lasgd.library.common.protocol import Count, Label, Rank, Seconds, decode, decompress, require
+from lasgd.library.run_folder.file_utils import atomic_write
+
+COMMUNICATE_KINDS = frozenset({"snapshot", "round", "correction", "exchange"})
+"""The kinds of intervals that the communicator adds; the training thread adds all others."""
+
+_THREADS = ("compute", "communicate")
+
+_Microseconds = Annotated[int, Meta(ge=-(2**53), le=2**53)]
+
+
+class _SerializedTimeline(TypedDict):
+    rank: Rank
+    capacity: Count
+    start_s: Seconds | None
+    dropped: dict[Label, Count]
+    kinds: list[Label]
+    steps_us: list[_Microseconds]
+    durations_us: list[_Microseconds]
+
+
+class Timeline:
+    """The compute and communication intervals of one rank. Intervals beyond `capacity` are counted but not stored.
+
+    Two threads add intervals without a lock. This is safe because appending to a list is atomic and each kind of
+    interval is added by only one thread. The list may exceed `capacity` by one.
+    """
+
+    def __init__(self, rank: int, capacity: int = 100_000) -> None:
+        self.rank = rank
+        self.capacity = capacity
+        self.start_s: float | None = None
+        """The common start of all ranks, on this rank's clock; None if all ranks read the same clock."""
+        self._intervals: list[tuple[str, float, float]] = []
+        self._dropped: dict[str, int] = {}
+
+    def add(self, kind: str, begin_s: float, end_s: float) -> None:
+        """Adds a timeline interval, such as a compute step, given in seconds of this rank's monotonic clock."""
+        if len(self._intervals) < self.capacity:
+            self._intervals.append((kind, begin_s, end_s))
+        else:
+            self._dropped[kind] = self._dropped.get(kind, 0) + 1
+
+    @property
+    def intervals(self) -> list[tuple[str, float, float]]:
+        """A copy of the timeline's intervals (kind, begin_s, end_s), such as compute steps, in the order added."""
+        return list(self._intervals)
+
+    @property
+    def dropped(self) -> int:
+        """The number of intervals, such as compute steps, that were not stored because the timeline was full."""
+        return sum(self._dropped.copy().values())
+
+    def to_bytes(self) -> bytes:
+        """Serializes the timeline to about 5 bytes per recorded time span. Times are rounded to microseconds."""
+        intervals = self.intervals
+        begins_us = [round(begin_s * 1e6) for _, begin_s, _ in intervals]
+        fields = {
+            "rank": self.rank,
+            "capacity": self.capacity,
+            "start_s": self.start_s,
+            "dropped": self._dropped.copy(),
+            "kinds": [kind for kind, _, _ in intervals],
+            # The differences between successive start times are small numbers, which compress well.
+            "steps_us": [begin_us - before_us for before_us, begin_us in pairwise([0, *begins_us])],
+            "durations_us": [round((end_s - begin_s) * 1e6) for _, begin_s, end_s in intervals],
+        }
+        return zlib.compress(json.dumps(fields, separators=(",", ":")).encode())
+
+    @classmethod
+    def from_bytes(cls, data: bytes, sender: str = "a rank") -> Timeline:
+        """Deserializes a timeline that `sender` has produced with `to_bytes`. Raises MalformedMessageError."""
+        fields = decode(decompress(data, sender, "its timeline"), sender, "its timeline", schema=_SerializedTimeline)
+        kinds, steps_us, durations_us = fields["kinds"], fields["steps_us"], fields["durations_us"]
+        require(len(kinds) == len(steps_us) == len(durations_us), sender, "its timeline", "an interval is incomplete")
+        timeline = cls(fields["rank"], fields["capacity"])
+        timeline.start_s, timeline._dropped = fields["start_s"], fields["dropped"]
+        for kind, begin_us, duration_us in zip(kinds, accumulate(steps_us), durations_us, strict=True):
+            timeline._intervals.append((kind, begin_us / 1e6, (begin_us + duration_us) / 1e6))
+        return timeline
+
+
+def write_chrome_trace(path: Path, timelines: Iterable[Timeline]) -> None:
+    """Writes timeline.json.gz, with times in microseconds since the common start. Raises LasgdError."""
+    timelines = list(timelines)
+    earliest_s = min((begin for t in timelines if t.start_s is None for _, begin, _ in t.intervals), default=0.0)
+    events: list[dict] = []
+    for timeline in sorted(timelines, key=lambda t: t.rank):
+        events += _trace_events(timeline, earliest_s if timeline.start_s is None else timeline.start_s)
+    trace = {
+        "traceEvents": events,
+        "displayTimeUnit": "ms",
+        "otherData": {"dropped": {f"rank {t.rank}": t.dropped for t in timelines if t.dropped}},
+    }
+    data = gzip.compress(json.dumps(trace, separators=(",", ":")).encode(), compresslevel=6)
+    with atomic_write(path) as temporary:
+        temporary.write_bytes(data)
+
+
+def read_chrome_trace(path: Path) -> list[dict[str, Any]]:
+    """Returns the trace events of a timeline.json.gz. Raises DataError if the file is missing or malformed."""
+    try:
+        events = json.loads(gzip.decompress(path.read_bytes()))["traceEvents"]
+        for event in events:
+            if type(event["pid"]) is not int or event["pid"] < 0:
+                raise ValueError("a pid is not a rank")
+            if event["ph"] == "X" and not all(isinstance(event[key], int | float) for key in ("ts", "dur")):
+                raise ValueError(f"rank {event['pid']} has a `{event['name']}` interval without a duration")
+    except (OSError, EOFError, zlib.error, ValueError, KeyError, TypeError) as error:
+        reason = f"no {error}" if isinstance(error, KeyError) else error
+        raise DataError(f"{path} is not a timeline that a run has written: {reason}.") from error
+    return events
+
+
+def _trace_events(timeline: Timeline, start_s: float) -> list[dict]:
+    rank = timeline.rank
+    name = f"rank {rank}"
+    if timeline.dropped:
+        name += f" ({timeline.dropped:,} later intervals were not kept)"
+    events: list[dict] = [
+        {"ph": "M", "pid": rank, "name": "process_name", "args": {"name": name}},
+        {"ph": "M", "pid": rank, "name": "process_sort_index", "args": {"sort_index": rank}},
+    ]
+    for tid, thread in enumerate(_THREADS):
+        events.append({"ph": "M", "pid": rank, "tid": tid, "name": "thread_name", "args": {"name": thread}})
+        events.append({"ph": "M", "pid": rank, "tid": tid, "name": "thread_sort_index", "args": {"sort_index": tid}})
+    for kind, begin_s, end_s in timeline.intervals:
+        events.append(
+            {
+                "ph": "X",
+                "pid": rank,
+                "tid": int(kind in COMMUNICATE_KINDS),
+                "name": kind,
+                "cat": _THREADS[kind in COMMUNICATE_KINDS],
+                "ts": round((begin_s - start_s) * 1e6, 3),
+                "dur": round((end_s - begin_s) * 1e6, 3),
+            }
+        )
+    return events

@@ -1,0 +1,142 @@
+"""Handles point-to-point messages for gossip and parameter-server algorithms.
+
+An algorithm's `compute` coroutine sends and receives on the training thread. Its `exchange` coroutine, if it has one,
+runs on a second background thread. Each of the two reads its own channel.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from lasgd.library.common.errors import InternalError, PeerError
+from lasgd.library.communication.transport.base import P2PMessage, P2PTransport
+from lasgd.library.core.algorithm_requests import (
+    Answer,
+    MessageChannel,
+    Receive,
+    ReceivedMessage,
+    Send,
+    StopResponse,
+    WaitGossipEnd,
+    WaitNextGossip,
+)
+from lasgd.library.runtime.engine.rank_context import RankContext
+from lasgd.library.runtime.lifecycle.component import BackgroundComponent, RequestHandlers
+from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
+
+POLL_INTERVAL_S = 0.05
+"""How often a thread that waits for a message checks whether the run has ended or failed."""
+
+
+class P2PWorker(BackgroundComponent):
+    """Executes an algorithm's send and receive requests, and runs its background `exchange` coroutine."""
+
+    def __init__(self, context: RankContext, p2p: P2PTransport):
+        """Takes ownership of `p2p`."""
+        exchange, self._run_state = context.algorithm.exchange, context.run_state
+        coroutine = exchange(context.replica, context.run_state) if exchange else None
+        super().__init__("p2p-worker", coroutine, context.lifecycle)
+        self._context, self._p2p = context, p2p
+        self._due_s: float | None = None
+
+    def request_handlers(self) -> RequestHandlers:
+        """Returns the handlers for the training thread's point-to-point requests."""
+        return {Send: self._send, Receive: self._wait_compute_message, WaitGossipEnd: self._wait_ended}
+
+    def start(self) -> None:
+        """Starts the background thread if the algorithm has an `exchange` coroutine."""
+        if self._coroutine is None:
+            self.ended.set()
+        else:
+            super().start()
+
+    def wait_closed(self, timeout_s: float) -> None:
+        """Waits for the background thread to exit, and then closes the channels."""
+        super().wait_closed(timeout_s)
+        if not self.is_alive:
+            self._p2p.leave()
+
+    def wait_receive(
+        self, request: Receive, channel: MessageChannel = MessageChannel.COMPUTE
+    ) -> ReceivedMessage | StopResponse:
+        """Waits for a message. Raises PeerError if it has the wrong size, or if a specific peer times out.
+
+        Receiving from any rank has no timeout, because the communicator's rounds detect lost ranks.
+        """
+        begin_s, timeout_s = time.monotonic(), self._context.timeout_s
+        while True:
+            is_last_poll = self._is_aborted() or (request.until_end and self._run_state.end is not None)
+            message = self._p2p.wait_receive(channel, request.peer, 0.0 if is_last_poll else POLL_INTERVAL_S)
+            if message is not None:
+                if request.has_model:
+                    self._check_model(message)
+                return ReceivedMessage(message.source, message.values, message.weight, message.tag)
+            if is_last_poll:
+                return StopResponse()
+            if request.peer is not None and time.monotonic() - begin_s > timeout_s:
+                raise PeerError(
+                    f"{self._lifecycle.where}: no message from rank {request.peer} within {timeout_s:g} s, although it "
+                    "is alive. Raise timeout_s if it is that slow; see docs/how-to/troubleshooting.md#silent-rank"
+                )
+
+    def _check_model(self, message: P2PMessage) -> None:
+        layout, values = self._context.replica.layout, message.values
+        count = len(values) if values is not None and values.dtype == layout.dtype else 0
+        if count != layout.size:
+            raise PeerError(
+                f"{self._lifecycle.where}: rank {message.source} has sent {count:,} values, and the model has "
+                f"{layout.size:,}"
+            )
+
+    def _send(self, request: Send) -> None:
+        self._p2p.send(request.peer, request.to, request.values, request.weight, request.tag)
+
+    def _wait_compute_message(self, request: Receive) -> ReceivedMessage | StopResponse:
+        begin_s, is_training = time.monotonic(), self._run_state.end is None
+        try:
+            message = self.wait_receive(request)
+        except PeerError as error:
+            self._lifecycle.fail(error, "the training thread")
+            raise
+        if is_training and self._lifecycle.failure is None:
+            self._context.step_timer.record_wait(begin_s, time.monotonic())
+        return message
+
+    def _wait_ended(self, request: WaitGossipEnd) -> None:
+        """Waits for the background thread to exit, which it does within a timeout once the run has finished."""
+        while not self.ended.wait(POLL_INTERVAL_S):
+            self._lifecycle.raise_failure()
+
+    def _is_aborted(self) -> bool:
+        return self._lifecycle.failure is not None or self._lifecycle.phase is LifecyclePhase.CLOSED
+
+    # Called on the background thread
+
+    def _run(self) -> None:
+        assert self._coroutine is not None
+        self._wait_begun()
+        if not self._closing.is_set():
+            self._drive(self._coroutine, self._handle)
+
+    def _handle(self, request: Any) -> Answer:
+        if isinstance(request, Send):
+            return self._send(request)
+        if isinstance(request, Receive):
+            begin_s = time.monotonic()
+            message = self.wait_receive(request, MessageChannel.EXCHANGE)
+            if isinstance(message, ReceivedMessage) and message.values is not None:
+                self._context.record_interval("exchange", begin_s, time.monotonic())
+            return message
+        if isinstance(request, WaitNextGossip):
+            return self._wait_due(request.not_before_s)
+        raise InternalError(f"{self._lifecycle.where}: the p2p-worker cannot answer {type(request).__name__}")
+
+    def _wait_due(self, interval_s: float) -> StopResponse | None:
+        now_s = time.monotonic()
+        self._due_s = now_s if self._due_s is None else max(now_s, self._due_s + interval_s)
+        while self._run_state.end is None and self._is_active():
+            if (remaining_s := self._due_s - time.monotonic()) <= 0:
+                return None
+            self._closing.wait(min(remaining_s, POLL_INTERVAL_S))
+        return StopResponse()

@@ -1,0 +1,69 @@
+"""The state and settings that all runtime components (background threads, hooks and monitors) of one rank share."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+import numpy as np
+
+from lasgd.library.algorithms.registry import Algorithm
+from lasgd.library.communication.rendezvous.group import RankGroup
+from lasgd.library.config.averaging_config import AveragingConfig
+from lasgd.library.core.mean_collector import MeanCollector
+from lasgd.library.core.rank_counters import IntervalCallback, StepTimer
+from lasgd.library.core.replica import Replica
+from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.runtime.data.shared_data import SharedData
+from lasgd.library.runtime.lifecycle.phase import RunLifecycle
+from lasgd.library.runtime.monitoring.scalar_reducer import ScalarReducer
+from lasgd.library.runtime.monitoring.stats import RankStatusHistory
+
+
+class HeaderExtension(Protocol):
+    """Adds columns to the status header of every round. Either all ranks have one, or none. Run by the communicator."""
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether the next round should begin without a pause."""
+        ...
+
+    def row(self) -> Sequence[float]:
+        """Returns this rank's values for the round that begins."""
+        ...
+
+    def update(self, members: Sequence[int], table: np.ndarray) -> None:
+        """Receives the values of all `members` after a round. Raises MalformedMessageError."""
+        ...
+
+
+@dataclass(eq=False)
+class RankContext:
+    """The objects that one rank's threads, hooks and monitors share. docs/explanation/concurrency.md lists owners."""
+
+    algorithm: Algorithm
+    config: AveragingConfig
+    timeout_s: float
+    group: RankGroup
+    replica: Replica
+    run_state: SharedRunState
+    shared_data: SharedData | None = None
+    """None if ranks take equally many steps or have their own data, so that no samples are rebalanced."""
+    is_follower: bool = False
+    """Whether this rank takes no part in rounds, because the leader of its multi-GPU node does."""
+    extension: HeaderExtension | None = None
+    """It must be set before the first round."""
+
+    def __post_init__(self) -> None:
+        self.lifecycle = RunLifecycle(self.group.rank, self.run_state)
+        self.step_timer = StepTimer(self.replica.counters, self.record_interval)
+        self.means = MeanCollector(self.replica.layout.size, self.replica.layout.dtype, self.replica.latest_mean)
+        self.peer_stats = RankStatusHistory(self.run_state.members)
+        self.scalars = ScalarReducer(self.group, self.timeout_s)
+        self.interval_callbacks: list[IntervalCallback] = []
+
+    def record_interval(self, kind: str, begin_s: float, end_s: float) -> None:
+        """Passes a timeline interval, such as "compute" or "round", to the registered callbacks."""
+        for callback in self.interval_callbacks:
+            callback(kind, begin_s, end_s)

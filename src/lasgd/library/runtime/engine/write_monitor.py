@@ -1,0 +1,106 @@
+"""Tells the replica's write detector which changes of the model come from an optimizer. Runs on the training thread."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection
+
+from torch import Tensor
+
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.core.flat_layout import FlatLayout, FlatTensorEntry, TensorCategory
+from lasgd.library.runtime.engine.rank_context import RankContext
+
+
+class WriteMonitor:
+    """Checks for external writes before optimizer steps, and accepts the model's values after them."""
+
+    def __init__(self, context: RankContext, is_enabled: bool, checks_steps: bool = True):
+        """Unless it `is_enabled`, it does nothing. Without `checks_steps`, it checks only before the first step."""
+        self._context, self._replica = context, context.replica
+        self._checks_steps = checks_steps
+        self._has_stepped = False
+        self._run_weights: tuple[FlatLayout, Tensor] | None = None  # a CPU copy, from `continue_run` to the first step
+        if is_enabled:
+            self._replica.detect_writes()
+
+    def continue_run(self) -> None:
+        """Declares that the model holds the training of a run that this rank has joined or resumed."""
+        if self._replica.writes is not None:
+            self.accept()
+            self._run_weights = self._replica.layout, self._replica.parameters()
+
+    def accept(self) -> None:
+        """Records the model's current values as the result of training."""
+        if self._replica.writes is not None and (self._checks_steps or not self._has_stepped):
+            self._replica.writes.accept()
+
+    def check(self) -> None:
+        """Counts the tensors that have changed since the latest `accept` as written."""
+        if self._replica.writes is not None and self._checks_steps:
+            self._replica.writes.check()
+
+    def before_step(self, have_rounds_begun: bool) -> None:
+        """Checks for writes at the start of a local step. Before the first one, it synchronizes with the device."""
+        if not self._has_stepped:
+            self.undo_initial_writes()
+            self._handle_initial_writes(have_rounds_begun)
+            self._replica.renew_copies()  # the script may have loaded weights since the start
+            self._has_stepped = True
+        self.check()
+
+    def step_done(self) -> None:
+        """Accepts the model's values at the end of a step boundary."""
+        writes = self._replica.writes
+        if writes is None:
+            return
+        writes.count_step()
+        if writes.layout is not self._replica.layout:  # parameters have been unfrozen
+            self._replica.detect_writes()
+        else:
+            self.accept()
+
+    def changed_parameters(self, ignored: Collection[str] = ()) -> list[str]:
+        """Returns the names of the parameters that have changed since the latest step, except the `ignored` ones."""
+        writes = self._replica.writes
+        changed = writes.wait_changed() if writes is not None and self._checks_steps else []
+        return [slot.name for slot in _parameters(changed) if slot.name not in ignored]
+
+    def undo_initial_writes(self) -> None:
+        """Restores the run's model, which already contains what the script does to its weights before training.
+
+        It has an effect only once after `continue_run`.
+        """
+        writes, run_weights, self._run_weights = self._replica.writes, self._run_weights, None
+        if writes is None or run_weights is None:
+            return
+        changed = writes.wait_changed()
+        if not (parameters := _parameters(changed)):
+            return
+        problem = f"the script has overwritten {parameters[0].name!r} after this rank had joined or resumed the run"
+        message = f"{self._context.lifecycle.where}: {problem}"
+        if not self._checks_steps:  # the replica holds only a copy of the model
+            raise ConfigurationError(f"{message}, which would roll the run back. Load weights before lasgd.attach")
+        (layout, weights), names = run_weights, {slot.name for slot in changed}
+        self._replica.restore([slot for slot in layout.slots if slot.name in names], weights)
+        writes.accept()
+        logging.getLogger("lasgd").warning(
+            f"{message}. The run's weights have been restored. Load initial weights before lasgd.attach"
+        )
+
+    def _handle_initial_writes(self, have_rounds_begun: bool) -> None:
+        writes = self._replica.writes
+        if writes is None:
+            return
+        changed = writes.wait_changed()
+        parameters = _parameters(changed)
+        if parameters and not have_rounds_begun:
+            self._replica.take_as_mean(parameters)
+            writes.accept()
+            writes.mark([slot.name for slot in changed if slot.section is TensorCategory.BUFFER])
+        if len(parameters) < len(changed):
+            writes.hold_until_calibrated()
+
+
+def _parameters(slots: list[FlatTensorEntry]) -> list[FlatTensorEntry]:
+    return [slot for slot in slots if slot.section is not TensorCategory.BUFFER]

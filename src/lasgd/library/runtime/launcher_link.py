@@ -1,0 +1,76 @@
+"""Reports a rank's state to `lasgd run`, and makes the rank leave the run and exit on SIGTERM or Ctrl-C."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+from pathlib import Path
+
+from lasgd.library.common.rank_state_file import INTERRUPTED
+from lasgd.library.common.signals import signal_handler
+from lasgd.library.core.run_state import EndReason
+from lasgd.library.runtime.averaging import Averaging
+from lasgd.library.runtime.fallback_model import FallbackSaver
+from lasgd.library.runtime.lifecycle.component import RuntimeComponent
+from lasgd.library.runtime.membership.min_ranks import MinRanksGuard
+
+STARTUP_STEPS = 3
+"""A program that fails within its first steps would fail again, so the launcher does not restart it."""
+
+
+class LauncherLink(RuntimeComponent):
+    """Writes the rank's state to `state_file`, and handles the stop signals for which the script has no handler."""
+
+    def __init__(self, averaging: Averaging, min_ranks: MinRanksGuard, saver: FallbackSaver, state_file: Path):
+        self._saver = saver
+        self._averaging, self._state_file, self._state, self._signal = averaging, state_file, "", 0
+        self._min_ranks, self._handlers, self._pid = min_ranks, contextlib.ExitStack(), os.getpid()
+        self._handlers.enter_context(signal_handler(self._request, [signal.SIGTERM, signal.SIGINT], signal.SIG_DFL))
+        averaging.on_iteration(self._after_iteration)
+
+    def on_idle(self) -> None:
+        """Leaves on a stop signal although no iteration follows."""
+        if self._averaging.node is None:
+            self._after_iteration()
+
+    def wait_finalized(self) -> None:
+        """Reports that training has finished, after which a failed rank is not replaced, and names the leader."""
+        self._report("finished", leader=self._averaging.run_state.members[0])
+        self.close()
+
+    def close(self) -> None:
+        """Restores the signal handlers."""
+        if self._averaging.run_state.end is EndReason.DEPARTED:
+            self._report("left")
+        with contextlib.suppress(ValueError):  # not on the main thread
+            self._handlers.close()
+
+    def _request(self, signum: int, frame: object) -> None:
+        if os.getpid() != self._pid:  # a forked worker has inherited the handler
+            signal.signal(signum, signal.SIG_DFL)
+            signal.raise_signal(signum)
+        self._signal = signum
+        if self._averaging.node is None:
+            self._min_ranks.pauses = False
+        else:  # the ranks of a node must end a pause together
+            self._averaging.leave()
+
+    def _after_iteration(self) -> None:
+        if not self._state and self._averaging.counters.local_steps >= STARTUP_STEPS:
+            self._report("training")
+        if self._signal and not self._averaging.finished:
+            self._averaging.leave()
+        if self._signal and self._averaging.counters.is_leaving and self._averaging.finished:
+            self._averaging.wait_end()
+            if self._state != "finished":  # the rest of the script would take this replica for the trained model
+                self._averaging.close()
+                if self._signal == signal.SIGINT:
+                    raise SystemExit(INTERRUPTED)
+                self._saver.save_if_last_to_leave()
+                raise SystemExit(0)
+
+    def _report(self, state: str, leader: int | None = None) -> None:
+        self._state = state
+        with contextlib.suppress(OSError):
+            self._state_file.write_text(state if leader is None else f"{state} {leader}")

@@ -1,0 +1,124 @@
+"""The interface of runtime components, such as background threads and monitors, which the training thread calls."""
+
+from __future__ import annotations
+
+import queue
+import threading
+from collections.abc import Callable, Generator, Mapping
+from typing import Any
+
+from lasgd.library.core.algorithm_requests import Answer, Request
+from lasgd.library.runtime.lifecycle.phase import RunLifecycle
+
+RequestHandlers = Mapping[type, Callable[[Any], Answer]]
+"""Maps each request type of an algorithm to the function that executes it, blocking, on the training thread."""
+
+
+class RuntimeComponent:
+    """Base class for a rank's worker threads and monitors. The training thread calls its hooks, no-ops by default."""
+
+    def request_handlers(self) -> RequestHandlers:
+        """Returns this object's handlers for the requests that the algorithm's `compute` coroutine yields."""
+        return {}
+
+    def start(self) -> None:
+        """Called when the training loop starts. A checkpoint may still be loaded, so the model must not be read yet."""
+
+    def begin(self) -> None:
+        """Called from the first gradient on, or when the rank leaves without one. Must be idempotent and
+        signal-safe."""
+
+    def gradient_done(self) -> None:
+        """Called after each backward pass, just before the optimizer step."""
+
+    def step_done(self) -> None:
+        """Called after each optimizer step, once the algorithm has applied its pending corrections."""
+
+    def finish(self) -> None:
+        """Called when the algorithm's `compute` coroutine has returned."""
+
+    def on_idle(self) -> None:
+        """Called repeatedly while the training loop has no samples left and waits for the other ranks."""
+
+    def wait_finalized(self) -> None:
+        """Called on all ranks after the final average and before they disconnect. It may run collectives."""
+
+    def close(self) -> None:
+        """Requests that this worker or monitor shut down promptly, without coordinating with other ranks."""
+
+    def wait_closed(self, timeout_s: float) -> None:
+        """Waits for shutdown and releases resources. Called after `close` and after leaving the process group."""
+
+
+class BackgroundComponent(RuntimeComponent):
+    """A background worker that runs one of the algorithm's coroutines on its own thread.
+
+    An exception on that thread is raised on the training thread at the next step boundary. `ended` is always set.
+    """
+
+    def __init__(self, name: str, coroutine: Generator[Request, Answer, None] | None, lifecycle: RunLifecycle):
+        self.ended = threading.Event()
+        self._name, self._coroutine, self._lifecycle = name, coroutine, lifecycle
+        self._thread = threading.Thread(target=self._run_guarded, name=f"lasgd-{name}", daemon=True)
+        # A signal handler may call `begin` during another `begin`. SimpleQueue.put is reentrant, whereas
+        # Event.set would deadlock on a lock held by the interrupted thread.
+        self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self.has_begun = False
+        """True once `begin` has been called, which releases the background thread."""
+        self._closing = threading.Event()
+
+    def start(self) -> None:
+        """Starts the background thread."""
+        self._thread.start()
+
+    def begin(self) -> None:
+        """Releases the background thread, which waits in `_wait_begun` until the model may be read."""
+        if not self.has_begun:
+            self.has_begun = True
+            self._wake.put(None)
+
+    def close(self) -> None:
+        """Signals the background thread to exit."""
+        self._closing.set()
+        self.begin()
+
+    def wait_closed(self, timeout_s: float) -> None:
+        """Joins the background thread for up to `timeout_s`. It is a daemon, so it cannot block process exit."""
+        if self._thread.ident is not None:
+            self._thread.join(timeout_s)
+
+    @property
+    def is_alive(self) -> bool:
+        """True while the background thread is running."""
+        return self._thread.is_alive()
+
+    def _run_guarded(self) -> None:
+        try:
+            self._run()
+        except BaseException as error:
+            self._lifecycle.fail(error, f"the {self._name}")
+        finally:
+            if self._coroutine is not None:
+                self._coroutine.close()
+            self.ended.set()
+
+    def _run(self) -> None:
+        """Runs the main loop of the background thread. Subclasses implement it."""
+        raise NotImplementedError
+
+    def _drive(self, coroutine: Generator[Request, Answer, None], handler: Callable[[Any], Answer]) -> None:
+        """Runs `coroutine` to completion, sending back the result of `handler` for each request that it yields."""
+        response: Answer = None
+        while True:
+            try:
+                request = coroutine.send(response)
+            except StopIteration:
+                return
+            response = handler(request)
+
+    def _wait_begun(self) -> None:
+        """Blocks the background thread until `begin` or `close` is called."""
+        self._wake.get()
+
+    def _is_active(self) -> bool:
+        return self._lifecycle.failure is None and not self._closing.is_set()

@@ -1,0 +1,101 @@
+"""The state machine of one rank's averaging, from attach to close.
+
+    ready ──start──> running ──agree_end──> ending ──average──> averaged ──close──> closed
+      │                 │                      │                                      ^
+      │                 └───────fail───────────┴──> failed ───────────close───────────┤
+      └──────────────────────────────close─────────────────────────────────────────────┘
+
+The training thread triggers `start` and `close`, and the communicator thread the other events. Those may arrive after
+the training thread has closed, in which case they have no effect.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from enum import Enum
+
+from lasgd.library.common.errors import InternalError, LasgdError, PeerError
+from lasgd.library.core.run_state import SharedRunState
+
+
+class LifecyclePhase(Enum):
+    """The phases that the averaging of one rank passes through."""
+
+    READY = "ready"
+    RUNNING = "running"
+    ENDING = "ending"
+    AVERAGED = "averaged"
+    FAILED = "failed"
+    CLOSED = "closed"
+
+
+MOVES: dict[tuple[LifecyclePhase, str], LifecyclePhase] = {
+    (LifecyclePhase.READY, "start"): LifecyclePhase.RUNNING,
+    (LifecyclePhase.READY, "close"): LifecyclePhase.CLOSED,
+    (LifecyclePhase.RUNNING, "agree_end"): LifecyclePhase.ENDING,
+    (LifecyclePhase.RUNNING, "fail"): LifecyclePhase.FAILED,
+    (LifecyclePhase.RUNNING, "close"): LifecyclePhase.CLOSED,
+    (LifecyclePhase.ENDING, "average"): LifecyclePhase.AVERAGED,
+    (LifecyclePhase.ENDING, "fail"): LifecyclePhase.FAILED,
+    (LifecyclePhase.ENDING, "close"): LifecyclePhase.CLOSED,
+    (LifecyclePhase.AVERAGED, "close"): LifecyclePhase.CLOSED,
+    (LifecyclePhase.FAILED, "close"): LifecyclePhase.CLOSED,
+    (LifecyclePhase.CLOSED, "close"): LifecyclePhase.CLOSED,
+    (LifecyclePhase.CLOSED, "agree_end"): LifecyclePhase.CLOSED,
+    (LifecyclePhase.CLOSED, "average"): LifecyclePhase.CLOSED,
+    (LifecyclePhase.CLOSED, "fail"): LifecyclePhase.CLOSED,
+}
+"""The legal lifecycle transitions: (phase, event) -> next phase."""
+
+
+class RunLifecycle:
+    """Tracks the phase of one rank's run and passes background errors to the training thread. Thread-safe."""
+
+    def __init__(self, rank: int, run_state: SharedRunState):
+        self.failure: LasgdError | None = None
+        """The first error of any thread. The training thread raises it at its next step boundary."""
+        self.raised_failure: LasgdError | None = None
+        """The stored error, once it has been raised on the training thread; None until then."""
+        self.on_failure: Callable[[], None] = lambda: None
+        """Called once, on the thread that failed, to wake up threads that would otherwise wait forever."""
+        self._rank, self._run_state = rank, run_state
+        self.phase = LifecyclePhase.READY
+        """The current lifecycle phase of this rank. Change it only through `move`."""
+        self._lock = threading.RLock()
+
+    @property
+    def where(self) -> str:
+        """A prefix for error messages, such as "rank 3 of 8: round 17"."""
+        return f"rank {self._rank} of {self._run_state.world_size}: round {self._run_state.round + 1}"
+
+    def move(self, event: str) -> LifecyclePhase:
+        """Makes the transition for `event` and returns the new phase. Raises InternalError if it is illegal."""
+        with self._lock:
+            if (self.phase, event) not in MOVES:
+                raise InternalError(f"{self.where}: {event!r} cannot happen when {self.phase.value}")
+            self.phase = MOVES[self.phase, event]
+            return self.phase
+
+    def fail(self, error: BaseException, source: str) -> None:
+        """Stores `error`, raised by the thread named `source`, as this rank's failure unless there already is one."""
+        failure = error
+        if not isinstance(failure, LasgdError):  # unexpected exceptions must reach the training thread too
+            failure = InternalError(f"{self.where}: {source} stopped: {type(error).__name__}: {error}")
+            failure.__cause__ = error
+        with self._lock:
+            if self.failure is not None:
+                return
+            self.failure = failure
+            self.move("fail")
+        self.on_failure()
+
+    def fail_by_peer(self, error: PeerError) -> None:
+        """Stores a communication error as this rank's failure, prefixed with the rank and the round."""
+        self.fail(PeerError(f"{self.where}: {error}"), "the group")
+
+    def raise_failure(self) -> None:
+        """Raises the stored background error, if there is one. Called by the training thread."""
+        if self.failure is not None:
+            self.raised_failure = self.failure
+            raise self.failure

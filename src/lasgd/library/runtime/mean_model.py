@@ -1,0 +1,132 @@
+"""Provides the mean of all replicas for evaluation, as a state dict or as a model."""
+
+from __future__ import annotations
+
+import copy
+import time
+from collections.abc import Mapping
+
+import torch
+from torch import Tensor, nn
+
+from lasgd.library.common.errors import ConfigurationError, PeerError
+from lasgd.library.core.flat_layout import memory_key
+from lasgd.library.core.run_state import EndReason
+from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
+from lasgd.library.runtime.rank_runtime import RankRuntime
+
+
+class MeanModelProvider:
+    """Builds state dicts and a model copy that hold the averaged weights. Used by the training thread.
+
+    Its methods disable `torch.inference_mode`, because later rounds must be able to update the tensors in place.
+    """
+
+    def __init__(self, runtime: RankRuntime, model: nn.Module):
+        self._runtime, self._context, self._model = runtime, runtime.context, model
+        self._final_average: dict[str, Tensor] | None = None
+        self._final_vector: Tensor | None = None  # while the model holds other weights
+        self._copy: nn.Module | None = None
+
+    @torch.inference_mode(False)
+    def weights(self) -> dict[str, Tensor]:
+        """Returns a state dict of the averaged model. All tensors are copies, including frozen parameters."""
+        return self._state_of(self._model, self._wait_vector(), copies_frozen=True)
+
+    @torch.inference_mode(False)
+    def model(self) -> nn.Module:
+        """Returns a cached copy of the model, in eval mode, updated with the latest averaged weights."""
+        vector = self._wait_vector()
+        plain = getattr(self._model, "_orig_mod", self._model)  # a copy of a compiled model would recompile
+        if self._copy is None:
+            self._copy = _deepcopy(plain).eval().requires_grad_(False)
+        load(self._copy, self._state_of(plain, vector))
+        return self._copy
+
+    def apply_final_average(self) -> None:
+        """Writes the final average, which the communicator has completed, into the model before the loop has ended."""
+        self._context.replica.apply_final_average()
+        self._final_average = self._context.replica.layout.state_dict(self._model, None, False)
+
+    def restore_final_average(self) -> None:
+        """Applies the final average again, if the script has stepped or restored its weights since it asked for it."""
+        if self._final_average is not None:
+            load(self._model, self._final_average)
+            self._final_average = self._final_vector = None
+
+    @torch.no_grad()
+    def _state_of(self, model: nn.Module, vector: Tensor | None, copies_frozen: bool = False) -> dict[str, Tensor]:
+        state = self._context.replica.layout.state_dict(model, vector, copies_frozen)
+        if self._runtime.node_sync is not None:
+            self._runtime.node_sync.complete(model, state, vector)
+        return state
+
+    def _wait_if_finished(self) -> bool:
+        """Waits for the final average if the run has finished. Returns whether the model holds it."""
+        runtime, without_average = self._runtime, (EndReason.STOP, EndReason.DEPARTED)
+        is_open = self._context.lifecycle.phase is not LifecyclePhase.CLOSED
+        if runtime.loop_state.end is not None and not runtime.has_finished and is_open:
+            # The script may have swapped in other weights, which must neither be averaged nor overwritten yet.
+            is_swapped = runtime.node_sync is None and bool(runtime.write_monitor.changed_parameters())
+            swapped = self._state_of(self._model, None) if is_swapped else None
+            runtime.wait_finished(reads_model=not is_swapped)
+            if self._context.run_state.end not in without_average:
+                self._final_average = self._state_of(self._model, None)
+            if swapped is not None:
+                self._final_vector = self._context.replica.parameters()
+                load(self._model, swapped)
+        return runtime.has_finished and self._context.run_state.end not in without_average
+
+    def _wait_vector(self) -> Tensor | None:
+        """Returns the latest mean, (D,), or None if the local model equals the mean, as before the first step."""
+        context, communicator, name = self._context, self._runtime.communicator, self._context.algorithm.name
+        if self._wait_if_finished():
+            return self._final_vector
+        if not communicator.has_begun or context.is_follower:
+            return None
+        if context.algorithm.uses_p2p or not context.algorithm.shares_run_state:
+            raise ConfigurationError(f"{name} has no mean of all replicas during training; evaluate this rank's model")
+        begin_s, averages_in_step = time.monotonic(), context.algorithm.communicate is None
+
+        def is_over() -> bool:  # after external writes, rounds wait for this thread to take a step
+            return communicator.ended.is_set() or context.run_state.awaits_writes
+
+        vector = context.means.wait_vector(0 if averages_in_step else context.timeout_s, is_over)
+        context.replica.counters.waited_s += time.monotonic() - begin_s
+        if vector is not None:
+            return vector
+        context.lifecycle.raise_failure()
+        if self._wait_if_finished():
+            return self._final_vector
+        where, advice = context.lifecycle.where, "Pass AveragingConfig(keep_mean=True) to attach"
+        if communicator.ended.is_set():
+            raise ConfigurationError(f"{where}: the run has ended early, and no mean was kept. {advice}")
+        if averages_in_step:
+            raise ConfigurationError(
+                f"{where}: {name} averages only inside optimizer.step(), so no mean is available yet. {advice}, and "
+                "request the mean after the first round"
+            )
+        raise PeerError(
+            f"{where}: no fragment of a mean has arrived for {context.timeout_s:g} s. Rounds begin when every rank has "
+            "its first gradient"
+        )
+
+
+@torch.no_grad()
+def load(model: nn.Module, state: Mapping[str, Tensor]) -> None:
+    """Copies a state dict into the model in place, skipping tensors that already share its memory."""
+    for name, tensor in model.state_dict(keep_vars=True).items():
+        if isinstance(tensor, Tensor) and memory_key(tensor) != memory_key(state[name]):
+            if tensor.shape != state[name].shape:  # a buffer that a forward pass has resized
+                tensor.resize_(state[name].shape)
+            tensor.copy_(state[name])
+
+
+def _deepcopy(model: nn.Module) -> nn.Module:
+    try:
+        return copy.deepcopy(model)
+    except (RuntimeError, TypeError, AssertionError) as error:  # fully_shard raises AssertionError
+        raise ConfigurationError(
+            f"the model cannot be copied ({error}). Load averaging.mean_weights() into a model that you have made in "
+            "the same way, and evaluate that"
+        ) from error

@@ -1,0 +1,86 @@
+"""Decides when a rank that leaves an elastic run has given all its progress to the other ranks.
+
+A dense round sends all that a rank has of one fragment. A sparse round sends one element in seven or fewer, and the
+rest stays on the rank. So while a rank leaves, the run uses dense rounds if the link allows it
+(`SharedRunState.codec`). Otherwise the rank keeps sending the largest part of what is left until a deadline.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+
+from lasgd.library.core.algorithm_requests import AllReduceInput, AllReduceResult, RoundPurpose
+from lasgd.library.core.ranges import Ranges, count, union
+from lasgd.library.core.replica import Replica
+from lasgd.library.core.replica_health import Health
+from lasgd.library.core.run_state import MAX_DEPARTURE_S, SharedRunState
+from lasgd.library.core.status_header import RankRequestFlags, flags_by_rank
+
+MAX_CYCLES_WITHOUT_UPDATES = 3
+"""For this many cycles, a rank that leaves sparse rounds repeats those in which another rank has sent no update."""
+
+
+class Departure:
+    """Tracks which elements a rank has sent completely since its last local step. Used by the communicator."""
+
+    def __init__(self, replica: Replica, run_state: SharedRunState):
+        self._replica, self._run_state = replica, run_state
+        self._loop_ended_s: float | None = None
+        self._sent: Ranges = ()
+        self._rounds = 0
+
+    def before_snapshot(self) -> None:
+        """Notes whether the training loop has ended. Only a snapshot that is taken afterwards has the last step."""
+        if self._loop_ended_s is None and self._replica.counters.has_left:
+            self._loop_ended_s = time.monotonic()
+
+    def count_round(self, sent: AllReduceInput, mean: AllReduceResult) -> None:
+        """Records a completed round, in which this rank has contributed `sent`."""
+        if self._loop_ended_s is None:
+            return
+        self._rounds += 1
+        if sent.purpose is RoundPurpose.STATUS or not sent.has_update:
+            return
+        # A rank that sends no update keeps the compression errors of this rank's steps, instead of averaging them.
+        assert mean.header is not None
+        is_incomplete = flags_by_rank(mean.header.numpy(), RankRequestFlags.NO_UPDATE).any()
+        is_patient = self._rounds <= MAX_CYCLES_WITHOUT_UPDATES * len(self._replica.fragments)
+        if is_incomplete and is_patient and self._run_state.controller.wire == "sparse":
+            return
+        if sent.weight:
+            is_complete = not (mean.is_sparse or mean.is_partial) or self._run_state.world_size == 1
+        else:  # of the ranks that contribute nothing, only a returning one has progress to send later
+            is_complete = self._replica.health is not Health.RETURNING
+        if is_complete:
+            self._sent = union([*self._sent, (sent.begin, sent.begin + sent.values.numel())])
+
+    def restart(self) -> None:
+        """Forgets what has been sent, because the flat vector has changed or the run continues with another mean."""
+        self._sent, self._rounds = (), 0
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the other ranks have all of this rank's progress."""
+        return count(self._sent) == self._replica.layout.size and not self._run_state.needs_leaving_ranks
+
+    @property
+    def is_due(self) -> bool:
+        """Whether this rank wants to leave, and has sent everything or has run out of time."""
+        if not self._replica.counters.is_leaving or self._loop_ended_s is None:
+            return False
+        has_sent_a_cycle = self._rounds >= len(self._replica.fragments)
+        is_late = time.monotonic() - self._loop_ended_s > MAX_DEPARTURE_S
+        return self.is_complete or (has_sent_a_cycle and is_late)
+
+    def warn_if_incomplete(self, reason: str) -> None:
+        """Logs a warning with `reason` if this rank leaves with progress that no other rank has."""
+        replica = self._replica
+        if not replica.is_healthy and replica.reset_reason is not Health.RETURNING:
+            reason = "it was being reset to the mean of the other ranks"
+        elif self.is_complete:
+            return
+        if replica.counters.local_steps:
+            logging.getLogger("lasgd").warning(
+                f"rank {replica.counters.rank} leaves without having sent all of its latest progress: {reason}"
+            )

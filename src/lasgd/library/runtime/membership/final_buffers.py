@@ -1,0 +1,36 @@
+"""Makes the buffers that are not averaged equal on all ranks at the end of a run, as DistributedDataParallel does.
+
+These are integer and boolean buffers, buffers that began with infinity or changed their shape, such as those of
+quantization observers, and masks that change every few steps.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import nn
+
+from lasgd.library.communication.rendezvous.group import RankGroup
+from lasgd.library.core.flat_layout import FlatLayout
+from lasgd.library.runtime.membership.broadcast import wait_broadcast, wait_resized
+from lasgd.library.runtime.membership.initial_sync import unique_state
+
+
+@torch.no_grad()
+def wait_equal_buffers(
+    group: RankGroup, model: nn.Module, layout: FlatLayout, has_trained: bool, timeout_s: float
+) -> None:
+    """Overwrites the model's buffers with those of the lowest rank that has trained. Collective; raises PeerError.
+
+    Only what differs is sent, which excludes the buffers in the final average.
+    """
+    names = {name for name, _ in model.named_buffers()}
+    buffers = [tensor for name, tensor in unique_state(model, layout.local).items() if name in names]
+    if not buffers or group.world_size == 1:
+        return
+
+    def synchronize() -> None:
+        source = wait_resized(group, buffers, has_trained, timeout_s)
+        if source is not None:
+            wait_broadcast(group, buffers, timeout_s, source, what="the final buffers")
+
+    group.wait_retrying(synchronize, timeout_s)

@@ -1,0 +1,141 @@
+"""Gives a joining rank the tensors that are not averaged, such as frozen parameters, before it asks for admission.
+
+The rank forms a group of two with any member. Their messages yield to those of the rounds, and the other members keep
+averaging without knowing of it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+import random
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from torch import Tensor, nn
+
+from lasgd.library.common.errors import MalformedMessageError, PeerError
+from lasgd.library.common.protocol import RandomId, Rank, decode, encode, require
+from lasgd.library.communication.network.message_stream import Message
+from lasgd.library.communication.network.messenger import Contact, Messenger
+from lasgd.library.communication.rendezvous.eviction_timeout import MAX_EVICTION_S
+from lasgd.library.communication.rendezvous.group import RankGroup
+from lasgd.library.communication.transport.base import TransportOptions
+from lasgd.library.communication.transport.zmq_transport import ZmqTransport
+from lasgd.library.core.status_header import RankStatusField
+from lasgd.library.runtime.engine.rank_context import RankContext
+from lasgd.library.runtime.lifecycle.component import BackgroundComponent
+from lasgd.library.runtime.membership.broadcast import wait_broadcast, wait_resized
+
+CHANNEL = "frozen weights"
+POLL_INTERVAL_S, MIN_QUEUEING_S = 0.1, 0.04
+MAX_TRANSFERS = 64
+"""A member ignores requests while it serves this many. Their senders then try another member."""
+
+
+class TransferRequest(NamedTuple):
+    """A joining rank's request. In each pair, the member comes first."""
+
+    ranks: tuple[Rank, Rank]
+    contacts: tuple[Contact, Contact]
+    channel: RandomId
+
+
+def decode_request(message: Message, own: Contact) -> TransferRequest:
+    """Returns the request in a `message` to the messenger `own`. Raises MalformedMessageError."""
+    sender, what = "a joining rank", "a request for the frozen weights"
+    request = decode(bytes(message), sender, what, schema=TransferRequest)
+    names = [contact.name for contact in request.contacts]
+    is_valid = names == [own.name, message.source] and len(set(names)) == len(set(request.ranks)) == 2
+    require(is_valid, sender, what, "it is not between its sender and this rank")
+    return request
+
+
+def wait_frozen_weights(group: RankGroup, tensors: Sequence[Tensor], timeout_s: float) -> None:
+    """Overwrites `tensors` with those of a member of the run that this rank is about to join. Raises PeerError."""
+    messenger, contacts = group.rendezvous.messenger, group.rendezvous.contacts
+    assert messenger is not None
+    if not tensors:
+        return
+    member = _wait_responsive(messenger, {rank: each for rank, each in contacts.items() if rank != group.rank})
+    request = TransferRequest((member, group.rank), (contacts[member], messenger.contact), os.urandom(8).hex())
+    messenger.send(contacts[member].name, CHANNEL, "", encode(request))
+    pair = _connect(messenger, 1, request)
+    try:
+        wait_resized(pair, tensors, False, timeout_s / 2)
+        wait_broadcast(pair, tensors, timeout_s / 2, what="frozen weights")  # leaves time for another member
+    finally:
+        group.progress_s = max(group.progress_s, pair.progress_s)
+        pair.leave()
+
+
+def _wait_responsive(messenger: Messenger, contacts: Mapping[int, Contact]) -> int:
+    """Returns a member that answers, because the lighthouse may not have evicted a dead one yet. Raises PeerError."""
+    deadline_s = time.monotonic() + MAX_EVICTION_S
+    for contact in contacts.values():
+        messenger.add(contact)
+    while time.monotonic() < deadline_s:
+        if ranks := [rank for rank, contact in contacts.items() if messenger.link(contact.name).route != "none"]:
+            return random.SystemRandom().choice(ranks)
+        time.sleep(POLL_INTERVAL_S / 10)
+    raise PeerError(f"no member of the run has answered within {MAX_EVICTION_S:g} s")
+
+
+class FrozenWeightServer(BackgroundComponent):
+    """Answers `wait_frozen_weights` from this rank's first step on, with one thread per joining rank."""
+
+    def __init__(self, context: RankContext, model: nn.Module, tensors: Sequence[Tensor]):
+        super().__init__("weight-server", None, context.lifecycle)
+        self._context, self._tensors = context, tensors
+        self._buffer_owners = {
+            id(buffer): (module, name)
+            for module in model.modules()
+            for name, buffer in module.named_buffers(recurse=False)
+        }
+
+    def _current(self, tensor: Tensor) -> Tensor:
+        """Returns the buffer that a module has assigned in place of `tensor`, or else `tensor` itself."""
+        if id(tensor) not in self._buffer_owners:
+            return tensor
+        current = getattr(*self._buffer_owners[id(tensor)], None)
+        return current if isinstance(current, Tensor) and current.dtype == tensor.dtype else tensor
+
+    def _run(self) -> None:
+        group, messenger, transfers = self._context.group, self._context.group.rendezvous.messenger, {}
+        assert messenger is not None
+        self._wait_begun()
+        while self._is_active() and group.is_open:
+            message = messenger.wait_receive(CHANNEL, "", POLL_INTERVAL_S)
+            transfers = {pair: thread for pair, thread in transfers.items() if thread.is_alive()}
+            if message is None or len(transfers) >= MAX_TRANSFERS:
+                continue
+            try:
+                pair = _connect(messenger, 0, decode_request(message, messenger.contact))
+            except MalformedMessageError as error:  # the sender is no member yet, so the run does not depend on it
+                logging.getLogger("lasgd").warning(f"rank {group.rank}: {error}")
+                continue
+            transfers[pair] = threading.Thread(target=self._serve, args=(pair, messenger, message.source), daemon=True)
+            transfers[pair].start()
+        for pair, thread in transfers.items():
+            pair.leave()
+            thread.join(self._context.timeout_s)
+
+    def _serve(self, pair: RankGroup, messenger: Messenger, name: str) -> None:
+        round_s = float(self._context.peer_stats.latest[:, RankStatusField.ROUND_S].min())
+        messenger.limit_queueing(name, max(MIN_QUEUEING_S, round_s / 4))  # a round passes the queue twice
+        with contextlib.suppress(PeerError):  # the joining rank reports it, or tries another member
+            timeout_s = self._context.config.start_timeout_s
+            tensors = [self._current(tensor) for tensor in self._tensors]
+            wait_resized(pair, tensors, True, timeout_s)
+            wait_broadcast(pair, tensors, timeout_s, what="frozen weights")
+        messenger.limit_queueing(name, math.inf)
+        pair.leave()
+
+
+def _connect(messenger: Messenger, index: int, request: TransferRequest) -> RankGroup:
+    options = TransportOptions(messenger=messenger, contacts=request.contacts, channel=request.channel)
+    return RankGroup.from_transport(ZmqTransport(index, options), request.ranks)

@@ -1,0 +1,208 @@
+"""Collects run statistics and user-logged metrics, and forwards them to files and experiment trackers.
+
+The training thread only queues values. A background thread reads them once per second, synchronizing with the GPU if
+necessary, and passes them to the sinks, which may be slow or fail without affecting training.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import threading
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor
+
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.runtime.lifecycle.component import RuntimeComponent
+from lasgd.library.runtime.monitoring.stats import TrainingStats
+
+LOG_INTERVAL_S = 1.0
+"""The seconds between two log entries."""
+
+MAX_QUEUED = 100_000
+"""The maximum number of queued `log` calls while a sink is slow. Beyond that, the oldest are dropped."""
+
+CLOSE_TIMEOUT_S = 30.0
+"""The timeout in seconds for writing the last log entry and closing the sinks at the end of a run."""
+
+
+EVALUATION_METRICS = ("top1", "val_loss")
+"""The names of validation metrics. Each logged value is recorded individually instead of only being averaged."""
+
+
+@dataclass(frozen=True)
+class LoggedEvaluation:
+    """Validation metrics that the training loop logged, with the point in the run at which it did."""
+
+    samples: int
+    """Samples that all ranks together had processed."""
+    elapsed_s: float
+    """Seconds since the start of the run."""
+    top1: float | None = None
+    val_loss: float | None = None
+
+
+@dataclass(frozen=True)
+class LogEntry:
+    """The run statistics and logged metrics of one logging interval."""
+
+    stats: TrainingStats
+    logged: Mapping[str, float]
+    """The mean of each metric that was logged since the previous entry."""
+    evaluations: Sequence[LoggedEvaluation] = ()
+
+
+class MetricsSink(Protocol):
+    """A destination for logged metrics. It is called on the logger's thread, and its errors only cause a warning."""
+
+    def add(self, entry: LogEntry) -> None:
+        """Writes the metrics of one logging period. Evaluation results may still arrive after `close`."""
+        ...
+
+    def close(self) -> None:
+        """Flushes and closes the sink at the end of training."""
+        ...
+
+
+class MetricsLogger(RuntimeComponent):
+    """Averages one rank's logged metrics on a background thread and writes them to the sinks once per second."""
+
+    def __init__(self, counters: RankCounters, stats: Callable[[], TrainingStats], samples: Callable[[], int]):
+        """Creates a logger without sinks. `samples` returns the number of samples processed by all ranks together."""
+        self.warn: Callable[[str], None] = logging.getLogger("lasgd").warning
+        """The function that receives warnings, such as the first failure of each sink."""
+        self._counters, self._stats, self._samples = counters, stats, samples
+        self._sinks: list[MetricsSink] = []
+        self._failed: set[int] = set()
+        self._logged: deque[tuple[dict[str, Any], Any]] = deque(maxlen=MAX_QUEUED)
+        self._evaluations: deque[tuple[int, float, Mapping[str, Any], Any]] = deque(maxlen=MAX_QUEUED)
+        self._thread: threading.Thread | None = None
+        self._closing = threading.Event()
+        self._has_ended = False
+
+    def add_sink(self, sink: MetricsSink) -> None:
+        """Registers `sink` to receive all metrics that are logged from now on. Call it before `start`."""
+        self._sinks.append(sink)
+
+    # Training thread
+
+    def log(self, metrics: dict[str, Any]) -> None:
+        """Queues scalar `metrics` without a GPU sync, and takes ownership of the dict. Blocks only after `close`."""
+        stream = None
+        for name, value in metrics.items():
+            if isinstance(value, Tensor):
+                if value.numel() != 1:
+                    raise ConfigurationError(f"log takes single numbers, and {name} has the shape {tuple(value.shape)}")
+                if value.device.type == "cpu":
+                    metrics[name] = value.item()
+                else:  # item() would sync; clone, because the caller may modify the tensor before it is read
+                    metrics[name] = value.detach().clone()
+                    stream = torch.cuda.current_stream(value.device) if value.is_cuda else None
+            elif type(value) is not float:
+                metrics[name] = to_float(name, value)
+        if not metrics.keys().isdisjoint(EVALUATION_METRICS):
+            self._evaluations.append((self._samples(), self._counters.elapsed_s, metrics, stream))
+        self._logged.append((metrics, stream))
+        if self._thread is None:
+            self._start_thread()
+        if self._closing.is_set():
+            self.wait_closed(0.0)
+            self._write()
+
+    def start(self) -> None:
+        """Starts the logging thread if there are sinks. Otherwise the first call to `log` starts it."""
+        if self._sinks:
+            self._start_thread()
+
+    def close(self) -> None:
+        """Signals the logging thread to write the last metrics and exit."""
+        self._closing.set()
+
+    def wait_closed(self, timeout_s: float) -> None:
+        """Waits until the last metrics have been written and the sinks are closed."""
+        if self._thread is not None:
+            self._thread.join(max(timeout_s, CLOSE_TIMEOUT_S))
+        elif not self._has_ended:
+            self._end()
+
+    def _start_thread(self) -> None:
+        if self._thread is None and not self._closing.is_set():
+            self._thread = threading.Thread(target=self._run, name="lasgd-metrics", daemon=True)
+            self._thread.start()
+
+    # Logging thread
+
+    def _run(self) -> None:
+        while not self._closing.wait(LOG_INTERVAL_S):
+            self._call_guarded(self, self._write)
+        self._end()
+
+    def _end(self) -> None:
+        self._has_ended = True
+        self._call_guarded(self, self._write)
+        for sink in self._sinks:
+            self._call_guarded(sink, sink.close)
+
+    def _write(self) -> None:
+        logged = self._read_logged()
+        self._counters.loss = logged.get("loss", self._counters.loss)
+        if self._sinks:
+            entry = LogEntry(self._stats(), logged, self._read_evaluations())
+            for sink in self._sinks:
+                self._call_guarded(sink, functools.partial(sink.add, entry))
+
+    def _read_logged(self) -> dict[str, float]:
+        series: dict[str, list[Any]] = {}
+        stream = None
+        for _ in range(len(self._logged)):
+            metrics, latest = self._logged.popleft()
+            stream = latest or stream
+            for name, value in metrics.items():
+                series.setdefault(name, []).append(value)
+        with _stream_context(stream):
+            return {name: _mean(values) for name, values in series.items()}
+
+    def _read_evaluations(self) -> list[LoggedEvaluation]:
+        evaluations = []
+        for _ in range(len(self._evaluations)):
+            samples, elapsed_s, metrics, stream = self._evaluations.popleft()
+            with _stream_context(stream):
+                values = {name: float(metrics[name]) for name in EVALUATION_METRICS if name in metrics}
+            evaluations.append(LoggedEvaluation(samples, elapsed_s, **values))
+        return evaluations
+
+    def _call_guarded(self, source: object, action: Callable[[], None]) -> None:
+        try:
+            action()
+        except Exception as error:  # a tracker may raise anything
+            if id(source) not in self._failed:
+                self._failed.add(id(source))
+                self.warn(f"{error or type(error).__name__}; training continues")
+
+
+def _stream_context(stream: Any) -> contextlib.AbstractContextManager[Any]:
+    """Returns a context that selects the CUDA `stream` that produced the metrics, so reads follow their writes."""
+    return contextlib.nullcontext() if stream is None else torch.cuda.stream(stream)
+
+
+def to_float(name: str, value: Any) -> float:
+    """Returns the metric `value` as a float. Raises ConfigurationError if it is not a number."""
+    with contextlib.suppress(TypeError, ValueError):
+        if not isinstance(value, str):
+            return float(value)
+    raise ConfigurationError(f"metrics are numbers or tensors that hold one, and {name} is {value!r}")
+
+
+def _mean(values: list[Any]) -> float:
+    on_device = [value.reshape(()) for value in values if isinstance(value, Tensor)]
+    metrics = [value for value in values if not isinstance(value, Tensor)]
+    if on_device:
+        metrics += torch.stack(on_device).tolist()  # waits for the device once
+    return sum(metrics) / len(metrics)

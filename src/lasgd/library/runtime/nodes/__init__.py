@@ -1,0 +1,1 @@
+"""Multi-GPU nodes, whose ranks train synchronously and take part in a run as one member."""

@@ -1,1 +1,0 @@
-"""Starts, supervises and restarts the local ranks of `lasgd train`."""

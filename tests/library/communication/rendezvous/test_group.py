@@ -1,0 +1,80 @@
+"""Static and elastic runs use the same group and the same transport factory. Only the policy differs."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+
+import pytest
+import torch
+
+import lasgd
+from helpers import LIMIT_S, small_model, until_finished
+from lasgd import AveragingConfig, ConfigurationError, MembershipPolicy, PeerError, RankGroup
+from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.store_server import StoreServer
+from lasgd.library.communication.rendezvous.base import StaticRendezvous
+from lasgd.library.communication.rendezvous.membership_service import MembershipService
+from lasgd.library.communication.transport.scripted import ScriptedNetwork
+
+
+class ShrinkingRendezvous(StaticRendezvous):
+    """Starts with two ranks, of which rank 1 is already lost, and continues with rank 0 alone."""
+
+    def __init__(self):
+        network = ScriptedNetwork(2, deliver_at_once=True)
+        network.group(1).leave("out of memory")
+        super().__init__(network.group(0))
+        self.has_model = True
+
+    def wait_next(self, has_failed):
+        self.members = (0,)
+        return ScriptedNetwork(1, deliver_at_once=True).group(0)
+
+
+def exchange_after_a_loss(policy: MembershipPolicy) -> list[bytes]:
+    group = RankGroup(ShrinkingRendezvous(), policy)
+    return group.wait_retrying(lambda: group.wait_exchange("topic", b"value", LIMIT_S), LIMIT_S)
+
+
+def test_the_policy_alone_decides_whether_a_lost_rank_ends_the_run():
+    assert exchange_after_a_loss(MembershipPolicy.CONTINUE) == [b"value"]
+    with pytest.raises(PeerError, match="out of memory"):
+        exchange_after_a_loss(MembershipPolicy.ABORT)
+
+
+@pytest.mark.parametrize("elastic", [False, True])
+def test_a_second_transport_needs_only_a_factory(elastic, monkeypatch):
+    network, secret = ScriptedNetwork(1, deliver_at_once=True), Secret.generate()
+    monkeypatch.setenv("LASGD_SECRET", secret.environment()["LASGD_SECRET"])
+    model = small_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    with StoreServer("127.0.0.1", 0, secret, [MembershipService(1, is_new=True)]) as server:
+        config = AveragingConfig(
+            lighthouse=server.address if elastic else None, transport=lambda store, rank, *_: network.group(rank)
+        )
+        with lasgd.attach(model, optimizer, samples=5, batch_size=1, config=config) as averaging:
+            until_finished(0, model, averaging, optimizer)
+    assert averaging.group.policy is MembershipPolicy.select(elastic)
+    assert network.collectives > averaging.stats().rounds > 0
+
+
+def test_a_static_run_refuses_to_wait_for_ranks_that_cannot_join():
+    model, config = small_model(), AveragingConfig(min_ranks=2, wait_for_ranks=True)
+    with pytest.raises(ConfigurationError, match="can only join an elastic run"):
+        lasgd.attach(model, torch.optim.SGD(model.parameters()), samples=5, batch_size=1, config=config)
+
+
+def test_attach_has_at_most_thirteen_parameters_and_its_config_is_frozen():
+    assert len(inspect.signature(lasgd.attach).parameters) <= 13
+    with pytest.raises(dataclasses.FrozenInstanceError):
+        AveragingConfig().wire = "int8"
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("lighthouse", "host"), ("min_ranks", 0), ("ddp", "no"), ("transport", "nccl"), ("must_match", [1])],
+)
+def test_an_invalid_config_cannot_be_created(name, value):
+    with pytest.raises(ConfigurationError, match=f"{name} should be"):
+        AveragingConfig(**{name: value})

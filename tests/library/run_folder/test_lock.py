@@ -1,0 +1,67 @@
+"""One run at a time in a run folder."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import subprocess
+import sys
+
+import pytest
+
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.run_folder.lock import lock_folder, prepare_run_folder
+
+
+def test_a_locked_folder_is_refused_until_it_is_released(tmp_path):
+    in_use = pytest.raises(ConfigurationError, match="another lasgd process is using")
+    with lock_folder(tmp_path), in_use, lock_folder(tmp_path):
+        pass
+    with lock_folder(tmp_path):
+        pass
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_lock_ends_with_its_process_and_is_not_inherited(tmp_path):
+    program = (
+        "import subprocess, sys\n"
+        "from pathlib import Path\n"
+        "from lasgd.library.run_folder.lock import lock_folder\n"
+        "claim = lock_folder(Path(sys.argv[1]))\n"
+        "claim.__enter__()\n"
+        "child = subprocess.Popen(['sleep', '30'], stdout=subprocess.DEVNULL)\n"
+        "print(child.pid, flush=True)\n"
+        "sys.stdin.read()\n"
+    )
+    process = subprocess.Popen(
+        [sys.executable, "-c", program, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    )
+    assert process.stdout is not None
+    child = int(process.stdout.readline())
+    try:
+        with pytest.raises(ConfigurationError), lock_folder(tmp_path):
+            pass
+        process.kill()
+        process.wait(30)
+        with lock_folder(tmp_path):
+            pass
+    finally:
+        subprocess.run(["kill", str(child)], check=False)
+        process.communicate()
+
+
+def test_two_runs_that_start_together_do_not_both_take_an_empty_folder(tmp_path):
+    in_use = pytest.raises(ConfigurationError, match="is using")
+    with prepare_run_folder(tmp_path / "run", None), in_use, prepare_run_folder(tmp_path / "run", None):
+        pass
+    with prepare_run_folder(tmp_path / "run", None):
+        pass
+
+
+def test_locking_does_nothing_on_a_file_system_without_locks(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.ENOTSUP, "not supported")
+
+    monkeypatch.setattr(fcntl, "flock", refuse)
+    with lock_folder(tmp_path), lock_folder(tmp_path):
+        pass

@@ -1,0 +1,147 @@
+"""Copying tensors and checkpoints to the ranks that lack them, and only as far as they lack them."""
+
+from __future__ import annotations
+
+import io
+import sys
+from collections import Counter
+
+import pytest
+import torch
+from torch import nn
+
+import lasgd
+from helpers import LIMIT_S, raise_any, train_step, values, wait_all
+from lasgd.library.checkpoint.transfer import wait_newest
+from lasgd.library.common.transfer_progress import TransferProgress
+from lasgd.library.communication.transport.scripted import ScriptedNetwork, ScriptedTransport
+from lasgd.library.runtime.membership.broadcast import PIECE_BYTES, wait_broadcast
+
+
+@pytest.fixture
+def received(monkeypatch) -> Counter[int | str]:
+    """The bytes of tensors that each rank has received, and the number and the bytes of rank 0's exchanges."""
+    counts = Counter()
+    broadcast, all_to_all = ScriptedTransport.wait_broadcast, ScriptedTransport.wait_all_to_all
+    exchange = ScriptedTransport.wait_exchange
+
+    def counted_broadcast(self, tensor, source, timeout_s):
+        counts[self.rank] += tensor.nbytes * (self.rank != source)
+        return broadcast(self, tensor, source, timeout_s)
+
+    def counted_all_to_all(self, header, chunks, rows, timeout_s):
+        counts[self.rank] += sum(row.nbytes for row in rows)
+        return all_to_all(self, header, chunks, rows, timeout_s)
+
+    def counted_exchange(self, topic, value, timeout_s):
+        counts.update({"exchanges": 1, "exchanged": len(value)} if self.rank == 0 else {})
+        return exchange(self, topic, value, timeout_s)
+
+    monkeypatch.setattr(ScriptedTransport, "wait_broadcast", counted_broadcast)
+    monkeypatch.setattr(ScriptedTransport, "wait_all_to_all", counted_all_to_all)
+    monkeypatch.setattr(ScriptedTransport, "wait_exchange", counted_exchange)
+    return counts
+
+
+def on_all_ranks(n: int, function) -> list:
+    network = ScriptedNetwork(n, deliver_at_once=True)
+    groups = [lasgd.RankGroup.from_transport(network.group(rank)) for rank in range(n)]
+    return raise_any(wait_all([lambda group=group: function(group) for group in groups]))
+
+
+def adapted_model(base_seed: int, adapter_seed: int) -> nn.Sequential:
+    """A small trainable model that carries 1.2 MB of frozen weights."""
+    torch.manual_seed(adapter_seed)
+    model = nn.Sequential(nn.Linear(4, 2))
+    base = torch.randn(300_000, generator=torch.Generator().manual_seed(base_seed))
+    model.base = nn.Parameter(base, requires_grad=False)
+    return model
+
+
+def test_each_rank_receives_only_the_pieces_that_it_lacks(received):
+    large, small = torch.randn(PIECE_BYTES), torch.arange(5)  # four pieces, and one
+    tensors = [[large.clone(), small.clone()] for _ in range(4)]
+    tensors[0][0][-1] = tensors[3][0][0] = tensors[3][1][0] = 7
+    on_all_ranks(4, lambda group: wait_broadcast(group, tensors[group.rank], LIMIT_S, source=1))
+    assert all(torch.equal(own[0], large) and torch.equal(own[1], small) for own in tensors)
+    assert [received[rank] for rank in range(4)] == [PIECE_BYTES, 0, 0, PIECE_BYTES + small.nbytes]
+
+
+def test_tensors_of_any_dtype_and_strides_arrive_and_the_source_may_be_in_a_backward_pass():
+    def make(seed: int) -> list[torch.Tensor]:
+        x = torch.randn(600, 600, generator=torch.Generator().manual_seed(seed))
+        return [x.clone().t(), x[0, :3] > 0, x[0, 0].double(), x.bfloat16()[:1, 0], x[:0], x.clone()[::2, 1]]
+
+    tensors = [make(0), make(1)]
+    loss = (torch.ones(1, requires_grad=True) * tensors[0][0]).sum()
+    on_all_ranks(2, lambda group: wait_broadcast(group, tensors[group.rank], LIMIT_S))
+    loss.backward()  # raises if a saved tensor was modified in place
+    assert all(map(torch.equal, tensors[1], make(0)))
+
+
+def test_ranks_with_equal_weights_start_after_one_exchange_of_digests(received):
+    models = [adapted_model(0, 0) for _ in range(3)]
+
+    def rank(group: lasgd.RankGroup) -> None:
+        model = models[group.rank]
+        lasgd.attach(model, torch.optim.SGD(model.parameters(), lr=0.1), samples=9, batch_size=1, group=group).close()
+
+    on_all_ranks(3, rank)
+    assert received.keys() == {"exchanges", "exchanged"}
+    assert received["exchanges"] == 1 and received["exchanged"] < 100
+
+
+def test_a_checkpoint_travels_without_the_weights_that_the_receiver_has(received, tmp_path):
+    saved, path = adapted_model(0, 0), tmp_path / "model.pt"
+    torch.save(saved.state_dict(), path)
+    models = [saved, adapted_model(0, 1), adapted_model(1, 1)]
+
+    def rank(group: lasgd.RankGroup):
+        return wait_newest(group, None if group.rank else (1, path), tmp_path, LIMIT_S, [models[group.rank]])
+
+    assert {copy.read_bytes() for copy in on_all_ranks(3, rank)} == {path.read_bytes()}
+    assert 0 < received[1] < 5000 and received[2] == path.stat().st_size
+
+
+def test_a_resumed_run_sends_neither_initial_weights_nor_frozen_weights_that_a_rank_has(received, tmp_path):
+    def launch(folders: str, models: list[nn.Sequential], steps: int) -> list[torch.Tensor]:
+        def rank(group: lasgd.RankGroup) -> torch.Tensor:
+            model, run = models[group.rank], tmp_path / folders[group.rank]
+            optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+            with lasgd.attach(model, optimizer, samples=10**9, batch_size=1, run=run, group=group) as averaging:
+                at_start = values(model)
+                for seed in averaging.batches([group.rank]) if steps else ():
+                    train_step(model, optimizer, seed)
+                    if averaging.counters.local_steps == steps:
+                        averaging.stop()
+                averaging.stop()
+            return at_start
+
+        received.clear()
+        return on_all_ranks(2, rank)
+
+    first, _ = launch("aa", [adapted_model(0, 0), adapted_model(0, 0)], steps=3)
+    for folders, base_seed in (("aa", 1), ("ab", 0)):  # rank 1 has its shard, or else the frozen weights
+        _, resumed = launch(folders, [adapted_model(2, 2), adapted_model(base_seed, 1)], steps=0)
+        assert torch.equal(resumed[:300_000], first[:300_000])
+        assert received[1] < 50_000
+
+
+def test_progress_is_a_bar_on_a_terminal_and_log_lines_otherwise(monkeypatch, caplog):
+    def transfer(total_bytes: int) -> None:
+        progress = TransferProgress("rank 1 receives weights", total_bytes)
+        for _ in range(100):
+            progress.advance(total_bytes // 100)
+        progress.close()
+
+    transfer(1000)
+    transfer(5 * 10**6)
+    assert [message.partition(" in ")[0] for message in caplog.messages] == [
+        "rank 1 receives weights: 0.0 of 5.0 MB",
+        "rank 1 receives weights: 5.0 of 5.0 MB",
+    ]
+    monkeypatch.setattr(sys, "stderr", terminal := io.StringIO())
+    terminal.isatty = lambda: True
+    transfer(5 * 10**6)
+    assert f"\rrank 1 receives weights [{'#' * 20}] 5.0 of 5.0 MB" in terminal.getvalue()
+    assert terminal.getvalue().count("\n") == 1 and len(caplog.messages) == 2

@@ -1,0 +1,36 @@
+"""Who waits for several rounds is patient as long as rounds end."""
+
+from __future__ import annotations
+
+import threading
+from types import SimpleNamespace
+
+import torch
+
+from lasgd.library.core import timeouts as silence
+from lasgd.library.core.mean_collector import MeanCollector
+from lasgd.library.core.run_state import SharedRunState
+
+
+def test_a_mean_may_take_longer_than_the_time_out_if_parts_of_it_come_in_time(monkeypatch):
+    now_s = [0.0]
+    monkeypatch.setattr(silence, "time", SimpleNamespace(monotonic=lambda: now_s[0]))
+    keeper, run_state, begins = MeanCollector(8, torch.float32), SharedRunState(1, samples=10), iter(range(8))
+
+    class Rounds(threading.Event):
+        """Whoever waits for the mean sees a round end, 40 s after the one before."""
+
+        def wait(self, timeout: float | None = None) -> bool:
+            begin = next(begins)
+            now_s[0] += 40
+            keeper.take(begin, torch.full((1,), float(begin)), run_state)
+            return self.is_set()
+
+    keeper._is_complete = Rounds()
+    vector = keeper.wait_vector(60, lambda: False)
+    assert vector is not None
+    assert vector.tolist() == list(range(8))
+
+
+def test_it_is_given_up_if_nothing_comes():
+    assert MeanCollector(8, torch.float32).wait_vector(0.2, lambda: False) is None

@@ -1,0 +1,185 @@
+"""Two nodes of two ranks: within a node they wait for each other in every step, between nodes nobody waits."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.core.flat_layout import FlatLayout
+from lasgd.library.core.replica_health import Health, NodeHealth
+from lasgd.library.core.status_header import HEADER_COLUMNS
+from lasgd.library.runtime.nodes.intra_node_sync import NodeSyncIntervalTuner
+from lasgd.library.runtime.nodes.multi_gpu_node import _check_equal_sizes, _local_shards
+from ports import free_port
+from warm_python import server
+
+TIMEOUT_S = 300
+"""The limit for one run. Ranks that wait for each other in every step are many times slower on a busy machine."""
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(TIMEOUT_S + 30)]
+
+STEPS = 300
+TEST = torch.randn(512, 6, generator=torch.Generator().manual_seed(9))
+SICK_STEP = 5
+FRAGMENTS = 2
+LEARNT = 0.5
+"""The error that training ends below. It begins at 6."""
+
+
+def digest(tensors) -> str:
+    return hashlib.sha256(b"".join(t.detach().numpy().tobytes() for t in tensors)).hexdigest()
+
+
+def train(rank: int, port: int, folder: str, kind: str, wire: str) -> None:
+    """One of four ranks, of which the first holds NaN for a while. Notes what its model was after every local step."""
+    os.environ.update(RANK=str(rank), WORLD_SIZE="4", MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
+    import torch.distributed as dist
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.nn.parallel import DistributedDataParallel
+
+    import lasgd
+    from lasgd.library.core import run_state
+
+    run_state.MIN_END_S = run_state.END_SHARE = 0.0  # as on a slow link, sparse rounds end without an exact average
+    torch.set_num_threads(1)
+    dist.init_process_group("gloo")
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("nodes", "ranks"))["ranks"]
+    torch.manual_seed(rank // 2)  # nodes begin with different models, and attach makes them equal
+    norm = nn.LayerNorm if kind == "sharded, without buffers" else nn.BatchNorm1d
+    model = nn.Sequential(nn.Linear(6, 32), norm(32), nn.ReLU(), nn.Linear(32, 1))
+    if kind == "whole":
+        model = DistributedDataParallel(model, device_mesh=mesh)
+    else:
+        from torch.distributed.fsdp import fully_shard  # which takes a second
+
+        fully_shard(model, mesh=mesh)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+    config = lasgd.AveragingConfig(fragments=FRAGMENTS, wire=wire)
+    averaging = lasgd.attach(model, optimizer, samples=4 * 8 * STEPS, batch_size=8, config=config)
+    data = torch.Generator().manual_seed(rank)
+    after: list[str] = []
+    while not averaging.finished:
+        x = torch.randn(8, 6, generator=data)
+        loss = (averaging.model(x) - x.sum(1, keepdim=True)).square().mean()
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if rank == 0 and len(after) == SICK_STEP:
+            with torch.no_grad():
+                next(iter(model.parameters())).fill_(torch.nan)
+        after.append(digest(model.parameters()) if kind == "whole" else "")
+    averaging.wait_end()
+    own = [getattr(p, "_local_tensor", p) for p in model.parameters()]
+    incidents = averaging.run_state.health_incidents
+    told = {
+        "after": after,
+        "end": digest(own),
+        "mean": digest(
+            [getattr(t, "_local_tensor", t) for t in averaging.mean_weights().values() if t.is_floating_point()]
+        ),
+        "samples": averaging.run_state.samples,
+        "members": averaging.group.members,
+        "sent": averaging.bytes_sent,
+        "rounds": averaging.run_state.round,
+        "flush_cycles": averaging.run_state.flush_cycles,
+        "sick": [incident.rank for incident in incidents],
+        "not finite": [incident.rank for incident in incidents if incident.health is Health.NOT_FINITE],
+    }
+    model.eval()
+    with torch.no_grad():
+        told["error"] = (averaging.model(TEST) - TEST.sum(1, keepdim=True)).square().mean().item()
+    averaging.finish()
+    Path(folder, f"{rank}.json").write_text(json.dumps(told))
+    dist.destroy_process_group()
+
+
+def run(folder: Path, kind: str, wire: str = "auto") -> list[dict]:
+    port = free_port()
+    ranks = [server.Process(target=train, args=(r, port, str(folder), kind, wire), daemon=True) for r in range(4)]
+    for rank in ranks:
+        rank.start()
+    for rank in ranks:
+        rank.join(TIMEOUT_S)
+    assert [rank.exitcode for rank in ranks] == [0] * 4
+    return [json.loads((folder / f"{rank}.json").read_text()) for rank in range(4)]
+
+
+@pytest.mark.slow
+def test_ranks_of_a_node_have_the_same_model_after_every_step_and_all_have_it_at_the_end(tmp_path):
+    told = run(tmp_path, "whole")
+    assert_they_learnt_although_one_held_nan(told)
+    for one, other in (told[:2], told[2:]):
+        differs = [step for step, pair in enumerate(zip(one["after"], other["after"], strict=True)) if len({*pair}) > 1]
+        assert differs == ([SICK_STEP] if one is told[0] else [])
+    assert told[0]["after"] != told[2]["after"], "nodes do not wait for each other"
+    assert len({rank["end"] for rank in told}) == 1
+    assert len({rank["mean"] for rank in told}) == 1
+    assert [rank["members"] for rank in told] == [[0, 2]] * 4
+    model = 4 * (6 * 32 + 32 + 4 * 32 + 32 + 1)
+    sent = sum(rank["sent"] for rank in told[:2]) - 2 * 8 * HEADER_COLUMNS * told[0]["rounds"]
+    assert sent < 1.1 * model * told[0]["rounds"] / FRAGMENTS, "one model per node and cycle, not one per rank"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["sharded", "sharded, without buffers"])
+def test_the_shards_of_a_model_are_averaged_with_the_same_shards_of_other_nodes(tmp_path, kind):
+    told = run(tmp_path, kind)
+    assert_they_learnt_although_one_held_nan(told)
+    assert [rank["end"] for rank in told[:2]] == [rank["end"] for rank in told[2:]]
+    assert told[0]["end"] != told[1]["end"]
+    assert [rank["members"] for rank in told] == [[0, 2], [1, 3], [0, 2], [1, 3]]
+    # A busy machine can add a reset for divergence, while the cleared momentum builds up again.
+    assert [rank["sick"][0] for rank in told] == [0, 1, 0, 1], "the whole node takes the others' mean"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["whole", "sharded"])
+def test_nodes_learn_and_end_identical_with_sparse_rounds_over_gloo(tmp_path, kind):
+    told = run(tmp_path, kind, "sparse")
+    assert_they_learnt_although_one_held_nan(told)
+    assert told[0]["flush_cycles"] and told[2]["flush_cycles"]
+    assert [rank["end"] for rank in told[:2]] == [rank["end"] for rank in told[2:]]
+
+
+def assert_they_learnt_although_one_held_nan(told: list[dict]) -> None:
+    assert all(rank["samples"] >= 4 * 8 * STEPS for rank in told)
+    assert len({rank["error"] for rank in told}) == 1
+    assert told[0]["not finite"] == [0], "no NaN survives the recovery"
+    assert told[0]["error"] < LEARNT
+
+
+@pytest.mark.parametrize(("talk_s", "steps"), [(0.0001, 1), (0.004, 4), (0.1, 4)])
+def test_ranks_talk_the_more_seldom_the_longer_it_takes_beside_a_step_of_50_ms(monkeypatch, talk_s, steps):
+    now_s = 100.0
+    monkeypatch.setattr("time.monotonic", lambda: now_s)
+    pauses = NodeSyncIntervalTuner()
+    for _ in range(5):
+        now_s += 0.05 * pauses.steps
+        pauses.begin()
+        now_s += talk_s
+        pauses.end(pauses.steps)
+    assert pauses.steps == steps
+
+
+def test_a_rank_that_is_sick_shows_nothing_before_its_whole_node_can():
+    assert [who.allows_merge(is_healthy=False) for who in NodeHealth] == [True, False, False, True]
+    assert [who.allows_merge(is_healthy=True) for who in NodeHealth] == [True, True, False, True]
+
+
+def test_a_rank_with_nothing_to_train_averages_a_single_zero():
+    model = nn.Linear(3, 3, bias=False)
+    assert [slot.name for slot in FlatLayout(_local_shards(model, True)).slots] == ["weight"]
+    layout = FlatLayout(_local_shards(model.requires_grad_(False), True))
+    assert (layout.size, layout.slots[0].tensor().tolist(), len(layout.frozen)) == (1, [0.0], 1)
+
+
+def test_sharded_nodes_with_different_numbers_of_ranks_are_refused_in_a_static_run():
+    with pytest.raises(ConfigurationError, match=r"ranks 3, 4 are 2, ranks 0, 1, 2 are 3\. With fully_shard, start"):
+        _check_equal_sizes(((0, 1, 2), (3, 4)))

@@ -1,0 +1,111 @@
+"""A rank that takes no local steps any more is named, and ends nothing."""
+
+from __future__ import annotations
+
+import time
+
+import numpy as np
+import pytest
+
+from helpers import LIMIT_S, raise_any, run_attached, train_step
+from lasgd.library.core.status_header import HEADER_COLUMNS, RankStatusField
+from lasgd.library.runtime.monitoring import stall_detector
+from lasgd.library.runtime.monitoring.stall_detector import MIN_STALL_S, StallDetector
+
+RANKS = range(3)
+
+
+class SimulatedRounds:
+    """Three ranks in virtual time, of which each round tells `rank` how many steps they have taken."""
+
+    def __init__(self, rank: int = 0, step_s: float = 0.1) -> None:
+        self.notes: list[str] = []
+        self.detector = StallDetector()
+        self.detector.set_logger(rank, self.notes.append)
+        self.table = np.zeros((3, HEADER_COLUMNS))
+        self.table[:, RankStatusField.STEP_S] = step_s
+        self.now_s = 0.0
+
+    def rounds(self, seconds: float, moving: tuple[int, ...] = (0, 1, 2)) -> None:
+        for _ in range(round(seconds)):
+            self.now_s += 1.0
+            self.table = self.table.copy()
+            self.table[list(moving), RankStatusField.LOCAL_STEPS] += 10
+            self.detector.update(RANKS, self.table, self.now_s)
+
+
+def test_a_rank_without_steps_is_named_with_the_time_and_again_when_it_continues():
+    run = SimulatedRounds()
+    run.rounds(10)
+    run.rounds(MIN_STALL_S, moving=(0, 1))
+    assert (run.notes, run.detector.stalled) == ([], {})
+    run.rounds(20, moving=(0, 1))
+    assert run.detector.stalled == {2: 50.0}
+    assert len(run.notes) == 1
+    assert run.notes[0].startswith("rank 2 has taken no local step for 31 s, since ")
+    run.rounds(1)
+    assert run.detector.stalled == {}
+    assert run.notes[1:] == ["rank 2 takes local steps again, after 51 s"]
+
+
+def test_slow_steps_and_pauses_as_long_as_earlier_ones_are_not_reported():
+    run = SimulatedRounds(step_s=10.0)
+    run.rounds(10)
+    run.rounds(190, moving=(0, 1))  # a step of usually 10 s
+    run.rounds(1)
+    assert run.notes == []
+    run = SimulatedRounds()
+    run.rounds(10)
+    run.rounds(60, moving=(1, 2))  # rank 0 evaluates
+    run.rounds(10)
+    assert len(run.notes) == 2
+    run.rounds(100, moving=(1, 2))
+    run.rounds(1)
+    assert len(run.notes) == 2
+
+
+def test_a_rank_that_has_left_does_not_stall():
+    run = SimulatedRounds()
+    run.rounds(10)
+    run.table[2, RankStatusField.LEFT] = 1
+    run.rounds(1000, moving=(0, 1))
+    assert run.notes == []
+
+
+@pytest.mark.parametrize("rank, notes", [(0, 1), (1, 0), (2, 1)])
+def test_the_leader_reports_and_the_one_concerned_names_its_line(rank, notes):
+    run = SimulatedRounds(rank)
+    run.rounds(10)
+    run.rounds(40, moving=(0, 1))
+    assert len(run.notes) == notes
+    assert [f"It is stalled at {__file__}, line " in note for note in run.notes] == [rank == 2] * notes
+
+
+def test_a_rank_that_is_stuck_is_named_while_the_others_continue(monkeypatch):
+    monkeypatch.setattr(stall_detector, "MIN_STALL_S", 0.2)
+    monkeypatch.setattr(stall_detector, "STEP_TIME_FACTOR", 0.0)
+    notes: dict[int, list[str]] = {0: [], 1: []}
+    seen = []
+
+    def stall_reports(rank: int) -> list[str]:  # on a busy machine there may be notes of rank 0, too
+        return [note for note in notes[rank] if note.startswith("rank 1 has taken no local step for ")]
+
+    def names_this_file() -> bool:  # and of earlier steps that were slow
+        return any(f"It is stalled at {__file__}, line " in note for note in stall_reports(1))
+
+    def loop(rank, model, averaging, optimizer):
+        averaging.metrics_logger.warn = notes[rank].append
+        while not averaging.finished:
+            train_step(model, optimizer, rank)
+            if rank == 1 and averaging.counters.local_steps == 20:
+                deadline_s = time.monotonic() + LIMIT_S / 2
+                while time.monotonic() < deadline_s:
+                    if stall_reports(0) and names_this_file() and averaging.stats().own.state == "stalled":
+                        break
+                    time.sleep(0.01)
+                seen.append(averaging.stats().own)
+                averaging.stop()
+
+    raise_any(run_attached(2, "lasgd", loop, samples=10**9))
+    assert stall_reports(0) and names_this_file()
+    assert seen[0].state == "stalled" and seen[0].stalled_s > 0.2

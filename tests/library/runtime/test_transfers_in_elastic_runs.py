@@ -1,0 +1,315 @@
+"""What a rank receives when it starts, joins or returns, with ranks in threads around a real lighthouse."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import shutil
+import threading
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+import lasgd
+from helpers import LIMIT_S, train_step, values
+from lasgd.library.common.errors import PeerError
+from lasgd.library.communication.network.messenger import Contact
+from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.store_server import StoreServer
+from lasgd.library.communication.rendezvous.lighthouse_client import LighthouseRendezvous
+from lasgd.library.communication.rendezvous.membership_service import MembershipService
+from lasgd.library.core.algorithm_requests import FailedResponse
+from lasgd.library.core.replica_health import Health
+from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.runtime.membership import broadcast
+from lasgd.library.runtime.membership.frozen_weights import _wait_responsive
+from lasgd.library.runtime.membership.manager import MembershipManager
+from lasgd.library.runtime.membership.mean_transfer import MeanTransfer
+from messengers import messengers
+from training_runs import wait_until
+
+FROZEN = 10 * broadcast.PIECE_BYTES // 4
+
+
+class Rank(threading.Thread):
+    """Trains 140 kB of parameters in int8 rounds by default. Its other ten pieces are frozen."""
+
+    def __init__(self, address: str, number: int, seed: int, wire: str = "int8", **options: Any):
+        super().__init__(daemon=True)
+        torch.manual_seed(seed)
+        self.model = nn.Sequential(nn.Linear(4, 5000), nn.Tanh(), nn.Linear(5000, 2))
+        self.model.base = nn.Parameter(torch.randn(FROZEN), requires_grad=False)
+        self.initial, self.options = values(self.model), {"samples": 10**9, "batch_size": 1} | options
+        self.config = lasgd.AveragingConfig(lighthouse=address, wire=wire, fragments=3, transport="zeromq")
+        self.number, self.group = number, None
+        self.averaging: Any = None
+        self.at_start = self.error = None
+
+    def run(self) -> None:
+        try:
+            optimizer = torch.optim.SGD(self.model.parameters(), lr=1e-4, momentum=0.9)
+            secret, factory = Secret.from_environment(), self.config.transport_factory
+            rendezvous = LighthouseRendezvous(self.config.lighthouse, secret, factory, self.number)
+            self.group = lasgd.RankGroup(rendezvous, self.config.policy, LIMIT_S)
+            averaging = lasgd.attach(self.model, optimizer, config=self.config, group=self.group, **self.options)
+            self.at_start, self.averaging = values(self.model), averaging
+            with averaging:
+                for seed in averaging.batches(range(100 * self.number, 100 * self.number + 100)):
+                    train_step(self.model, optimizer, seed)
+                    time.sleep(0.005)
+        except BaseException as error:
+            self.error = error
+
+    def wait_training(self, rounds: int = 5) -> None:
+        """Waits until this rank has contributed to another number of rounds."""
+        wait_until(lambda: self.error or (self.averaging and not self.averaging.replica.is_recovering), "it trains")
+        assert self.error is None
+        last = self.averaging.run_state.round + rounds
+        wait_until(lambda: self.error or self.averaging.run_state.round > last, "it averages")
+
+
+class Run:
+    def __init__(self, address: str):
+        self.address, self.ranks = address, []
+
+    def start(self, *seeds: int, **options: Any) -> list[Rank]:
+        ranks = [Rank(self.address, number, seed, **options) for number, seed in enumerate(seeds, len(self.ranks))]
+        self.ranks += ranks
+        for rank in ranks:
+            rank.start()
+        return ranks
+
+    def finish(self, lost: int = 0) -> list[Rank]:
+        """Ends the run, and checks that the survivors have the same model and the same quantization reference."""
+        survivors = [rank for rank in self.ranks if rank.group.is_open]
+        survivors[0].averaging.stop(final_average=True)
+        for rank in survivors:
+            rank.join(LIMIT_S)
+        assert [rank.error for rank in survivors] == [None] * (len(self.ranks) - lost)
+        for tensor_of in (lambda rank: values(rank.model), lambda rank: rank.averaging.replica.latest_mean.view()):
+            assert all(torch.equal(tensor_of(rank), tensor_of(survivors[0])) for rank in survivors)
+        return survivors
+
+
+@contextlib.contextmanager
+def elastic_run(monkeypatch, size: int) -> Iterator[Run]:
+    secret = Secret.generate()
+    monkeypatch.setenv("LASGD_SECRET", secret.environment()["LASGD_SECRET"])
+    with StoreServer("127.0.0.1", 0, secret, [MembershipService(size, is_new=True)]) as server:
+        run = Run(server.address)
+        try:
+            yield run
+        finally:
+            for rank in run.ranks:
+                rank.group and rank.group.leave()
+            for rank in run.ranks:
+                rank.join(LIMIT_S)
+
+
+@pytest.fixture
+def fp32_rounds(monkeypatch) -> list[int]:
+    """The ranks that have taken part in an fp32 round before the final average."""
+    found, wait_all_reduce = [], lasgd.RankGroup.wait_all_reduce
+
+    def recorded(self, header, vector, timeout_s):
+        is_survey = vector.numel() < 100
+        found.extend([] if self.rendezvous._is_ending or is_survey else [self.rank])
+        return wait_all_reduce(self, header, vector, timeout_s)
+
+    monkeypatch.setattr(lasgd.RankGroup, "wait_all_reduce", recorded)
+    return found
+
+
+def lose_first_sender(monkeypatch, run: Run, after_chunks: int) -> list[int]:
+    """Makes the first rank that sends weights leave in the middle. Returns the sizes of all chunks that were sent."""
+    sizes, wait_chunk = [], broadcast._wait_chunk
+
+    def failing(group, chunk, origin, *arguments):
+        if group.members[origin] == group.rank:
+            if len(sizes) == after_chunks:
+                sizes.append(0)
+                run.ranks[group.rank].group.leave()
+                raise PeerError("killed")
+            sizes.append(chunk.nbytes)
+        wait_chunk(group, chunk, origin, *arguments)
+
+    monkeypatch.setattr(broadcast, "_wait_chunk", failing)
+    return sizes
+
+
+@pytest.mark.slow
+def test_a_join_stays_quantized_and_continues_from_another_member_if_its_senders_are_lost(monkeypatch, fp32_rounds):
+    sent, send_pieces = [], MeanTransfer._send_pieces
+
+    def failing(self, peer, missing, round_bytes):
+        sent.append(len(missing))
+        if len(sent) == 5:
+            self._group.leave()
+        send_pieces(self, peer, missing, 0)
+
+    monkeypatch.setattr(MeanTransfer, "_send_pieces", failing)
+    monkeypatch.setattr("lasgd.library.runtime.membership.mean_transfer.SHARE_OF_LINK", 0.0)
+    with elastic_run(monkeypatch, 3) as run:
+        for rank in run.start(0, 0, 0):
+            rank.wait_training()
+        sizes = lose_first_sender(monkeypatch, run, after_chunks=4)
+        run.start(1)[0].wait_training()
+        run.finish(lost=2)
+    assert fp32_rounds == []
+    assert sum(sizes) <= 4 * FROZEN + broadcast.PIECE_BYTES, "one chunk may have been in flight"
+    assert sent[:5] == [9, 8, 7, 6, 5] and sent[-1] == 1
+
+
+@pytest.mark.slow
+def test_a_corrupted_reference_is_noticed_and_only_what_differs_is_sent_again(monkeypatch, caplog):
+    sizes, send = [], MeanTransfer._send
+
+    def corrupting(self, peer, data):
+        if isinstance(data, memoryview):
+            data[2] ^= not sizes
+            sizes.append(len(data))
+        send(self, peer, data)
+
+    monkeypatch.setattr(MeanTransfer, "_send", corrupting)
+    with elastic_run(monkeypatch, 1) as run:
+        run.start(0)[0].wait_training()
+        run.start(0)[0].wait_training()
+        [first, _] = run.finish()
+    assert "the mean that it has assembled differs from that of rank 0" in caplog.text
+    again = sum(sizes) - first.averaging.replica.latest_mean.view().nbytes
+    assert 0 < again <= 5 * 2**14, "that piece, and the fragment of the round that it has abandoned"
+
+
+@pytest.mark.slow
+def test_a_rank_that_has_missed_a_round_receives_only_that_fragment_and_keeps_its_progress(monkeypatch, fp32_rounds):
+    counts, wait_updated, send_pieces = [], MeanTransfer.wait_updated, MeanTransfer._send_pieces
+
+    def failing(self, *arguments):
+        if self._group.rank == 2 and self._run_state.round >= 10 and not counts:
+            counts.append(0)
+            self._fail("the round has failed on this rank only")
+        return wait_updated(self, *arguments)
+
+    monkeypatch.setattr(MeanTransfer, "wait_updated", failing)
+    monkeypatch.setattr(MeanTransfer, "_send_pieces", lambda *each: (counts.append(len(each[2])), send_pieces(*each)))
+    monkeypatch.setattr("lasgd.library.runtime.membership.manager.MAX_STEPS_ALONE", 10**9)
+    monkeypatch.setattr("lasgd.library.core.membership_transition.MAX_STEPS_ALONE", 10**9)
+    with elastic_run(monkeypatch, 3) as run:
+        for rank in run.start(0, 0, 0):
+            rank.wait_training(15)
+        ranks = run.finish()
+    assert {(each.rank, each.health) for each in ranks[0].averaging.run_state.health_incidents} == {
+        (2, Health.RETURNING)
+    }
+    assert 3 <= max(counts) <= 4, "a third of nine pieces"
+    assert fp32_rounds == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wire", ["fp32", "int8", "sparse"])
+def test_a_returning_rank_restores_the_model_if_the_only_other_rank_gets_nan(monkeypatch, wire):
+    events, wait_mean, set_members = [], MembershipManager.wait_mean, SharedRunState.set_members
+
+    def failing(self, request, run_round):
+        mean = wait_mean(self, request, run_round)
+        if self._group.rank != 1 or self._run_state.round != 10 or events:
+            return mean
+        events.append("missed")
+        self._run_state.change_due = True
+        return FailedResponse(PeerError("the round has failed on this rank only"))
+
+    def poisoning(self, *arguments):
+        set_members(self, *arguments)
+        if events == ["missed"] and self is run.ranks[0].averaging.run_state:
+            events.append("nan")
+            for layer in run.ranks[0].model[::2]:
+                layer.weight.data.fill_(math.nan)
+                layer.bias.data.fill_(math.nan)
+
+    monkeypatch.setattr(MembershipManager, "wait_mean", failing)
+    monkeypatch.setattr(SharedRunState, "set_members", poisoning)
+    monkeypatch.setattr("lasgd.library.runtime.membership.manager.MAX_STEPS_ALONE", 10**9)
+    monkeypatch.setattr("lasgd.library.core.membership_transition.MAX_STEPS_ALONE", 10**9)
+    with elastic_run(monkeypatch, 2) as run:
+        for rank in run.start(0, 0, wire=wire):
+            rank.wait_training(30)
+        ranks = run.finish()
+    incidents = {(each.rank, each.health) for each in ranks[0].averaging.run_state.health_incidents}
+    assert {(0, Health.NOT_FINITE), (1, Health.RETURNING)} <= incidents
+    assert values(ranks[0].model).isfinite().all()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("behind", [{2}, {0, 1}])
+def test_a_missed_sparse_round_is_replayed_without_sending_any_weights(monkeypatch, behind):
+    failed, pieces = set(), []
+    wait_updated, send_pieces = MeanTransfer.wait_updated, MeanTransfer._send_pieces
+
+    def failing(self, update, begin, *arguments):
+        # The output layer is in the last fragment. Its updates are so large that they are rescaled for compression.
+        is_rescaled = self._run_state.treatment.exponents and begin == self._replica.fragments[-1].begin
+        if self._group.rank in behind - failed and self._run_state.round >= 10 and is_rescaled:
+            failed.add(self._group.rank)
+            self._fail("the round has failed on this rank only")
+        return wait_updated(self, update, begin, *arguments)
+
+    monkeypatch.setattr(MeanTransfer, "wait_updated", failing)
+    monkeypatch.setattr(MeanTransfer, "_send_pieces", lambda *each: (pieces.append(each), send_pieces(*each)))
+    monkeypatch.setattr("lasgd.library.core.membership_transition.MAX_STEPS_ALONE", 10**9)
+    with elastic_run(monkeypatch, 3) as run:
+        for rank in run.start(0, 0, 0, wire="sparse"):
+            rank.wait_training()
+        wait_until(lambda: failed, "a round fails")
+        for rank in run.ranks:
+            rank.wait_training(10)
+        ranks = run.finish()
+    assert {each.rank for each in ranks[0].averaging.run_state.health_incidents} <= behind
+    assert pieces == []
+
+
+@pytest.mark.slow
+def test_a_rank_joins_sparse_rounds_and_all_end_with_the_latest_mean(monkeypatch, fp32_rounds):
+    monkeypatch.setattr("lasgd.library.core.run_state.MIN_END_S", 0.0)
+    monkeypatch.setattr("lasgd.library.core.run_state.END_SHARE", 0.0)
+    with elastic_run(monkeypatch, 2) as run:
+        for rank in run.start(0, 0, wire="sparse"):
+            rank.wait_training()
+        run.start(1, wire="sparse")[0].wait_training(10)
+        ranks = run.finish()
+    assert fp32_rounds == []
+    assert torch.equal(ranks[2].averaging.replica.parameters(), ranks[2].averaging.replica.latest_mean.view())
+
+
+def test_the_initial_weights_come_from_a_rank_that_has_them_if_the_first_one_is_lost(monkeypatch):
+    with elastic_run(monkeypatch, 3) as run:
+        lose_first_sender(monkeypatch, run, after_chunks=4)
+        run.start(0, 1, 0)
+        run.ranks[1].wait_training()
+        assert all(torch.equal(rank.at_start, run.ranks[0].initial) for rank in run.finish(lost=1))
+
+
+@pytest.mark.slow
+def test_a_checkpoint_comes_from_another_rank_if_its_sender_is_lost(monkeypatch, tmp_path):
+    with elastic_run(monkeypatch, 1) as run:
+        [first] = run.start(0, run=tmp_path / "0")
+        first.wait_training()
+        first.averaging.stop()
+        first.join(LIMIT_S)
+    shutil.copytree(tmp_path / "0" / "checkpoints", tmp_path / "1" / "checkpoints")
+    with elastic_run(monkeypatch, 3) as run:
+        sizes = lose_first_sender(monkeypatch, run, after_chunks=4)
+        [last] = [run.start(1, run=tmp_path / str(number)) for number in range(3)][-1]
+        last.wait_training()
+        run.finish(lost=1)
+    assert torch.equal(last.at_start[:FROZEN], first.initial[:FROZEN]) and last.averaging.run_state.resumed_samples
+    assert sum(sizes) < next((tmp_path / "0").rglob("rank-*.pt")).stat().st_size + 2 * broadcast.PIECE_BYTES
+
+
+def test_a_joining_rank_does_not_ask_a_dead_member_for_frozen_weights():
+    with messengers(2) as (joining, alive):
+        dead = {rank: Contact(f"{rank:016x}") for rank in range(1, 20)}
+        assert _wait_responsive(joining, dead | {20: alive.contact}) == 20
